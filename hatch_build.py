@@ -43,7 +43,8 @@ def compiled() -> list[str]:
     ]
     with tempfile.TemporaryDirectory() as folder:
         command = build_ext(Distribution({"ext_modules": modules}))
-        command.build_lib = command.build_temp = folder
+        command.build_lib = folder
+        command.build_temp = folder
         command.inplace = True
         command.ensure_finalized()
         built = [command.get_ext_filename(module.name) for module in modules]

@@ -94,7 +94,8 @@ def measure(
         "failures": [],
         "others_cpu_share": 0.0,
     }
-    results, others = harness.Results(), machine.Others()
+    results = harness.Results()
+    others = machine.Others()
     try:
         with console.status("starting") as status:
             for workload in workloads:

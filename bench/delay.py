@@ -14,7 +14,8 @@ import sys
 import time
 from collections import deque
 
-READ_BYTES, HELD_BYTES_MAX = 256 * 1024, 4 * 1024 * 1024
+READ_BYTES = 256 * 1024
+HELD_BYTES_MAX = 4 * 1024 * 1024
 
 
 class Direction:
@@ -25,9 +26,11 @@ class Direction:
     def __init__(self, source: socket.socket, target: socket.socket) -> None:
         source.setblocking(False)
         source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.held: deque[tuple[float, bytes]] = deque()
-        self.nbytes, self.ended = 0, False
+        self.nbytes = 0
+        self.ended = False
 
     def receive(self, due_s: float) -> None:
         """Read what has arrived."""
@@ -64,7 +67,9 @@ def serve(port: int, target_port: int, delay_s: float) -> None:
     reading: dict[socket.socket, Direction] = {}
     holding: set[Direction] = set()
     while True:
-        now_s, full, next_s = time.perf_counter(), [], []
+        now_s = time.perf_counter()
+        full = []
+        next_s = []
         for each in list(holding):
             each.send(now_s)
             if each.ended or each.nbytes >= HELD_BYTES_MAX:
@@ -89,7 +94,8 @@ def serve(port: int, target_port: int, delay_s: float) -> None:
 def accept(listener: socket.socket, target_port: int) -> dict[socket.socket, Direction]:
     """Both directions of a new connection, by their source. If the server is not there, the connection ends."""
     try:
-        client, server = listener.accept()[0], socket.create_connection(("127.0.0.1", target_port), 1.0)
+        client = listener.accept()[0]
+        server = socket.create_connection(("127.0.0.1", target_port), 1.0)
     except OSError:
         return {}
     return {client: Direction(client, server), server: Direction(server, client)}

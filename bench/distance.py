@@ -26,7 +26,8 @@ from bench.libraries import Celery
 from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
 from bench.servers import Server, ServerError, ask_api_versions, ask_ping, free_port
 
-ROUND_TRIP_S, PINGS = 0.001, 300
+ROUND_TRIP_S = 0.001
+PINGS = 300
 
 
 def port_of(address: str) -> int:
@@ -76,7 +77,8 @@ def delay_s() -> float:
 class FarRedis(Worker):
     """Apps use Redis. The worker only stores their backlog, and returns their results for the check."""
 
-    name, title = FAR_REDIS, "Valkey with AOF, 1 ms away"
+    name = FAR_REDIS
+    title = "Valkey with AOF, 1 ms away"
 
     @contextlib.contextmanager
     def storage(self) -> Iterator[Running]:
@@ -97,19 +99,22 @@ class FarRedis(Worker):
 class FarWorker(FarRedis):
     """Apps use the worker."""
 
-    name, title = FAR_WORKER, "a worker 1 ms away, and Valkey with AOF 1 ms from it"
+    name = FAR_WORKER
+    title = "a worker 1 ms away, and Valkey with AOF 1 ms from it"
 
 
 class FarCelery(FarRedis, Celery):
     """Celery uses the same Valkey."""
 
-    name, title = FAR_CELERY, "Celery on Valkey with AOF, 1 ms away"
+    name = FAR_CELERY
+    title = "Celery on Valkey with AOF, 1 ms away"
 
 
 class FarKafka(Kafka):
     """Apache Kafka with a second listener, behind a proxy."""
 
-    name, title = FAR_KAFKA, "Apache Kafka 4.4, one server, warmed up, 1 ms away"
+    name = FAR_KAFKA
+    title = "Apache Kafka 4.4, one server, warmed up, 1 ms away"
 
     def listeners(self, port: int) -> dict[str, tuple[int, int]]:
         self._near, self._far = free_port(), free_port()

@@ -80,7 +80,8 @@ def receive(connection: socket.socket) -> memoryview:
 
 
 def _receive(connection: socket.socket, size: int) -> memoryview:
-    data, at = memoryview(bytearray(size)), 0
+    data = memoryview(bytearray(size))
+    at = 0
     while at < size:
         if not (count := connection.recv_into(data[at:])):
             raise ConnectionError("the broker closed a connection")
@@ -118,7 +119,8 @@ def fetched(answer: memoryview, offset: int) -> tuple[int, int]:
 
 def read_unsigned_varint(data: memoryview, at: int) -> tuple[int, int]:
     """An UNSIGNED_VARINT, and the position after it."""
-    value = shift = 0
+    value = 0
+    shift = 0
     while True:
         byte = data[at]
         at += 1

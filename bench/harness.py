@@ -111,7 +111,8 @@ def warm_up(workload: Workload, contender: Contender, sizes: Sizes, progress: Ca
     If it fails, the rounds report the error.
     """
     progress(f"{workload.name}: {contender.name} warms up")
-    began, least_us = time.monotonic(), math.inf
+    began = time.monotonic()
+    least_us = math.inf
     with contextlib.suppress(Exception):
         if callable(workload.warm):
             workload.warm(contender, sizes)
@@ -155,7 +156,8 @@ def servers_cpu_us(series: Series | None) -> float | None:
 
 def cpu_to_kafka(series: Series, kafka: Series | None) -> float | None:
     """The ratio of the servers' CPU time per record to that of Apache Kafka, or None."""
-    own, other = servers_cpu_us(series), servers_cpu_us(kafka)
+    own = servers_cpu_us(series)
+    other = servers_cpu_us(kafka)
     return round(own / other, 3) if own and other and series is not kafka else None
 
 

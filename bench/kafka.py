@@ -65,7 +65,9 @@ DELETE_SECONDS_MAX = 20.0
 class Kafka(Contender):
     """One server of Apache Kafka."""
 
-    name, title, warms_up = KAFKA, "Apache Kafka 4.4, one server, warmed up, heap of 1 GB", True
+    name = KAFKA
+    title = "Apache Kafka 4.4, one server, warmed up, heap of 1 GB"
+    warms_up = True
 
     def __init__(self) -> None:
         self._kept = contextlib.ExitStack()
@@ -85,7 +87,9 @@ class Kafka(Contender):
 
     @contextlib.contextmanager
     def start(self) -> Iterator[Running]:
-        folder, port, controller = jars(), free_port(), free_port()
+        folder = jars()
+        port = free_port()
+        controller = free_port()
         if isinstance(folder, str):
             raise ServerError(folder)
         with tempfile.TemporaryDirectory(prefix="redbroker-bench-") as data:
@@ -124,10 +128,8 @@ class Kafka(Contender):
 
 def delete_topics(running: Running) -> None:
     """Delete all topics, and wait until their files are deleted, too."""
-    admin, logs = (
-        AdminClient({"bootstrap.servers": running.bootstrap}),
-        Path(running.storage_url.removeprefix("file://")),
-    )
+    admin = AdminClient({"bootstrap.servers": running.bootstrap})
+    logs = Path(running.storage_url.removeprefix("file://"))
     names = [name for name in admin.list_topics(timeout=DELETE_SECONDS_MAX).topics if not name.startswith("__")]
     if names:
         for deleted in admin.delete_topics(names).values():

@@ -21,15 +21,19 @@ INSTALL_SECONDS_MAX = 600
 class Quix(Tansu):
     """Quix Streams, with its broker."""
 
-    name, title = "quix", "Quix Streams on tansu, exactly once"
-    module, packages = "quix_app", ("quixstreams==3.28.1",)
+    name = "quix"
+    title = "Quix Streams on tansu, exactly once"
+    module = "quix_app"
+    packages = ("quixstreams==3.28.1",)
 
 
 class Celery(Worker):
     """Celery, with its Redis. bench.clients imports confluent-kafka."""
 
-    name, title = "celery", "Celery on Valkey"
-    module, packages = "jobs_celery", ("celery[redis]==5.7.0", "confluent-kafka>=2.10")
+    name = "celery"
+    title = "Celery on Valkey"
+    module = "jobs_celery"
+    packages = ("celery[redis]==5.7.0", "confluent-kafka>=2.10")
 
 
 def application_of(contender: Contender, own: str) -> list[str]:
@@ -41,8 +45,10 @@ def application_of(contender: Contender, own: str) -> list[str]:
 
 def python(packages: tuple[str, ...]) -> Path:
     """The interpreter of the environment with these packages. Raises ServerError if it cannot be installed."""
-    folder, names = FOLDER / packages[0].partition("=")[0].partition("[")[0], " ".join(packages)
-    complete, found = folder / "complete", folder / "bin" / "python"
+    folder = FOLDER / packages[0].partition("=")[0].partition("[")[0]
+    names = " ".join(packages)
+    complete = folder / "complete"
+    found = folder / "bin" / "python"
     if not complete.exists() or complete.read_text() != names:
         for command in (
             [sys.executable, "-m", "venv", "--clear", str(folder)],

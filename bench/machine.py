@@ -59,7 +59,8 @@ class Cell:
 
 def python_nanoseconds() -> int:
     """The time for an object, a method call and a list. Builds of the same Python version can differ by half."""
-    times, values = [], {"a": 1}
+    times = []
+    values = {"a": 1}
     for _ in range(10):
         started = time.thread_time()
         for turn in range(50_000):
@@ -71,7 +72,8 @@ def python_nanoseconds() -> int:
 
 def page_microseconds() -> float:
     """The time until a new page of memory can be used. Some hosts of virtual machines provide it only then."""
-    nbytes, size = 128 * 1024 * 1024, mmap.PAGESIZE
+    nbytes = 128 * 1024 * 1024
+    size = mmap.PAGESIZE
     with mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:
         started = time.perf_counter()
         memory[::size] = bytes(nbytes // size)
@@ -91,7 +93,9 @@ class Others:
     """Measures the CPU time of other processes and other virtual machines, as a share of all cores."""
 
     def __init__(self) -> None:
-        self.began, self.busy, self.own = time.monotonic(), busy_seconds(), own_seconds()
+        self.began = time.monotonic()
+        self.busy = busy_seconds()
+        self.own = own_seconds()
 
     def share(self) -> float:
         """Between 0.0 (no other work) and 1.0."""

@@ -13,7 +13,10 @@ from bench.growth.rows import ROWS
 
 JUDGED = ("valkey", "dev", "copies")
 """The contenders to which targets apply."""
-FAR_REDIS, FAR_WORKER, FAR_KAFKA, FAR_CELERY = "far-redis", "far-worker", "far-kafka", "far-celery"
+FAR_REDIS = "far-redis"
+FAR_WORKER = "far-worker"
+FAR_KAFKA = "far-kafka"
+FAR_CELERY = "far-celery"
 """The contenders of distance.py."""
 
 
@@ -36,10 +39,12 @@ class Measure:
     def target(self) -> str:
         """The target as text."""
         bounds = (
-            (self.ratio_at_least, f"≥ {{:g}} × {self.baseline}"), (self.at_least, f"≥ {{:,g}} {self.unit}"),
-            (self.at_most, f"≤ {{:,g}} {self.unit}"), (self.kafka_at_least, "≥ {:g} × kafka"),
+            (self.ratio_at_least, f"≥ {{:g}} × {self.baseline}"),
+            (self.at_least, f"≥ {{:,g}} {self.unit}"),
+            (self.at_most, f"≤ {{:,g}} {self.unit}"),
+            (self.kafka_at_least, "≥ {:g} × kafka"),
             (self.kafka_at_most, "≤ {:g} × kafka"),
-        )  # fmt: skip
+        )
         return ", ".join(text.format(bound) for bound, text in bounds if bound is not None)
 
     @property
@@ -50,9 +55,12 @@ class Measure:
     def passes(self, contender: str, value: float, ratio: float | None, to_kafka: float | None) -> bool | None:
         """Whether the value reaches the target. None if no target applies."""
         limits = (
-            (value, self.at_least, ge), (value, self.at_most, le), (ratio, self.ratio_at_least, ge),
-            (to_kafka, self.kafka_at_least, ge), (to_kafka, self.kafka_at_most, le),
-        )  # fmt: skip
+            (value, self.at_least, ge),
+            (value, self.at_most, le),
+            (ratio, self.ratio_at_least, ge),
+            (to_kafka, self.kafka_at_least, ge),
+            (to_kafka, self.kafka_at_most, le),
+        )
         met = [within(found, limit) for found, limit, within in limits if found is not None and limit is not None]
         return all(met) if met and contender in JUDGED else None
 

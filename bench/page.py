@@ -13,7 +13,8 @@ from bench.measures import DISTANCE, FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKE
 from bench.report import RESULTS, growth_rows, growth_table, number
 
 DOCS = Path(__file__).parent.parent / "docs" / "internals" / "benchmarks.md"
-BEGIN, END = "<!-- results: begin -->", "<!-- results: end -->"
+BEGIN = "<!-- results: begin -->"
+END = "<!-- results: end -->"
 CLEAR = 1.1
 
 BESIDE_KAFKA = {
@@ -173,7 +174,9 @@ def newest(runs: list[Run], name: str, *contenders: str) -> Newest:
 
 def beside_kafka(name: str, found: Newest) -> str:
     """A row: how many times better RedBroker is, in speed and in CPU time."""
-    what, kafka, own = MEASURES[name], found.contenders[KAFKA], found.contenders["dev"]
+    what = MEASURES[name]
+    kafka = found.contenders[KAFKA]
+    own = found.contenders["dev"]
     cpu = own["cpu_to_kafka"]
     cells = [BESIDE_KAFKA[name], value(what, kafka), value(what, own), times(better(what, own["to_kafka"]))]
     return f"| {' | '.join([*cells, times(1 / cpu) if cpu else ''])} |"
@@ -181,7 +184,8 @@ def beside_kafka(name: str, found: Newest) -> str:
 
 def beside_others(name: str, found: Newest) -> str:
     """A row: RedBroker, and the library beside it if there is one."""
-    what, own = MEASURES[name], found.contenders["valkey"]
+    what = MEASURES[name]
+    own = found.contenders["valkey"]
     other = next((other for other in LIBRARIES if other in found.contenders), None)
     cells = [OTHERS[name], value(what, own), "", ""]
     if other:
@@ -211,7 +215,8 @@ def machines(rows: list[tuple[str, Newest]]) -> list[str]:
     titles = dict.fromkeys(BESIDE_KAFKA, "beside Kafka") | OTHERS | dict.fromkeys(ROWS, "growth")
     found = dict[tuple[str, str], set[str]]()
     for name, (run, _) in rows:
-        about, rounds = run["machine"], run["rounds"]
+        about = run["machine"]
+        rounds = run["rounds"]
         versions = ", ".join(sorted({*about["servers"].values()} | {f"Python {about['python']}"}))
         when = f"{run['date'][:10]}, {rounds} {'round' if rounds == 1 else 'rounds'}"
         where = f"{about['cpu']}, {about['cores']} cores, {about['memory_gb']} GB; {versions}"

@@ -40,7 +40,8 @@ TEAM = (
 
 def picture_of_a_user(browser: Any, environment: dict[str, str]) -> None:
     """Run a worker that requires a login, and save the page of a user as its operator sees it."""
-    redbroker, password = [sys.executable, "-m", "redbroker"], secrets.token_hex()
+    redbroker = [sys.executable, "-m", "redbroker"]
+    password = secrets.token_hex()
     for line in TEAM:
         subprocess.run([*redbroker, *shlex.split(line)], env=environment, input=password.encode(), check=True)
     settings = {"REDBROKER_HTTP_PORT": "0", "REDBROKER_CONSOLE": "write", "REDBROKER_SUPER_USERS": "operator"}
@@ -50,9 +51,10 @@ def picture_of_a_user(browser: Any, environment: dict[str, str]) -> None:
             assert worker.stdout is not None
             address = re.findall(r"http (127[\d.:]+)", worker.stdout.readline())[0]
             tab = browser.new_page(
-                viewport={"width": 1180, "height": 680}, device_scale_factor=1.25,
+                viewport={"width": 1180, "height": 680},
+                device_scale_factor=1.25,
                 http_credentials={"username": "operator", "password": password},
-            )  # fmt: skip
+            )
             tab.goto(f"http://{address}/access/user?name=team-a")
             tab.wait_for_selector("#quotas")
             tab.screenshot(path=IMAGES / "console-user.png")
@@ -72,8 +74,9 @@ def main() -> None:
         storage = f"embedded:{folder}"
         dev = subprocess.Popen(
             [sys.executable, "-m", "redbroker", "dev", "--port", "0", "--data-dir", folder],
-            stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            text=True,
+        )
         assert dev.stdout is not None
         url = re.findall(r"console (\S+)", dev.stdout.readline())[0]
         environment = os.environ | {"REDBROKER_STORAGE_URL": storage, "LOGNAME": "shop"}

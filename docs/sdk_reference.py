@@ -36,9 +36,17 @@ FIRST = (
     "KafkaError",
 )
 PROTOCOLS = {
-    "__aenter__": "async with", "__enter__": "with", "__aiter__": "async for", "__iter__": "for", "__await__": "await",
-    "__len__": "len()", "__contains__": "in", "__getitem__": "[]", "__anext__": "anext()", "__next__": "next()",
-}  # fmt: skip
+    "__aenter__": "async with",
+    "__enter__": "with",
+    "__aiter__": "async for",
+    "__iter__": "for",
+    "__await__": "await",
+    "__len__": "len()",
+    "__contains__": "in",
+    "__getitem__": "[]",
+    "__anext__": "anext()",
+    "__next__": "next()",
+}
 
 
 @functools.cache
@@ -63,15 +71,18 @@ def sdk_page(part: str) -> str:
 
 def section(public: Public) -> Iterator[str]:
     """A function, or a class with its fields and methods."""
-    name, value = public.name, public.value
+    name = public.name
+    value = public.value
     yield f"## `{name}`"
     lines = [f"from {public.module} import {value.__name__}"] if public.module else []
     if lines := lines + ([signature(value.__name__, value)] if public.is_called else []):
         yield fenced("\n\n".join(lines), "python")
-    text, rows = inspect.getdoc(value) or "", {}
+    text = inspect.getdoc(value) or ""
+    rows = {}
     for row in re.finditer(r"^(\w+)  +(.*(?:\n +.*)*)\n?", text, re.M):
         if row[1] in public.members or row[1] in INTERNAL.get(name, "").split():  # for the table of attributes
-            text, rows[row[1]] = text.replace(row[0], ""), row[2]
+            text = text.replace(row[0], "")
+            rows[row[1]] = row[2]
     yield from markdown(text)
     if not inspect.isclass(value):
         return

@@ -57,7 +57,8 @@ class Producing:
         )
 
     def _on_delivery(self, error: Any, message: Any) -> None:
-        partition, now_s = message.partition(), time.monotonic()
+        partition = message.partition()
+        now_s = time.monotonic()
         self.longest_pause_s = max(self.longest_pause_s, now_s - self._last_s.get(partition, now_s))
         self._last_s[partition] = now_s
         if error is None:
@@ -95,10 +96,24 @@ class KcatProducer:
     def __init__(self, kcat: str, addresses: str, topic: str) -> None:
         self.sent = 0
         self._running = subprocess.Popen(
-            [kcat, "-P", "-q", "-b", addresses, "-t", topic, "-K", "\\t", "-X", "enable.idempotence=true", "-X",
-             f"message.timeout.ms={int(TIMEOUT_S * 1_000)}"],
-            stdin=subprocess.PIPE, stderr=subprocess.PIPE,
-        )  # fmt: skip
+            [
+                kcat,
+                "-P",
+                "-q",
+                "-b",
+                addresses,
+                "-t",
+                topic,
+                "-K",
+                "\\t",
+                "-X",
+                "enable.idempotence=true",
+                "-X",
+                f"message.timeout.ms={int(TIMEOUT_S * 1_000)}",
+            ],
+            stdin=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
 
     def send(self, key: bytes, value: bytes) -> None:
         """Send one record."""
@@ -142,7 +157,8 @@ class Consuming:
                 if error := message.error():
                     self.errors.append(str(error))
                     continue
-                partition, offset = int(message.partition() or 0), int(message.offset() or 0)
+                partition = int(message.partition() or 0)
+                offset = int(message.offset() or 0)
                 self.gaps += offset != self._next[partition]
                 self._next[partition] = offset + 1
                 self.values.setdefault(message.key() or b"", []).append(message.value() or b"")
@@ -159,8 +175,11 @@ def kcat_read(kcat: str, addresses: str, topic: str) -> dict[bytes, list[bytes]]
     """Read a topic from the beginning with kcat. Returns the values of each key, in order."""
     done = subprocess.run(
         [kcat, "-C", "-q", "-e", "-b", addresses, "-t", topic, "-o", "beginning", "-f", "%k\\t%s\\n"],
-        stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_S, check=True,
-    )  # fmt: skip
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=TIMEOUT_S,
+        check=True,
+    )
     values: dict[bytes, list[bytes]] = {}
     for line in done.stdout.splitlines():
         key, _, value = line.partition(SEPARATOR)

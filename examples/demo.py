@@ -173,12 +173,16 @@ def account(outcome: Outcome, again: dict[bytes, list[bytes]] | None, seconds: f
 
 def differences(sent: dict[bytes, list[bytes]], got: dict[bytes, list[bytes]]) -> tuple[int, int, int]:
     """(missing records, extra records, keys with another order)."""
-    missing = extra = disordered = 0
+    missing = 0
+    extra = 0
+    disordered = 0
     for key in sent.keys() | got.keys():
-        before, after = sent.get(key, []), got.get(key, [])
+        before = sent.get(key, [])
+        after = got.get(key, [])
         if before == after:
             continue
-        lost, unexpected = Counter(before) - Counter(after), Counter(after) - Counter(before)
+        lost = Counter(before) - Counter(after)
+        unexpected = Counter(after) - Counter(before)
         missing += lost.total()
         extra += unexpected.total()
         disordered += not lost and not unexpected

@@ -33,7 +33,9 @@ def welcome(address: str, language: str = "en") -> None:
 
 
 FUNCTIONS = {"shop.tasks.welcome": welcome}  # by the name of the task
-PREFIX, SEP = "", "\x06\x16"  # global_keyprefix and sep, if your broker_transport_options have them
+# global_keyprefix and sep, if your broker_transport_options have them
+PREFIX = ""
+SEP = "\x06\x16"
 
 
 def move(celery: Any, queues: Sequence[str], functions: Mapping[str, Any]) -> Counter[str]:
@@ -62,7 +64,8 @@ def send(text: str | bytes, functions: Mapping[str, Any]) -> str:
     """Send one job. With its id as `unique`, it is stored once, even if the script was stopped right after this."""
     try:
         message = json.loads(text)
-        headers, task = message["headers"], message["headers"]["task"]
+        headers = message["headers"]
+        task = message["headers"]["task"]
         if task not in functions:
             return f"stays: FUNCTIONS has no {task}"
         if message["content-type"] != "application/json" or headers.get("compression"):

@@ -10,7 +10,9 @@ from confluent_kafka import Consumer
 
 from examples.clients import QUIET, Producing, create_topic
 
-AT_ONCE, PER_SECOND, VALUE_BYTES = 20, 500, 16
+AT_ONCE = 20
+PER_SECOND = 500
+VALUE_BYTES = 16
 LAST_S = 60.0
 
 
@@ -25,14 +27,22 @@ class Load:
         create_topic(addresses, topic, partitions, configs)
         self.values = [os.urandom(VALUE_BYTES) for _ in range(97)]
         self.producer = Producing(addresses, topic)
-        self.received = self.duplicates = self.lost = 0
+        self.received = 0
+        self.duplicates = 0
+        self.lost = 0
         self.errors: list[str] = []
         self._next = [0] * partitions
         self._stopping = threading.Event()
         self._consumer = Consumer(
-            {"bootstrap.servers": addresses, "group.id": "readers", "auto.offset.reset": "earliest",
-             "auto.commit.interval.ms": 500, "session.timeout.ms": 10_000}, logger=QUIET,
-        )  # fmt: skip
+            {
+                "bootstrap.servers": addresses,
+                "group.id": "readers",
+                "auto.offset.reset": "earliest",
+                "auto.commit.interval.ms": 500,
+                "session.timeout.ms": 10_000,
+            },
+            logger=QUIET,
+        )
         self._consumer.subscribe([topic])
         self._threads = [threading.Thread(target=work, daemon=True) for work in (self._produce, self._consume)]
 
@@ -63,7 +73,8 @@ class Load:
             time.sleep(0.05)
 
     def _produce(self) -> None:
-        number, due_s = 0, time.monotonic()
+        number = 0
+        due_s = time.monotonic()
         while not self._stopping.is_set():
             for _ in range(AT_ONCE):
                 self.producer.send(b"%d" % (number % 97), self.values[number % 97], int(time.time() * 1000))

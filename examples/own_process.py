@@ -30,7 +30,8 @@ def search_patiently(job: Job, pattern: str, text: str) -> list[str]:
 
 async def main() -> None:
     async with app:
-        slow, fast = await search.send(*ENDLESS), await search.send(r"\d+", "7 of 12")
+        slow = await search.send(*ENDLESS)
+        fast = await search.send(r"\d+", "7 of 12")
         print(await fast.result())
         try:
             await slow.result()

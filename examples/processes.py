@@ -23,9 +23,14 @@ class Process:
     """A running `redbroker dev` or `redbroker worker`. Clients connect to `address`."""
 
     def __init__(
-        self, *words: str, cwd: Path | None = None, group: int | None = None, listener: Listener | None = None,
-        environment: Mapping[str, str] | None = None, python: str = sys.executable,
-    ) -> None:  # fmt: skip
+        self,
+        *words: str,
+        cwd: Path | None = None,
+        group: int | None = None,
+        listener: Listener | None = None,
+        environment: Mapping[str, str] | None = None,
+        python: str = sys.executable,
+    ) -> None:
         """Start it, and wait until it is ready. Raises RuntimeError with its last lines.
 
         `cwd`: working directory. `group`: group id, if run by root. `listener` is called with each line that it prints.

@@ -30,14 +30,20 @@ OF_STREAMS = {"application": "redbroker_streams_tasks", "instance": "redbroker_s
 
 def dashboard(name: str) -> dict[str, Any]:
     """One dashboard as Grafana's JSON model. A row has three charts or four single values."""
-    panels, x, y, row = [], 0, 0, 0
+    panels = []
+    x = 0
+    y = 0
+    row = 0
     variables = {"apps": OF_APPS, "queues": OF_QUEUES, "streams": OF_STREAMS}.get(name, VARIABLES)
     for number, each in enumerate(DASHBOARDS[name], 1):
         width, height = (6, 4) if each.stat else (8, 8)
         if x + width > 24:
-            x, y, row = 0, y + row, 0
+            x = 0
+            y = y + row
+            row = 0
         panels.append(panel(each, number, {"x": x, "y": y, "w": width, "h": height}))
-        x, row = x + width, max(row, height)
+        x = x + width
+        row = max(row, height)
     return {
         "uid": f"redbroker-{name}",
         "title": f"RedBroker {name}",
@@ -59,10 +65,18 @@ def variable(name: str, metric: str) -> dict[str, Any]:
     """A dashboard variable with all values of a label."""
     query = f"label_values({metric}, {name})"
     return {
-        "name": name, "type": "query", "datasource": SOURCE, "query": {"query": query, "refId": name},
-        "definition": query, "refresh": 2, "includeAll": True, "multi": True, "allValue": ".*",
-        "current": {"text": "All", "value": "$__all"}, "sort": 1,
-    }  # fmt: skip
+        "name": name,
+        "type": "query",
+        "datasource": SOURCE,
+        "query": {"query": query, "refId": name},
+        "definition": query,
+        "refresh": 2,
+        "includeAll": True,
+        "multi": True,
+        "allValue": ".*",
+        "current": {"text": "All", "value": "$__all"},
+        "sort": 1,
+    }
 
 
 def panel(each: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:

@@ -14,8 +14,14 @@ from pathlib import Path
 from typing import Any
 
 ALERTS = Path(__file__).with_name("alerts.yml")
-INTERVAL = {"$__rate_interval": "20s", "$__range": "60s", "$topic": ".*", "$group": ".*", "$instance": ".*",
-            "$application": ".*"}  # fmt: skip
+INTERVAL = {
+    "$__rate_interval": "20s",
+    "$__range": "60s",
+    "$topic": ".*",
+    "$group": ".*",
+    "$instance": ".*",
+    "$application": ".*",
+}
 """Values for Grafana's variables."""
 
 
@@ -46,7 +52,10 @@ class Prometheus:
     def __init__(
         self, folder: Path, targets: Sequence[str], apps: Sequence[str] = (), jobs: Sequence[dict[str, Any]] = ()
     ) -> None:
-        self.folder, self.targets, self.apps, self.port = folder, list(targets), list(apps), free_port()
+        self.folder = folder
+        self.targets = list(targets)
+        self.apps = list(apps)
+        self.port = free_port()
         self.jobs = jobs
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -64,10 +73,15 @@ class Prometheus:
         (self.folder / "prometheus.yml").write_text(json.dumps(configuration))
         with (self.folder / "log").open("wb") as log:
             self._process = subprocess.Popen(
-                [prometheus_binary() or "prometheus", f"--config.file={self.folder}/prometheus.yml",
-                 f"--storage.tsdb.path={self.folder}/data", f"--web.listen-address=127.0.0.1:{self.port}"],
-                stdout=log, stderr=log,
-            )  # fmt: skip
+                [
+                    prometheus_binary() or "prometheus",
+                    f"--config.file={self.folder}/prometheus.yml",
+                    f"--storage.tsdb.path={self.folder}/data",
+                    f"--web.listen-address=127.0.0.1:{self.port}",
+                ],
+                stdout=log,
+                stderr=log,
+            )
         self.wait_for("vector(1)", 30)
         return self
 

@@ -27,9 +27,11 @@ class Admin(Blocking):
     async_class = AsyncAdmin
 
     def __init__(
-        self, storage: str | Connection | None = None, config: Mapping[str, Any] | None = None,
+        self,
+        storage: str | Connection | None = None,
+        config: Mapping[str, Any] | None = None,
         **settings: Unpack[ConnectionSettings],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(storage, config, **settings)
 
     create_topic = from_async(AsyncAdmin.create_topic)

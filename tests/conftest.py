@@ -156,7 +156,8 @@ def watched_scripts() -> Iterator[None]:
 def keys_are_declared() -> Iterator[None]:
     """Fail if a script has used a key that its call did not name, or keys of several slots."""
     yield
-    found, declared_keys.violations[:] = sorted(set(declared_keys.violations)), []
+    found = sorted(set(declared_keys.violations))
+    declared_keys.violations[:] = []
     assert not found
 
 

@@ -39,9 +39,14 @@ def test_every_command_explains_itself(name: str) -> None:
 
 
 SLOW = {
-    "rich", "redis", "structlog", "confluent_kafka", "redbroker.engine.assembly",
-    "redbroker.machines.streams", "redbroker.cli.bench",
-}  # fmt: skip
+    "rich",
+    "redis",
+    "structlog",
+    "confluent_kafka",
+    "redbroker.engine.assembly",
+    "redbroker.machines.streams",
+    "redbroker.cli.bench",
+}
 """Modules whose import needs a large part of the time of a call. The last stands for all other commands."""
 IMPORTS = """
 import atexit, sys, typer

@@ -104,7 +104,8 @@ def names_defined(tree: ast.Module) -> set[str]:
 
 def private_names_of_others(tree: ast.Module, ours: set[str]) -> set[str]:
     """Private names that are imported from a library, follow one of its names, or are not defined by us."""
-    found, foreign = set(), set()
+    found = set()
+    foreign = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             for each in node.names:
@@ -318,7 +319,8 @@ def test_a_script_begins_with_its_contract(path: Path) -> None:
 
 @for_each(SCRIPTS)
 def test_a_script_uses_every_key_and_argument(path: Path) -> None:
-    words, text = contract(path), body(path)
+    words = contract(path)
+    text = body(path)
     names = (
         words["KEYS"] + words.get("OPTIONAL", []) + [argument.partition(":")[0] for argument in words.get("ARGV", [])]
     )

@@ -50,7 +50,9 @@ def test_gauges_are_read_when_scraped() -> None:
 
 def test_bytes_and_connections_are_counted() -> None:
     metrics = Metrics()
-    metrics.bytes_received, metrics.bytes_sent, metrics.connections_refused = 10, 20, 3
+    metrics.bytes_received = 10
+    metrics.bytes_sent = 20
+    metrics.connections_refused = 3
     metrics.closed("idle")
     metrics.closed("idle")
     samples = scraped(metrics)

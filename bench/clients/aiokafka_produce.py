@@ -20,17 +20,20 @@ LINGER_MS = 5
 async def produce(bootstrap: str, records: int, record_bytes: int) -> dict[str, Any]:
     """Run the benchmark; see the module."""
     create_topic(bootstrap, "bulk")
-    value, warm_up = b"x" * record_bytes, max(1_000, records // 100)
+    value = b"x" * record_bytes
+    warm_up = max(1_000, records // 100)
     producer = AIOKafkaProducer(
         bootstrap_servers=bootstrap, acks="all", linger_ms=LINGER_MS, max_batch_size=BATCH_BYTES
     )
     async with producer:
         for count in (warm_up, records):
-            started, cpu = time.perf_counter(), time.process_time()
+            started = time.perf_counter()
+            cpu = time.process_time()
             last = [await producer.send("bulk", value) for _ in range(count)][-1]
             await producer.flush()
             await last
-            seconds, cpu_s = time.perf_counter() - started, time.process_time() - cpu
+            seconds = time.perf_counter() - started
+            cpu_s = time.process_time() - cpu
     return {"records_per_s": records / seconds, "cpu_us": cpu_s / records * 1e6, "served": records + warm_up}
 
 

@@ -15,14 +15,18 @@ from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended
 from redbroker.settings.config import Settings
 
-CALLERS, WARM_UP_SECONDS = 32, 0.5
+CALLERS = 32
+WARM_UP_SECONDS = 0.5
 
 
 async def appends(storage: str, seconds: float, record_bytes: int) -> dict[str, Any]:
     """Run the callers for a warm-up and for the measurement."""
     async with Engine.open(Settings.load(storage_url=storage)) as engine:
-        topic, batch = await engine.topics.create("appends", PARTITIONS), record_batch(b"x" * record_bytes, 1)
-        done, ends, stopping = 0, [0] * PARTITIONS, False
+        topic = await engine.topics.create("appends", PARTITIONS)
+        batch = record_batch(b"x" * record_bytes, 1)
+        done = 0
+        ends = [0] * PARTITIONS
+        stopping = False
 
         async def caller(partition: int) -> None:
             nonlocal done
@@ -36,9 +40,13 @@ async def appends(storage: str, seconds: float, record_bytes: int) -> dict[str, 
 
         tasks = [asyncio.create_task(caller(number % PARTITIONS)) for number in range(CALLERS)]
         await asyncio.sleep(WARM_UP_SECONDS)
-        before, started, cpu = done, time.perf_counter(), time.process_time()
+        before = done
+        started = time.perf_counter()
+        cpu = time.process_time()
         await asyncio.sleep(seconds)
-        counted, window, cpu_s = done - before, time.perf_counter() - started, time.process_time() - cpu
+        counted = done - before
+        window = time.perf_counter() - started
+        cpu_s = time.process_time() - cpu
         stopping = True
         await asyncio.gather(*tasks)
         if sum(ends) != done:

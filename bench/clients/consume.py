@@ -30,7 +30,9 @@ def consume(bootstrap: str, topic: str, records: int, **config: Any) -> dict[str
     first = len(consumer.consume(1, SILENCE_SECONDS_MAX))
     if first == 0:
         raise TimeoutError(f"no record within {SILENCE_SECONDS_MAX:g} s")
-    started, cpu, seen = time.perf_counter(), time.process_time(), first
+    started = time.perf_counter()
+    cpu = time.process_time()
+    seen = first
     while seen < records:
         messages = consumer.consume(min(10_000, records - seen), 0.2)  # it waits until it has so many
         seen += len(messages)
@@ -39,7 +41,8 @@ def consume(bootstrap: str, topic: str, records: int, **config: Any) -> dict[str
         for message in messages[:1]:
             if message.error():
                 raise RuntimeError(str(message.error()))
-    seconds, cpu_s = time.perf_counter() - started, time.process_time() - cpu
+    seconds = time.perf_counter() - started
+    cpu_s = time.process_time() - cpu
     consumer.close()
     return {"records_per_s": (seen - first) / seconds, "cpu_us": cpu_s / seen * 1e6, "served": seen}
 

@@ -15,7 +15,9 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from bench.clients import PARTITIONS, create_topic, percentile, run
 
-TOPIC, WARM_UP, RECORDS_PER_S = "paced", 100, 200
+TOPIC = "paced"
+WARM_UP = 100
+RECORDS_PER_S = 200
 STAMP = struct.Struct(">d")
 
 
@@ -37,10 +39,13 @@ def end_to_end(bootstrap: str, records: int, rate: int = RECORDS_PER_S) -> dict[
     consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": "bench", "enable.auto.commit": False})
     consumer.assign([TopicPartition(TOPIC, partition, 0) for partition in range(PARTITIONS)])
     producer = Producer({"bootstrap.servers": bootstrap, "acks": "all", "linger.ms": 0, "socket.nagle.disable": True})
-    wanted, times_ms = WARM_UP + records, list[float]()
+    wanted = WARM_UP + records
+    times_ms = list[float]()
     receiver = threading.Thread(target=receive, args=(consumer, wanted, times_ms))
     receiver.start()
-    padding, cpu, due = b"x" * (100 - STAMP.size), time.process_time(), time.perf_counter()
+    padding = b"x" * (100 - STAMP.size)
+    cpu = time.process_time()
+    due = time.perf_counter()
     for turn in range(wanted):
         due += 1 / rate
         time.sleep(max(0.0, due - time.perf_counter()))

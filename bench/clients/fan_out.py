@@ -19,7 +19,8 @@ INTERVAL_S = 0.01
 
 def follow(port: int, topic: bytes, until: int) -> list[tuple[int, float]]:
     """Read partition 0 until an offset. Returns each next offset with its time."""
-    offset, seen = 0, list[tuple[int, float]]()
+    offset = 0
+    seen = list[tuple[int, float]]()
     with socket.create_connection(("127.0.0.1", port)) as connection:
         while offset < until:
             connection.sendall(fetch_request(topic, 0, offset))
@@ -33,9 +34,13 @@ def fan_out(
 ) -> dict[str, Any]:
     """Run the benchmark with `records` records per batch; see the module."""
     create_topic(bootstrap, topic)
-    port, id_, error_at = int(bootstrap.rpartition(":")[2]), topic_id(bootstrap, topic), produce_error_at(topic) - 4
+    port = int(bootstrap.rpartition(":")[2])
+    id_ = topic_id(bootstrap, topic)
+    error_at = produce_error_at(topic) - 4
     request = produce_request(topic, 0, record_batch(b"x" * record_bytes, records))
-    batches, sent, cpu = int(seconds / INTERVAL_S), list[float](), time.process_time()
+    batches = int(seconds / INTERVAL_S)
+    sent = list[float]()
+    cpu = time.process_time()
     with ThreadPoolExecutor(consumers) as pool, socket.create_connection(("127.0.0.1", port)) as connection:
         readers = [pool.submit(follow, port, id_, batches * records) for _ in range(consumers)]
         due = time.perf_counter() + 0.1

@@ -38,7 +38,9 @@ async def handlers(storage: str, topic: str, count: int, batch: int | None) -> d
             if number % 10_000 == 0:
                 await producer.flush()
 
-    app, cents, done = RedBroker(storage), dict[int, int](), asyncio.Event()
+    app = RedBroker(storage)
+    cents = dict[int, int]()
+    done = asyncio.Event()
     times: list[tuple[float, float]] = []
 
     def note(order: Order) -> None:

@@ -16,7 +16,9 @@ from typing import Any
 from bench.clients import run
 from redbroker import RedBroker
 
-TURNS, JOBS, AT_ONCE = 30, 10_000, 500
+TURNS = 30
+JOBS = 10_000
+AT_ONCE = 500
 
 
 @dataclass
@@ -29,7 +31,9 @@ class Resize:
 
 async def turn(storage: str, name: str, *, function: bool) -> tuple[float, float]:
     """Send jobs to a new queue, and then handle them. Returns both times."""
-    app, handled, done = RedBroker(storage), list[float](), asyncio.Event()
+    app = RedBroker(storage)
+    handled = list[float]()
+    done = asyncio.Event()
 
     def note() -> None:
         handled.append(time.perf_counter())

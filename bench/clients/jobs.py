@@ -21,7 +21,8 @@ from typing import Any
 from bench.clients import percentile, run
 from bench.servers import cpu_seconds
 
-WARM_UP, RATE = 200, 200
+WARM_UP = 200
+RATE = 200
 JOB_SECONDS_MAX = 120.0
 
 
@@ -80,7 +81,8 @@ def jobs(
             waits = Delays(Path(folder) / "waits")
             send(int(seconds * rate), rate, waits=str(waits.path))
             delays.wait_for(WARM_UP + count + int(seconds * rate), worker)
-            paced, results_ms = delays.ms(WARM_UP + count)[: int(seconds * rate)], waits.ms(0)
+            paced = delays.ms(WARM_UP + count)[: int(seconds * rate)]
+            results_ms = waits.ms(0)
         finally:
             os.killpg(worker.pid, signal.SIGCONT)
             os.killpg(worker.pid, signal.SIGTERM)

@@ -73,9 +73,16 @@ async def wait_for_results(app: RedBroker, send_job: Callable[..., Awaitable[Any
 
 
 async def main(
-    what: str, storage: str, file: str, concurrency: int, count: int = 0, rate: int = 0, own_process: bool = False,
-    results: int = 0, waits: str = "",
-) -> None:  # fmt: skip
+    what: str,
+    storage: str,
+    file: str,
+    concurrency: int,
+    count: int = 0,
+    rate: int = 0,
+    own_process: bool = False,
+    results: int = 0,
+    waits: str = "",
+) -> None:
     """Run one of both."""
     app = RedBroker(storage)
     send_job = declare(app, file, concurrency, own_process)

@@ -17,7 +17,8 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 from bench.clients import run
 from bench.frames import flexible_request, receive
 
-STEPS, PER_TOPIC = (100, 1_000, 5_000), 100
+STEPS = (100, 1_000, 5_000)
+PER_TOPIC = 100
 METADATA = flexible_request(3, 12, b"\0\0\0")  # of all topics
 CREATE_SECONDS_MAX = 60.0
 
@@ -40,7 +41,8 @@ def metadata_ms(port: int, seconds: float) -> float:
     """Repeat the request. Returns the median of the second half of the time."""
     times_ms: list[float] = []
     with socket.create_connection(("127.0.0.1", port)) as connection:
-        warm, ends = time.perf_counter() + seconds / 2, time.perf_counter() + seconds
+        warm = time.perf_counter() + seconds / 2
+        ends = time.perf_counter() + seconds
         while not times_ms or time.perf_counter() < ends:
             time.sleep(0.005)
             began = time.perf_counter()
@@ -53,7 +55,8 @@ def metadata_ms(port: int, seconds: float) -> float:
 
 def many_partitions(bootstrap: str, seconds: float) -> dict[str, Any]:
     """Run the benchmark; see the module."""
-    admin, port = AdminClient({"bootstrap.servers": bootstrap}), int(bootstrap.rpartition(":")[2])
+    admin = AdminClient({"bootstrap.servers": bootstrap})
+    port = int(bootstrap.rpartition(":")[2])
     for before, count in pairwise((0, *STEPS)):
         began = time.perf_counter()
         create(admin, before // PER_TOPIC, count // PER_TOPIC)

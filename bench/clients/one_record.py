@@ -14,7 +14,10 @@ from typing import Any, cast
 from bench.clients import PARTITIONS, create_topic, run
 from bench.frames import produce_error_at, produce_request, record_batch
 
-TOPIC, CONNECTIONS, IN_FLIGHT, WARM_UP_SECONDS = "one-record", 16, 4, 0.5
+TOPIC = "one-record"
+CONNECTIONS = 16
+IN_FLIGHT = 4
+WARM_UP_SECONDS = 0.5
 
 
 class Connection(asyncio.Protocol):
@@ -37,7 +40,9 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.rest:
             data = self.rest + data
-        at, end, answers = 0, len(data), 0
+        at = 0
+        end = len(data)
+        answers = 0
         while end - at >= 4:
             stop = at + 4 + int.from_bytes(data[at : at + 4], "big")
             if stop > end:
@@ -55,15 +60,20 @@ class Connection(asyncio.Protocol):
 async def one_record(bootstrap: str, seconds: float) -> dict[str, Any]:
     """Open the connections, and count responses after a warm-up."""
     create_topic(bootstrap, TOPIC)
-    port, batch, clients = int(bootstrap.rpartition(":")[2]), record_batch(b"x" * 100, 1), []
+    port = int(bootstrap.rpartition(":")[2])
+    batch = record_batch(b"x" * 100, 1)
+    clients = []
     for number in range(CONNECTIONS):
         new = partial(Connection, produce_request(TOPIC, number % PARTITIONS, batch))
         clients.append((await asyncio.get_running_loop().create_connection(new, "127.0.0.1", port))[1])
     await asyncio.sleep(WARM_UP_SECONDS)
-    before, started, cpu = sum(client.answers for client in clients), time.perf_counter(), time.process_time()
+    before = sum(client.answers for client in clients)
+    started = time.perf_counter()
+    cpu = time.process_time()
     await asyncio.sleep(seconds)
     answers = sum(client.answers for client in clients) - before
-    window, cpu_s = time.perf_counter() - started, time.process_time() - cpu
+    window = time.perf_counter() - started
+    cpu_s = time.process_time() - cpu
     failures = [client.failure for client in clients if client.failure]
     if failures or min(client.answers for client in clients) == 0:
         raise RuntimeError(failures[0] if failures else "a connection got no answer")

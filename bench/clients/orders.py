@@ -36,7 +36,8 @@ class Order(NamedTuple):
 def orders(count: int) -> Iterator[Order]:
     """The orders, without those that close the windows."""
     for number in range(count):
-        user, time_ms = f"u{number % USERS:03}", FIRST_MS + number
+        user = f"u{number % USERS:03}"
+        time_ms = FIRST_MS + number
         order = {
             "user": user,
             "amount": number % 90 + 10,

@@ -15,14 +15,20 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from redbroker import RedBroker, outbox_tables
 
-KEYS, PAUSE_S_MAX = 1_000, 0.02
+KEYS = 1_000
+PAUSE_S_MAX = 0.02
 
 
 async def measure(storage: str, database: str, backlog: int, paced: int) -> dict[str, float]:
     """The rate includes the start of the app, but not `add`. The latency includes the commit, with fsync."""
-    app, engine, metadata = RedBroker(storage), create_async_engine(database), sa.MetaData()
-    orders, outbox = app.topic("orders", key=str, value=dict, partitions=4), app.outbox(engine)
-    committed_s, handled_s, done = dict[int, float](), dict[int, float](), asyncio.Semaphore(0)
+    app = RedBroker(storage)
+    engine = create_async_engine(database)
+    metadata = sa.MetaData()
+    orders = app.topic("orders", key=str, value=dict, partitions=4)
+    outbox = app.outbox(engine)
+    committed_s = dict[int, float]()
+    handled_s = dict[int, float]()
+    done = asyncio.Semaphore(0)
 
     @orders.subscribe(group="billing", auto_offset_reset="earliest")
     async def handle(order: dict) -> None:
@@ -40,7 +46,8 @@ async def measure(storage: str, database: str, backlog: int, paced: int) -> dict
     async with engine.begin() as db:
         await db.run_sync(metadata.create_all)
     await commit(*range(backlog))
-    began_s, singles = time.perf_counter(), range(backlog, backlog + paced)
+    began_s = time.perf_counter()
+    singles = range(backlog, backlog + paced)
     async with app:
         await done.acquire()
         rate = backlog / (time.perf_counter() - began_s)

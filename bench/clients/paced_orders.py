@@ -9,12 +9,16 @@ from bench.clients import PARTITIONS, percentile
 from bench.clients.orders import CLOSING, closing_order
 from redbroker import Consumer, Producer, TopicPartition
 
-RATE, WARM_UP, SECONDS_MAX = 100, 20, 60.0
+RATE = 100
+WARM_UP = 20
+SECONDS_MAX = 60.0
 
 
 async def median_ms(storage: str, count: int, offsets: list[int]) -> float:
     """Send orders at a steady rate, with keys that the check ignores. `offsets`: where the results end now."""
-    sent_s, times_ms, value = dict[bytes, float](), list[float](), closing_order().value
+    sent_s = dict[bytes, float]()
+    times_ms = list[float]()
+    value = closing_order().value
 
     async def send(producer: Producer) -> None:
         began = time.perf_counter()

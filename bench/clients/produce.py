@@ -58,9 +58,11 @@ def produce(bootstrap: str, topic: str, records: int, record_bytes: int, **confi
     values = various(record_bytes) if "compression.type" in config else [b"x" * record_bytes]
     warm_up = max(1_000, records // 100)
     send(producer, topic, values, warm_up)
-    started, cpu = time.perf_counter(), time.process_time()
+    started = time.perf_counter()
+    cpu = time.process_time()
     send(producer, topic, values, records)
-    seconds, cpu_s = time.perf_counter() - started, time.process_time() - cpu
+    seconds = time.perf_counter() - started
+    cpu_s = time.process_time() - cpu
     if failures:
         raise RuntimeError(f"{len(failures)} records failed: {failures[0]}")
     return {"records_per_s": records / seconds, "cpu_us": cpu_s / records * 1e6, "served": records + warm_up}

@@ -16,9 +16,13 @@ def serve(bootstrap: str, job: str, **_: Any) -> None:
     """Run until SIGTERM."""
     with tempfile.TemporaryDirectory() as folder:
         app = Application(
-            bootstrap, consumer_group="bench", auto_offset_reset="earliest", processing_guarantee="exactly-once",
-            state_dir=folder, loglevel="WARNING",
-        )  # fmt: skip
+            bootstrap,
+            consumer_group="bench",
+            auto_offset_reset="earliest",
+            processing_guarantee="exactly-once",
+            state_dir=folder,
+            loglevel="WARNING",
+        )
         orders = app.dataframe(app.topic("orders", value_deserializer="json"))
         if job == "map":
             results = orders.apply(lambda order: {"user": order["user"], "cents": order["amount"] * 100})

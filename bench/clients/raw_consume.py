@@ -33,7 +33,9 @@ def read(port: int, topic: bytes, partition: int, seconds: float) -> int:
     """Read a partition from its beginning for some seconds. Returns how many records it has."""
     with socket.create_connection(("127.0.0.1", port)) as connection:
         began = time.perf_counter()
-        ends, offset, records = began + seconds, 0, 0
+        ends = began + seconds
+        offset = 0
+        records = 0
         while time.perf_counter() < ends:
             connection.sendall(fetch_request(topic, partition, offset))
             end, after = fetched(receive(connection), offset)
@@ -45,7 +47,8 @@ def read(port: int, topic: bytes, partition: int, seconds: float) -> int:
 
 def raw_consume(bootstrap: str, topic: str, records: int, seconds: float) -> dict[str, Any]:
     """Run the load with a topic that has `records` records; see the module."""
-    port, id_ = int(bootstrap.rpartition(":")[2]), topic_id(bootstrap, topic)
+    port = int(bootstrap.rpartition(":")[2])
+    id_ = topic_id(bootstrap, topic)
     with ThreadPoolExecutor(PARTITIONS) as pool:
         found = sum(pool.map(lambda partition: read(port, id_, partition, seconds), range(PARTITIONS)))
     if found != records:

@@ -29,7 +29,9 @@ class Order:
 
 async def schemas(storage: str, topic: str, count: int) -> dict[str, Any]:
     """Send all orders, then handle them. The time of handling begins with the first call."""
-    app, done, handled = RedBroker(storage, schema_registry_url="mock://bench"), asyncio.Event(), 0
+    app = RedBroker(storage, schema_registry_url="mock://bench")
+    done = asyncio.Event()
+    handled = 0
     schema = Avro(ORDER) if topic == "avro" else None
     orders = app.topic(topic, key=str, value=Order, value_schema=schema, partitions=PARTITIONS)
     times: dict[str, list[float]] = {"send": [], "handle": []}

@@ -36,13 +36,17 @@ async def read_twice(opened: Callable[[str, str], Any], at: str, topic: str, rec
     """Read all records in both ways, each time with a new consumer."""
     async with asyncio.timeout(SECONDS_MAX), opened(at, topic) as (consumer, getmany):
         await anext(consumer)
-        started, cpu, seen = time.perf_counter(), time.process_time(), 1
+        started = time.perf_counter()
+        cpu = time.process_time()
+        seen = 1
         while seen < records:
             seen += await getmany()
-        many_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu
+        many_s = time.perf_counter() - started
+        cpu_s = time.process_time() - cpu
     async with asyncio.timeout(SECONDS_MAX), opened(at, topic) as (consumer, _):
         await anext(consumer)
-        started, seen = time.perf_counter(), 1
+        started = time.perf_counter()
+        seen = 1
         async for _ in consumer:
             seen += 1
             if seen == records:

@@ -28,7 +28,8 @@ async def send(producer: Producer, value: bytes, records: int) -> None:
 
 async def produce(storage: str, records: int, record_bytes: int) -> dict[str, Any]:
     """Run the benchmark; see the module."""
-    value, warm_up = b"x" * record_bytes, max(1_000, records // 100)
+    value = b"x" * record_bytes
+    warm_up = max(1_000, records // 100)
     async with (
         Connection(storage) as connection,
         Admin(connection) as admin,
@@ -36,9 +37,11 @@ async def produce(storage: str, records: int, record_bytes: int) -> dict[str, An
     ):
         await admin.create_topic("bulk", PARTITIONS)
         await send(producer, value, warm_up)
-        started, cpu = time.perf_counter(), time.process_time()
+        started = time.perf_counter()
+        cpu = time.process_time()
         await send(producer, value, records)
-        seconds, cpu_s = time.perf_counter() - started, time.process_time() - cpu
+        seconds = time.perf_counter() - started
+        cpu_s = time.process_time() - cpu
         stored = sum(each.end for each in (await admin.describe_topic("bulk")).partitions)
     if stored != records + warm_up:
         raise AssertionError(f"{records + warm_up} records sent, {stored} stored")

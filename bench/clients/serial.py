@@ -12,14 +12,17 @@ from confluent_kafka import Producer
 
 from bench.clients import create_topic, percentile, run
 
-TOPIC, WARM_UP = "serial", 300
+TOPIC = "serial"
+WARM_UP = 300
 
 
 def serial(bootstrap: str, records: int) -> dict[str, Any]:
     """Run the benchmark; see the module."""
     create_topic(bootstrap, TOPIC)
     producer = Producer({"bootstrap.servers": bootstrap, "acks": "all", "linger.ms": 0, "socket.nagle.disable": True})
-    value, failures, delivered = b"x" * 100, [], 0
+    value = b"x" * 100
+    failures = []
+    delivered = 0
 
     def acknowledged(error: object, _message: object) -> None:
         nonlocal delivered
@@ -27,7 +30,8 @@ def serial(bootstrap: str, records: int) -> dict[str, Any]:
         if error is not None:
             failures.append(str(error))
 
-    times_ms, cpu = [], time.process_time()
+    times_ms = []
+    cpu = time.process_time()
     for turn in range(WARM_UP + records):
         started = time.perf_counter()
         producer.produce(TOPIC, value, partition=turn & 3, on_delivery=acknowledged)

@@ -72,7 +72,8 @@ class Results:
 
 def streams(command: Sequence[str], records: int, paced: int = 0, **about: Any) -> dict[str, Any]:
     """Run the benchmark; see the module. `about` goes to the application, with `bootstrap` and `job`."""
-    bootstrap, job = about["bootstrap"], about["job"]
+    bootstrap = about["bootstrap"]
+    job = about["job"]
     for topic in ("orders", "results"):
         create_topic(bootstrap, topic)
     results = Results(bootstrap)

@@ -13,20 +13,25 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from bench.clients import create_topic, percentile, run
 
-RECORDS, VALUE, TIMEOUT_S = 100, b"x" * 100, 30
+RECORDS = 100
+VALUE = b"x" * 100
+TIMEOUT_S = 30
 CONFIG = {"linger.ms": 0, "on_delivery": lambda error, message: None}
 """Without delivery reports, `flush` checks only every 10 ms whether all records are stored."""
 
 
 def transactions(bootstrap: str, partitions: int, seconds: float, offsets: bool = False) -> dict[str, Any]:
     """Run the benchmark; see the module. `served` are all transactions."""
-    topic, served = f"transactions-{partitions}", 0
+    topic = f"transactions-{partitions}"
+    served = 0
     create_topic(bootstrap, topic, partitions)
     producer = Producer({**CONFIG, "bootstrap.servers": bootstrap, "transactional.id": topic})
     producer.init_transactions(TIMEOUT_S)
     group = Consumer({"group.id": topic, "log_level": 0}).consumer_group_metadata() if offsets else None
     for _ in ("warm-up", "measurement"):
-        began, cpu, times_ms = time.perf_counter(), time.process_time(), []
+        began = time.perf_counter()
+        cpu = time.process_time()
+        times_ms = []
         while time.perf_counter() - began < seconds:
             producer.begin_transaction()
             for number in range(RECORDS):

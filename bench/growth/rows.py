@@ -191,7 +191,8 @@ async def add_delayed(stage: Stage) -> None:
 
 
 async def delay(stage: Stage, unique: str, delay_ms: int) -> None:
-    batch, due_ms = build_batch(records([b"job"])), int(time.time() * 1000) + delay_ms
+    batch = build_batch(records([b"job"]))
+    due_ms = int(time.time() * 1000) + delay_ms
     await stage.engine.delayed.add(stage.topic(), 0, "g", batch, due_ms, id=new_id(), unique=unique)
 
 
@@ -203,7 +204,8 @@ async def delay_and_cancel(stage: Stage) -> None:
 
 async def finish_job(stage: Stage) -> None:
     """Take one job, and acknowledge it."""
-    engine, topic = stage.engine, stage.topic()
+    engine = stage.engine
+    topic = stage.topic()
     if "reader" not in stage.kept:
         rules = partial(ShareRules, LIMITS)
         stage.kept["reader"] = ShareReader(engine.shares, engine.log, "g", "ann", rules, lambda *_: None, keep=True)
@@ -355,74 +357,135 @@ async def find_time(stage: Stage) -> None:
 
 # --- the table ---------------------------------------------------------------------------------------------------
 
-PRODUCE, FETCH = Row("produce a record", produce), Row("fetch a record", fetch)
-COMMIT, JOIN = Row("commit an offset", commit), Row("join and leave a group", join_and_leave)
+PRODUCE = Row("produce a record", produce)
+FETCH = Row("fetch a record", fetch)
+COMMIT = Row("commit an offset", commit)
+JOIN = Row("join and leave a group", join_and_leave)
 
 THINGS = {
-    "topics": Thing("topics", 500, add_topics, {
-        "produce": PRODUCE,
-        "fetch": FETCH,
-        "metadata": Row("metadata of one", metadata),
-        "create": Row("create and delete one", create_and_delete),
-        "join": JOIN,
-        "list": Row("metadata of all", partial(metadata, whole=True), TIMES),
-    }),
-    "partitions": Thing("partitions of a topic", 500, add_partitions, {
-        "produce": PRODUCE,
-        "fetch": FETCH,
-        "commit": COMMIT,
-        "fetch_all": Row("fetch from all", partial(fetch, whole=True), TIMES),
-        "commit_all": Row("commit the offsets of all", partial(commit, whole=True), TIMES),
-        "assign": Row("assign all to a member", join_and_leave, TIMES),
-    }),
-    "groups": Thing("groups", 1_000, add_groups, {
-        "commit": COMMIT,
-        "join": JOIN,
-        "create": Row("create and delete one", new_group),
-        "describe": Row("describe one", lambda stage: stage.ask("describe_groups", groups=["group-1"])),
-        "topic": Row("create and delete a topic", create_and_delete),
-        "list": Row("list all", lambda stage: stage.ask("list_groups"), TIMES),
-    }),
-    "members": Thing("members of a group", 200, add_members, {
-        "heartbeat": Row("heartbeat", heartbeat),
-        "commit": Row("commit an offset", commit_as_member),
-        "join": Row("one joins and leaves", join_and_leave, TIMES, "each change computes the assignment of all"),
-        "describe": Row("describe all", lambda stage: stage.ask("consumer_group_describe", group_ids=["g"]), TIMES),
-    }),
-    "jobs": Thing("waiting jobs", 10_000, add_jobs, {
-        "finish": Row("send one, and finish one", send_and_finish),
-        "count": Row("count them", count_jobs),
-    }),
-    "running": Thing("running jobs", 190, add_running, {
-        "finish": Row("send one, and finish one", send_and_finish),
-        "count": Row("count those of each member", count_jobs, TIMES),
-    }),
-    "delayed": Thing("delayed jobs", 5_000, add_delayed, {
-        "cancel": Row("send one, and cancel it", delay_and_cancel),
-        "finish": Row("send one that is due, and finish it", due_and_finish),
-        "count": Row("count them", count_jobs),
-    }),
-    "keys": Thing("keys of a task", 10_000, partial(add_records, ["count", "window"], lambda each: b"%d" % each), {
-        "count": Row("count a record", partial(process, "count")),
-        "window": Row("count it in a window", partial(process, "window")),
-        "query": Row("query a key", query),
-    }),
-    "records": Thing("records of a key", 2_000, partial(add_records, ["session", "join", "history"], lambda _: b"0"), {
-        "session": Row("count a record in a session", partial(process, "session")),
-        "join": Row("keep one for a join of streams", partial(process, "join")),
-        "history": Row("keep one in the history of a table", partial(process, "history")),
-    }),
-    "acls": Thing("ACLs", 2_000, add_acls, {
-        "produce": PRODUCE,
-        "decide": Row("check the right for a new name", decide),
-        "add": Row("add one", add_acl),
-        "list": Row("list all", lambda stage: stage.ask("describe_acls", **acl_filter(None)), TIMES),
-    }, WITH_ACLS),
-    "objects": Thing("tiered objects", 100, add_objects, {
-        "read": Row("read one", read_object),
-        "time": Row("find a record by its time", find_time, TIMES, "times can be in any order, as in Kafka's segments"),
-        "copy": Row("copy one more to the bucket", copy_objects),
-    }, None),
-}  # fmt: skip
+    "topics": Thing(
+        "topics",
+        500,
+        add_topics,
+        {
+            "produce": PRODUCE,
+            "fetch": FETCH,
+            "metadata": Row("metadata of one", metadata),
+            "create": Row("create and delete one", create_and_delete),
+            "join": JOIN,
+            "list": Row("metadata of all", partial(metadata, whole=True), TIMES),
+        },
+    ),
+    "partitions": Thing(
+        "partitions of a topic",
+        500,
+        add_partitions,
+        {
+            "produce": PRODUCE,
+            "fetch": FETCH,
+            "commit": COMMIT,
+            "fetch_all": Row("fetch from all", partial(fetch, whole=True), TIMES),
+            "commit_all": Row("commit the offsets of all", partial(commit, whole=True), TIMES),
+            "assign": Row("assign all to a member", join_and_leave, TIMES),
+        },
+    ),
+    "groups": Thing(
+        "groups",
+        1_000,
+        add_groups,
+        {
+            "commit": COMMIT,
+            "join": JOIN,
+            "create": Row("create and delete one", new_group),
+            "describe": Row("describe one", lambda stage: stage.ask("describe_groups", groups=["group-1"])),
+            "topic": Row("create and delete a topic", create_and_delete),
+            "list": Row("list all", lambda stage: stage.ask("list_groups"), TIMES),
+        },
+    ),
+    "members": Thing(
+        "members of a group",
+        200,
+        add_members,
+        {
+            "heartbeat": Row("heartbeat", heartbeat),
+            "commit": Row("commit an offset", commit_as_member),
+            "join": Row("one joins and leaves", join_and_leave, TIMES, "each change computes the assignment of all"),
+            "describe": Row("describe all", lambda stage: stage.ask("consumer_group_describe", group_ids=["g"]), TIMES),
+        },
+    ),
+    "jobs": Thing(
+        "waiting jobs",
+        10_000,
+        add_jobs,
+        {
+            "finish": Row("send one, and finish one", send_and_finish),
+            "count": Row("count them", count_jobs),
+        },
+    ),
+    "running": Thing(
+        "running jobs",
+        190,
+        add_running,
+        {
+            "finish": Row("send one, and finish one", send_and_finish),
+            "count": Row("count those of each member", count_jobs, TIMES),
+        },
+    ),
+    "delayed": Thing(
+        "delayed jobs",
+        5_000,
+        add_delayed,
+        {
+            "cancel": Row("send one, and cancel it", delay_and_cancel),
+            "finish": Row("send one that is due, and finish it", due_and_finish),
+            "count": Row("count them", count_jobs),
+        },
+    ),
+    "keys": Thing(
+        "keys of a task",
+        10_000,
+        partial(add_records, ["count", "window"], lambda each: b"%d" % each),
+        {
+            "count": Row("count a record", partial(process, "count")),
+            "window": Row("count it in a window", partial(process, "window")),
+            "query": Row("query a key", query),
+        },
+    ),
+    "records": Thing(
+        "records of a key",
+        2_000,
+        partial(add_records, ["session", "join", "history"], lambda _: b"0"),
+        {
+            "session": Row("count a record in a session", partial(process, "session")),
+            "join": Row("keep one for a join of streams", partial(process, "join")),
+            "history": Row("keep one in the history of a table", partial(process, "history")),
+        },
+    ),
+    "acls": Thing(
+        "ACLs",
+        2_000,
+        add_acls,
+        {
+            "produce": PRODUCE,
+            "decide": Row("check the right for a new name", decide),
+            "add": Row("add one", add_acl),
+            "list": Row("list all", lambda stage: stage.ask("describe_acls", **acl_filter(None)), TIMES),
+        },
+        WITH_ACLS,
+    ),
+    "objects": Thing(
+        "tiered objects",
+        100,
+        add_objects,
+        {
+            "read": Row("read one", read_object),
+            "time": Row(
+                "find a record by its time", find_time, TIMES, "times can be in any order, as in Kafka's segments"
+            ),
+            "copy": Row("copy one more to the bucket", copy_objects),
+        },
+        None,
+    ),
+}
 ROWS = {f"growth_{name}_{key}": (thing, row) for name, thing in THINGS.items() for key, row in thing.rows.items()}
 """By the name of the measure."""

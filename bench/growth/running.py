@@ -20,7 +20,8 @@ from bench.growth.rows import THINGS, TIMES, Row, Thing
 from bench.growth.stage import Stage, a_stage
 from bench.runs import Sample, Samples, Sizes, Workload
 
-ROUNDS, ATTEMPTS = 9, 3
+ROUNDS = 9
+ATTEMPTS = 3
 ROUND_OPERATIONS_MAX = 10
 ROUND_CPU_S = 0.02
 """After this time, a round ends early."""
@@ -28,7 +29,8 @@ ROUND_CPU_S = 0.02
 
 async def cost_us(stage: Stage, row: Row) -> float:
     """The CPU time of one operation in one round."""
-    began, count = stage.cpu_s(), 0
+    began = stage.cpu_s()
+    count = 0
     while count < ROUND_OPERATIONS_MAX and (not count or stage.cpu_s() - began < ROUND_CPU_S):
         await row.operation(stage)
         count += 1

@@ -77,7 +77,8 @@ def error_in(message: Any) -> int:
 @contextlib.asynccontextmanager
 async def a_stage(storage: Running, size: int, worker: Mapping[str, str] | None) -> AsyncIterator[Stage]:
     """`worker` is the environment of the worker. With None, this process is the worker, and it has a bucket."""
-    url, pids = storage.storage_url, list(storage.pids.values())
+    url = storage.storage_url
+    pids = list(storage.pids.values())
     async with contextlib.AsyncExitStack() as stack:
         if worker is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))  # no waits for the disk

@@ -63,11 +63,15 @@ class Simulation:
     """A cluster, and the steps of one process in it."""
 
     def __init__(self, masters: list[Master], sizes: argparse.Namespace) -> None:
-        self._masters, self._sizes = masters, sizes
+        self._masters = masters
+        self._sizes = sizes
         self._settings = Settings(
-            storage_url=f"redis://127.0.0.1:{masters[0].port}", port=0, http_port=None,
-            worker_timeout_ms=3_600_000, storage_timeout_ms=120_000,
-        )  # fmt: skip
+            storage_url=f"redis://127.0.0.1:{masters[0].port}",
+            port=0,
+            http_port=None,
+            worker_timeout_ms=3_600_000,
+            storage_timeout_ms=120_000,
+        )
         self._keys = MetaKeys(self._settings.key_prefix)
 
     async def fill(self) -> None:
@@ -126,19 +130,22 @@ class Simulation:
         """Idle workers do this, too, but too rarely for `_idle`."""
         sizes = self._sizes
         for name, key, size in (
-            ("groups", self._keys.groups, sizes.groups), ("ids", self._keys.transactional_ids, sizes.ids)
-        ):  # fmt: skip
+            ("groups", self._keys.groups, sizes.groups),
+            ("ids", self._keys.transactional_ids, sizes.ids),
+        ):
             interval_s = max(REFRESH_S * engine.workers.stretch(), whole_list_s(size, sizes.workers) * fmean(SPREAD))
             async with self._step(f"  list of all {name}, per second", engine, per=interval_s, least=2):
                 await engine.storage.call(key, "HGETALL", key)
 
     async def _quotas(self, engine: Engine) -> None:
         """Every worker needs more of one quota than it gets. The others report that once, and never expire."""
-        key, demands = self._keys.demands, {"producer_byte_rate:user": math.inf}
+        key = self._keys.demands
+        demands = {"producer_byte_rate:user": math.inf}
         stored = b"%d %b" % (1000 * (time.time() + 3600), orjson.dumps(demands))
         others = (each.node_id for each in engine.workers.live() if each.node_id != engine.workers.node_id)
         await engine.storage.call(key, "HSET", key, *(word for node_id in others for word in (node_id, stored)))
-        pause_s, count = EXCHANGE_S * engine.workers.stretch(), self._sizes.workers // 2
+        pause_s = EXCHANGE_S * engine.workers.stretch()
+        count = self._sizes.workers // 2
         async with self._step("all share a quota, per second", engine, per=count * pause_s, pause_s=PAUSE_S):
             await engine.storage.call(key, "DEL", self._keys.demand_totals)  # they expire once in so many calls
             for _ in range(count):
@@ -146,9 +153,16 @@ class Simulation:
 
     @contextlib.asynccontextmanager
     async def _step(
-        self, name: str, engine: Engine, *, per: float = 1, replay: bool = True, least: int = REPLAYED,
-        pause_s: float = 0, change: Callable[[Engine, int], Awaitable[object]] | None = None,
-    ) -> AsyncIterator[None]:  # fmt: skip
+        self,
+        name: str,
+        engine: Engine,
+        *,
+        per: float = 1,
+        replay: bool = True,
+        least: int = REPLAYED,
+        pause_s: float = 0,
+        change: Callable[[Engine, int], Awaitable[object]] | None = None,
+    ) -> AsyncIterator[None]:
         """Print what the block costs this process, and what it would cost the masters if all workers did it.
 
         `change` is what another worker does first.
@@ -183,14 +197,17 @@ class Simulation:
         print(ROW.format(name, *cells), flush=True)
 
     def _register(self, engine: Engine, number: int) -> Awaitable[object]:
-        keys, host, listeners = self._keys, f"worker-{number}.invalid", listeners_of(self._settings)
+        keys = self._keys
+        host = f"worker-{number}.invalid"
+        listeners = listeners_of(self._settings)
         names = (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
         described = ([(listeners[0].name, host, 9092)], shared_settings(self._settings, listeners), dict(ANNOUNCED))
         arguments = (host, 9092, "", number, NODES_MAX, *map(orjson.dumps, described))
         return engine.storage.run(script("register_worker"), names, arguments)
 
     def _deregister(self, engine: Engine, number: int) -> Awaitable[object]:
-        keys, address = self._keys, f"worker-{number}.invalid:9092"
+        keys = self._keys
+        address = f"worker-{number}.invalid:9092"
         names = (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
         node_id = next(each.node_id for each in engine.workers.live() if str(each) == address)
         return engine.storage.run(script("deregister_worker"), names, (node_id, number, address))
@@ -229,9 +246,13 @@ def main() -> None:
     """Run each part in a process of its own, so that its memory can be measured."""
     parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
     for name, default in (
-        ("masters", 100), ("workers", 1_000), ("partitions", 100_000), ("groups", 10_000), ("ids", 10_000),
+        ("masters", 100),
+        ("workers", 1_000),
+        ("partitions", 100_000),
+        ("groups", 10_000),
+        ("ids", 10_000),
         ("idle-seconds", 40),
-    ):  # fmt: skip
+    ):
         parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
     sizes = parser.parse_args()
     if min(sizes.masters, sizes.workers - 1, sizes.idle_seconds) < 1:

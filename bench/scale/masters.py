@@ -72,7 +72,8 @@ class Master:
         count = sum(map(len, clients.values()))
         if not count:
             return Load(0, 0, 0)
-        replays, nbytes = math.ceil(least / count), 0
+        replays = math.ceil(least / count)
+        nbytes = 0
         with self._connect() as kept:
             began_s = exact_cpu_seconds(self.server.pid)
             for client, commands in [*clients.items()] * replays:
@@ -104,7 +105,8 @@ class Master:
 def ask(connection: socket.socket, command: bytes) -> int:
     """Send a command, and return the size of its reply."""
     connection.sendall(command)
-    reader, nbytes = hiredis.Reader(), 0
+    reader = hiredis.Reader()
+    nbytes = 0
     while reader.gets() is False:
         reader.feed(received := receive(connection))
         nbytes += len(received)

@@ -44,7 +44,8 @@ def measure(shards: int, workers: int, *, redis_cluster: bool = False) -> None:
         print(f"{shards} shards of 3 copies, a state of {len(quorum.state().to_json())} bytes. CPU time per second:")
         print(f"  without workers: {cpu_times(quorum, lambda: time.sleep(MEASURED_S))}")
         print(f"  with {workers} workers: {cpu_times(quorum, lambda: asyncio.run(ask(quorum, workers)))}")
-        killed, hung = failover_s(quorum, 0, Server.kill), failover_s(quorum, shards - 1, Server.stop)
+        killed = failover_s(quorum, 0, Server.kill)
+        hung = failover_s(quorum, shards - 1, Server.stop)
         print(f"  a master is replaced {killed:.2f} s after it was killed, and {hung:.2f} s after it began to hang")
 
 
@@ -61,7 +62,8 @@ def cpu_times(quorum: Quorum, meanwhile: Callable[[], object]) -> str:
     """What each voter needs per second."""
     leader = int(asyncio.run(newest_status(quorum.settings)).leader.partition(":")[0])
     pids = [voter.process.pid for voter in quorum.voters if voter.process]
-    before, began_s = [exact_cpu_seconds(pid) for pid in pids], time.monotonic()
+    before = [exact_cpu_seconds(pid) for pid in pids]
+    began_s = time.monotonic()
     meanwhile()
     took_s = time.monotonic() - began_s
     used = [f"{1000 * (exact_cpu_seconds(pid) - began) / took_s:.0f}" for pid, began in zip(pids, before, strict=True)]
@@ -70,9 +72,11 @@ def cpu_times(quorum: Quorum, meanwhile: Callable[[], object]) -> str:
 
 async def ask(quorum: Quorum, workers: int) -> None:
     """Read the masters as so many workers do: each once in `metadata_refresh_ms`."""
-    target, pause_s = parse_target(quorum.settings), quorum.settings.metadata_refresh_ms / 1000 / workers
+    target = parse_target(quorum.settings)
+    pause_s = quorum.settings.metadata_refresh_ms / 1000 / workers
     known = [master.address for master in (await discover(target)).masters]
-    asking, began_s = Tasks(), time.monotonic()
+    asking = Tasks()
+    began_s = time.monotonic()
     for number in itertools.takewhile(lambda number: number * pause_s < MEASURED_S, itertools.count()):
         await asyncio.sleep(began_s + number * pause_s - time.monotonic())
         asking.start(discover(target, known))
@@ -81,7 +85,8 @@ async def ask(quorum: Quorum, workers: int) -> None:
 
 def failover_s(quorum: Quorum, shard: int, fail: Callable[[Server], None]) -> float:
     """The time from the failure of a master until one of its replicas is a master."""
-    master, replicas = quorum.master(shard), quorum.replicas(shard)
+    master = quorum.master(shard)
+    replicas = quorum.replicas(shard)
     began_s = time.monotonic()
     fail(master)
     wait_until(lambda: any(each.command("ROLE")[0] == b"master" for each in replicas), what="a new master")

@@ -9,7 +9,8 @@ from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from bench.workloads.remote import url_of
 
-JOBS, JOBS_OF_CELERY = 15_000, 300
+JOBS = 15_000
+JOBS_OF_CELERY = 300
 
 
 def url_for(contender: Contender, running: Running) -> str:
@@ -49,7 +50,8 @@ def orders(job: str, *contenders: str) -> Workload:
 
     Apache Kafka has the same handlers, but the stream of Quix Streams. That commits every 5 s, so it has only a rate.
     """
-    name, stream = f"distance_{job}", job == "count"
+    name = f"distance_{job}"
+    stream = job == "count"
 
     def run(contender: Contender, sizes: Sizes) -> Samples:
         quix = stream and contender.name == FAR_KAFKA
@@ -69,9 +71,16 @@ def distance_jobs(contender: Contender, sizes: Sizes) -> Samples:
     count, concurrency = (JOBS_OF_CELERY, 2) if contender.name == FAR_CELERY else (JOBS, 32)
     with contender.run() if contender.name == FAR_WORKER else contender.storage() as running:
         found, cpu = run_client(
-            "jobs", running, storage=url_for(contender, running), command=application_of(contender, "jobs_redbroker"),
-            count=count, concurrency=concurrency, seconds=sizes.window_seconds / 2, rate=50, results=30,
-        )  # fmt: skip
+            "jobs",
+            running,
+            storage=url_for(contender, running),
+            command=application_of(contender, "jobs_redbroker"),
+            count=count,
+            concurrency=concurrency,
+            seconds=sizes.window_seconds / 2,
+            rate=50,
+            results=30,
+        )
     return {
         "distance_jobs": Sample(found["jobs_per_s"], cpu),
         "distance_jobs_p50": Sample(found["p50_ms"]),

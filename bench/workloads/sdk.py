@@ -9,7 +9,8 @@ from bench.libraries import application_of
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from tests.support.postgres import Postgres
 
-JOBS, JOBS_OF_CELERY = 100_000, 5_000
+JOBS = 100_000
+JOBS_OF_CELERY = 5_000
 
 
 def direct(client: str, contender: Contender, **arguments: Any) -> tuple[dict[str, Any], dict[str, float]]:
@@ -69,7 +70,8 @@ def avro(contender: Contender, sizes: Sizes) -> Samples:
 
 def job_queue(contender: Contender, sizes: Sizes) -> Samples:
     """Jobs that do nothing, as fast as possible and then at a steady rate."""
-    celery, command = contender.name == "celery", application_of(contender, "jobs_redbroker")
+    celery = contender.name == "celery"
+    command = application_of(contender, "jobs_redbroker")
     load = {"count": JOBS_OF_CELERY, "concurrency": 2} if celery else {"count": JOBS, "concurrency": 32}
     found, cpu = direct("jobs", contender, command=command, seconds=2 * sizes.window_seconds, **load)
     return {

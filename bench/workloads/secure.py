@@ -23,13 +23,17 @@ from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import field_of
 from redbroker.settings.config import Settings
 
-TOPIC, USER, PASSWORD = "secure", "bench", "benchmark"
+TOPIC = "secure"
+USER = "bench"
+PASSWORD = "benchmark"
 
 
 @contextlib.contextmanager
 def guarded(protocol: str, storage: Running) -> Iterator[tuple[Running, dict[str, str]]]:
     """Run a worker. Yields it, and the settings for TLS that a client of confluent-kafka needs."""
-    port, client, environment = free_port(), {"security.protocol": protocol}, {"REDBROKER_KEY_PREFIX": protocol}
+    port = free_port()
+    client = {"security.protocol": protocol}
+    environment = {"REDBROKER_KEY_PREFIX": protocol}
     if "SASL" in protocol:
         uvloop.run(add_user(Settings.load(storage_url=storage.storage_url, key_prefix=protocol)))
     with tempfile.TemporaryDirectory() as folder:
@@ -46,7 +50,8 @@ def guarded(protocol: str, storage: Running) -> Iterator[tuple[Running, dict[str
 
 async def add_user(settings: Settings) -> None:
     """Create the user, with all rights on its topic."""
-    principal, mechanism = f"User:{USER}", Mechanism.SCRAM_SHA_512
+    principal = f"User:{USER}"
+    mechanism = Mechanism.SCRAM_SHA_512
     acl = AclBinding(ResourceType.TOPIC, PatternType.PREFIXED, TOPIC, principal, "*", Operation.ALL, Permission.ALLOW)
     async with Engine.open(settings) as engine:
         users = {field_of(mechanism, USER): derive(mechanism, PASSWORD).pack()}

@@ -20,9 +20,13 @@ def main(stack: ExitStack) -> None:
 
     def start(line: str, stdout: int | None = None) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            [sys.executable, "-m", "redbroker", *line.split()], cwd=folder, env=os.environ | variables, text=True,
-            stdout=stdout, start_new_session=True,
-        )  # fmt: skip
+            [sys.executable, "-m", "redbroker", *line.split()],
+            cwd=folder,
+            env=os.environ | variables,
+            text=True,
+            stdout=stdout,
+            start_new_session=True,
+        )
         stack.callback(stack.enter_context(process).terminate)
         return process
 

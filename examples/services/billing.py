@@ -5,10 +5,12 @@ from sqlalchemy import text
 from examples.services.shared import Declined, Paid, Placed, database
 from redbroker import Context, RedBroker
 
-app, engine = RedBroker(), database("invoices", "cents INTEGER")
+app = RedBroker()
+engine = database("invoices", "cents INTEGER")
 orders = app.topic("orders", key=str, value=Placed)
 payments = app.topic("payments", key=str, value=Paid | Declined)
-outbox, inbox = app.outbox(engine), app.inbox(engine)
+outbox = app.outbox(engine)
+inbox = app.inbox(engine)
 
 
 @orders.subscribe(group="billing", dlq="orders.dlq")

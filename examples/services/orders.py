@@ -7,10 +7,12 @@ from sqlalchemy import text
 from examples.services.shared import Declined, Paid, Placed, database
 from redbroker import RedBroker
 
-app, engine = RedBroker(), database("orders", "state TEXT")
+app = RedBroker()
+engine = database("orders", "state TEXT")
 orders = app.topic("orders", key=str, value=Placed)
 payments = app.topic("payments", key=str, value=Paid | Declined)
-customers, outbox = app.queue("customers"), app.outbox(engine)
+customers = app.queue("customers")
+outbox = app.outbox(engine)
 
 
 @customers.function(every="1s")

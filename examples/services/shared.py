@@ -35,7 +35,8 @@ class Declined:
 
 def database(table: str, columns: str) -> Engine:
     """Return an SQLite file with this table, the outbox and the inbox."""
-    engine, tables = create_engine(f"sqlite:///{table}.db"), MetaData()
+    engine = create_engine(f"sqlite:///{table}.db")
+    tables = MetaData()
     outbox_tables(tables)
     with engine.begin() as db:
         tables.create_all(db)

@@ -138,9 +138,13 @@ class Cluster(Protocol):
         """Delete groups without members, and their offsets."""
 
     async def move_offsets(
-        self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None], *,
+        self,
+        name: str,
+        offsets: Mapping[TopicPartition, int],
+        planned: Mapping[TopicPartition, int | None],
+        *,
         share: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Set offsets of a group without members. Those of a `share` group change one after another.
 
         `planned` has the offsets that a person has seen, if any. Over Redis, a script compares them, and this raises

@@ -22,17 +22,24 @@ if TYPE_CHECKING:
 Change = Literal["delete topic", "trim", "configure", "add partitions", "delete group", "seek"]
 END = 2**53
 WORDS = {
-    "jobs": ("Queue", "unfinished job"), "letters": ("Queue", "dead letter"),
-    "retries": ("Group", "unfinished retry record"), "source": ("The stream application", "unread record"),
+    "jobs": ("Queue", "unfinished job"),
+    "letters": ("Queue", "dead letter"),
+    "retries": ("Group", "unfinished retry record"),
+    "source": ("The stream application", "unread record"),
     "internal": ("The stream application", "unread record"),
-}  # fmt: skip
+}
 HIDDEN = "A queue, group or application that you may not see can lose work in {}."
 
 
 async def effects(
-    cluster: Cluster, change: Change, name: str, offsets: Mapping[TopicPartition, int] | None = None, *,
-    emptied: Collection[TopicPartition] = (), after: Topic | None = None,
-) -> list[str]:  # fmt: skip
+    cluster: Cluster,
+    change: Change,
+    name: str,
+    offsets: Mapping[TopicPartition, int] | None = None,
+    *,
+    emptied: Collection[TopicPartition] = (),
+    after: Topic | None = None,
+) -> list[str]:
     """The sentences for a change of the topic or group with this name. An error becomes one, and prevents no change.
 
     `offsets` are those of a trim or seek, and `emptied` its partitions with "end". `after` has the new configs,
@@ -77,7 +84,8 @@ async def work_in(
 async def _of_topic(
     cluster: Cluster, change: Change, name: str, topic: Topic, cut: Mapping[int, int], emptied: Collection[int]
 ) -> AsyncIterator[str]:
-    of_group, before = change in ("seek", "delete group"), {number: (0, to) for number, to in cut.items()}
+    of_group = change in ("seek", "delete group")
+    before = {number: (0, to) for number, to in cut.items()}
     for (kind, owner), work in (await work_in(cluster, topic, before or None)).items():
         if of_group and (kind, owner) == ("source", name):
             yield f"The stream application {name} ignores this: its offsets of {topic.name} are stored with its state."
@@ -86,12 +94,16 @@ async def _of_topic(
         if owner is None:
             yield HIDDEN.format(topic.name)
             continue
-        who, noun, lost, again = f"{WORDS[kind][0]} {owner}", WORDS[kind][1], work["open"], 0
+        who = f"{WORDS[kind][0]} {owner}"
+        noun = WORDS[kind][1]
+        lost = work["open"]
+        again = 0
         if change == "seek":
             rest = await work_in(cluster, topic, {number: (to, END) for number, to in cut.items()})
             again = rest[kind, owner]["done"]
         elif change == "delete group" and not (kind == "jobs" and work["begins_at_end"]):
-            lost, again = 0, work["done"]
+            lost = 0
+            again = work["done"]
         outside = work if change == "delete topic" else {"delayed": 0, "schedules": 0}
         if emptied and kind == "jobs":
             outside = (await work_in(cluster, topic, dict.fromkeys(emptied, (0, 0))))[kind, owner]
@@ -99,7 +111,8 @@ async def _of_topic(
         if lost + delayed:
             yield f"{who} {'skips' if of_group else 'loses'} {_some(lost, delayed, noun, topic)}."
         if outside["delayed"] > delayed:
-            kept, fix = _some(outside["delayed"], 0, "delayed job", topic), f"queue empty {owner}"
+            kept = _some(outside["delayed"], 0, "delayed job", topic)
+            fix = f"queue empty {owner}"
             yield f"{who} keeps {kept}, which Kafka's requests cannot remove. Fix: redbroker {fix}"
         if outside["schedules"]:
             yield f"{who} {'keeps' if cut else 'loses'} {_some(outside['schedules'], 0, 'schedule', topic)}."
@@ -114,11 +127,13 @@ async def _of_topic(
 
 
 async def _of_configs(cluster: Cluster, topic: Topic, after: Topic | None) -> AsyncIterator[str]:
-    is_unknown, after = after is None, after or topic
+    is_unknown = after is None
+    after = after or topic
     (old_ms, old_bytes), (time_ms, nbytes) = (
         (each.retention_ms, each.retention_bytes) if each.deleting else (-1, -1) for each in (topic, after)
     )
-    by_time, by_size = time_ms not in (-1, old_ms), nbytes not in (-1, old_bytes)
+    by_time = time_ms not in (-1, old_ms)
+    by_size = nbytes not in (-1, old_bytes)
     by_key = after.compacted and not topic.compacted
     for (kind, owner), work in (
         await work_in(cluster, topic) if is_unknown or by_time or by_size or by_key else {}

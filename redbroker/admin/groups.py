@@ -139,7 +139,8 @@ async def carry_out(cluster: Cluster, name: str, plan: Collection[Move], *, empt
     Raises `UsageError` if the plan no longer fits: another process has committed an offset, or retention has deleted
     the record. `empties`: the plan is for "end", so a queue also loses its delayed jobs.
     """
-    offsets, planned = targets_of(plan), {TopicPartition(row["topic"], row["partition"]): row["from"] for row in plan}
+    offsets = targets_of(plan)
+    planned = {TopicPartition(row["topic"], row["partition"]): row["from"] for row in plan}
     await _require_movable(cluster, name, offsets)
     try:
         await exact_offsets(cluster, offsets)

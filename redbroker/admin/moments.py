@@ -26,7 +26,8 @@ def moment_ms(word: str, zone: tzinfo | None = None) -> int:
         with suppress(ValueError):
             return _iso_ms(f"{compact[1]}T{compact[2]}", zone)
     if number := re.fullmatch(r"(\d{10,16}|\d{19})(?:\.(\d{1,9}))?", word, re.ASCII):
-        digits, fraction = number[1], number[2] or ""
+        digits = number[1]
+        fraction = number[2] or ""
         return int(digits + f"{fraction:0<3}"[:3]) if len(digits) == 10 else int(digits) // PER_MS.get(len(digits), 1)
     return _iso_ms(word, zone)
 

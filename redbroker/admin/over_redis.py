@@ -46,7 +46,8 @@ class OverRedis(Cluster):
     removes_delayed = True
 
     def __init__(self, engine: Engine, caller: Caller | None = None) -> None:
-        self.engine, self.settings = engine, engine.settings
+        self.engine = engine
+        self.settings = engine.settings
         self.caller = caller or ThisProcess(engine.changes)
 
     @property
@@ -87,7 +88,8 @@ class OverRedis(Cluster):
     async def delete_topic(self, name: str) -> None:
         from redbroker.jobs.removed import end_results, unfinished_ids
 
-        owner, ids = None, list[str]()
+        owner = None
+        ids = list[str]()
         with suppress(KafkaError):  # then they expire later
             if (topic := self.engine.topics.get(name)) and (owner := await queue_with(self.engine, name)):
                 ids = await unfinished_ids(self.engine, topic, owner)
@@ -153,7 +155,8 @@ class OverRedis(Cluster):
     ) -> list[int | KafkaError]:
         """The same for (topic, partition, offset). With the `starts` of one topic, the line says how many are gone."""
         results = [each for some in portions(wanted, TRIMMED_AT_ONCE) for each in await self.engine.log.trim(some)]
-        trimmed, unsure = defaultdict[str, dict[TopicPartition, int]](dict), defaultdict[str, list[Any]](list)
+        trimmed = defaultdict[str, dict[TopicPartition, int]](dict)
+        unsure = defaultdict[str, list[Any]](list)
         for (topic, number, _), result in zip(wanted, results, strict=True):
             if not isinstance(result, KafkaError):
                 trimmed[topic.name][TopicPartition(topic.name, number)] = result
@@ -172,11 +175,14 @@ class OverRedis(Cluster):
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
         from redbroker.jobs.changes import QueueChanges
 
-        total, partitions = 0, sorted(partitions)
+        total = 0
+        partitions = sorted(partitions)
         for name in dict.fromkeys(at.topic for at in partitions):
             if (owner := await queue_with(self.engine, name)) is None or queue not in ("", owner):
                 continue
-            topic, changes, removed = topic_named(self, name), QueueChanges(self.engine, owner), 0
+            topic = topic_named(self, name)
+            changes = QueueChanges(self.engine, owner)
+            removed = 0
             async with self.caller.changing("remove delayed jobs", topic=name) as logged:
                 for number in (at.partition for at in partitions if at.topic == name):
                     enough = removed + await self.engine.delayed.count(topic, number)  # senders may continue
@@ -205,9 +211,13 @@ class OverRedis(Cluster):
         return errors
 
     async def move_offsets(
-        self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None], *,
+        self,
+        name: str,
+        offsets: Mapping[TopicPartition, int],
+        planned: Mapping[TopicPartition, int | None],
+        *,
         share: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         if share:
             wanted = {(topic_named(self, at.topic), at.partition): offset for at, offset in offsets.items()}
             for result in await self.move_share_offsets(name, wanted):
@@ -252,10 +262,12 @@ class OverRedis(Cluster):
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
         from redbroker.jobs.changes import QueueChanges  # it loads pydantic
 
-        exists, configs = await queues.exists(self.engine, queue), self.engine.topics.configs
+        exists = await queues.exists(self.engine, queue)
+        configs = self.engine.topics.configs
         if change == "empty":
             return str(await self._empty(queue)) if exists else "no queue"
-        jobs, is_pause = QueueChanges(self.engine, queue, JOB_CHANGE_S), change == "pause"
+        jobs = QueueChanges(self.engine, queue, JOB_CHANGE_S)
+        is_pause = change == "pause"
         subject = {"job": job} if change in ("cancel", "run") else {}
         async with self.caller.changing(f"{change} {'job' if subject else 'queue'}", queue=queue, **subject) as logged:
             if not exists:  # schedules and delayed jobs stay when its group is deleted
@@ -289,7 +301,8 @@ class OverRedis(Cluster):
 
     async def _forget_queue(self, name: str) -> None:
         """Delete the configs of a queue whose group and topics are gone. Other groups keep theirs, as in Kafka."""
-        engine, configs = self.engine, self.engine.topics.configs
+        engine = self.engine
+        configs = self.engine.topics.configs
         try:
             if configs.is_queue(name) and not isinstance(await engine.groups.get(name), ShareGroup):
                 await engine.topics.reload()

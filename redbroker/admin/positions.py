@@ -124,12 +124,15 @@ async def exact_offsets(cluster: Cluster, places: Mapping[TopicPartition, Place]
     """The offset of each place. One outside of its log raises `PlaceError`."""
     found = dict.fromkeys(places, 0)
     for name in dict.fromkeys(at.topic for at in places):
-        topic, wanted = await find_topic(cluster, name), [at for at in places if at.topic == name]
+        topic = await find_topic(cluster, name)
+        wanted = [at for at in places if at.topic == name]
         for at in wanted:
             if not 0 <= at.partition < topic.partitions:
                 raise PlaceError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, topic.partition_error(at.partition))
         for at, bound in zip(wanted, await cluster.bounds(topic, [at.partition for at in wanted]), strict=True):
-            start, end, place = raised(bound).log_start_offset, raised(bound).high_watermark, places[at]
+            start = raised(bound).log_start_offset
+            end = raised(bound).high_watermark
+            place = places[at]
             found[at] = offset = start if place == "start" else end if place == "end" else place
             if not isinstance(offset, int):
                 wrong = f'{place!r} is no place in {at}. Fix: pass an offset, "start" or "end".'
@@ -144,7 +147,8 @@ async def _last(
 ) -> dict[int, int]:
     """Where the last `count` records begin. `at` is where they would begin without transactions."""
     logs = dict(zip(at, bounds, strict=True))
-    ends, left = {number: log.high_watermark for number, log in logs.items()}, dict(at)
+    ends = {number: log.high_watermark for number, log in logs.items()}
+    left = dict(at)
     for _ in range(STEPS_MAX):
         left = {number: at[number] for number in left if at[number] > logs[number].log_start_offset}
         found = await records_between(cluster, topic, left, ends)

@@ -27,7 +27,8 @@ class Deletion(NamedTuple):
 async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
     """Changes nothing. Raises NON_EMPTY_GROUP while workers run. It also finds the rest of a half deleted queue."""
     await cluster.reload_topics()
-    found, known = await cluster.report("group.offsets", queue), cluster.topics()
+    found = await cluster.report("group.offsets", queue)
+    known = cluster.topics()
     names = [name for name in (dlq_of(queue), *reversed(topic_names(known, queue))) if name in known]
     names = [
         name for name in names if {("jobs", queue), ("letters", queue)} & {*await work_in(cluster, known[name], {})}
@@ -54,7 +55,8 @@ async def plan_emptying(cluster: Cluster, queue: str) -> str:
     """What `empty_queue` would do now."""
     seen = await queue_snapshot(cluster, queue)
     lost = {state: seen[state] for state in ("waiting", "delayed", "retrying")}
-    running, schedules = counted(seen["running"], "running job"), counted(len(seen["schedules"]), "schedule")
+    running = counted(seen["running"], "running job")
+    schedules = counted(len(seen["schedules"]), "schedule")
     return (
         f"Queue {queue} loses {counted(sum(lost.values()), 'unfinished job')}:"
         f" {', '.join(f'{count:,} {state}' for state, count in lost.items())}. It keeps"

@@ -23,7 +23,8 @@ class StoredSecurity(ClusterSecurity):
     """Those in Redis."""
 
     def __init__(self, stored: Security, caller: Caller) -> None:
-        self._stored, self._caller = stored, caller
+        self._stored = stored
+        self._caller = caller
 
     async def change(self, **tables: Fields) -> None:
         """Set and remove fields of `users`, `acls` and `quotas`, all or none. Each has a line in the audit log."""

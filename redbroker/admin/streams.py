@@ -39,7 +39,8 @@ async def delete_application(cluster: OverRedis, name: str) -> None:
 
 async def _delete_state(cluster: OverRedis, application: Application, change: str) -> None:
     """Delete the stores, the internal topics and the offsets."""
-    engine, name = cluster.engine, application.id
+    engine = cluster.engine
+    name = application.id
     await cluster.report("group.require_empty", name)
     await delete_state(engine.storage, engine.settings.key_prefix, name)
     for topic in {each for part in application.parts for each in part.internal if each in cluster.topics()}:

@@ -100,7 +100,8 @@ async def deletion_warnings(cluster: Cluster, name: str) -> list[str]:
 
 async def _applications(cluster: Cluster, name: str) -> list[tuple[str | None, bool]]:
     """The stream applications that read a topic, and whether they have state for it. A hidden one has no id."""
-    found, sees = await cluster.report("topic.applications", name), cluster.caller.sees_group
+    found = await cluster.report("topic.applications", name)
+    sees = cluster.caller.sees_group
     return [(each["id"] if each["id"] and sees(each["id"]) else None, each["has_state"]) for each in found]
 
 
@@ -108,9 +109,14 @@ async def _applications(cluster: Cluster, name: str) -> list[tuple[str | None, b
 
 
 async def create_topic(
-    cluster: Cluster, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *,
-    if_not_exists: bool = False, dry_run: bool = False,
-) -> Topic | None:  # fmt: skip
+    cluster: Cluster,
+    name: str,
+    partitions: int | None,
+    configs: Mapping[str, ConfigValue],
+    *,
+    if_not_exists: bool = False,
+    dry_run: bool = False,
+) -> Topic | None:
     """Create a topic. Times and sizes in `configs` can have units. With `if_not_exists`, None if it exists."""
     try:
         return await cluster.create_topic(name, partitions, without_units(configs), validate_only=dry_run)
@@ -185,9 +191,12 @@ async def plan_trim(
 
 
 async def trim(
-    cluster: Cluster, before: Mapping[TopicPartition, int], *, force: bool = False,
+    cluster: Cluster,
+    before: Mapping[TopicPartition, int],
+    *,
+    force: bool = False,
     emptied: Collection[TopicPartition] = (),
-) -> dict[TopicPartition, int]:  # fmt: skip
+) -> dict[TopicPartition, int]:
     """Delete the records before these offsets. Returns the new log start offsets. A refused call deletes nothing.
 
     Those of the partitions that are `emptied` also lose their delayed jobs.

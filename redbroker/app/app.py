@@ -103,8 +103,12 @@ class RedBroker(StreamSources):
 
         wrap_logging()
         self._host = Host(self, *configure_client(AppConfig, storage, None, settings))
-        self._declared, self._calls, self._sender = self._host.declared, self._host.calls, self._host.declared.sender
-        self.topics, self.queues, self.topology = self._declared.topics, self._declared.queues, self._declared.topology
+        self._declared = self._host.declared
+        self._calls = self._host.calls
+        self._sender = self._host.declared.sender
+        self.topics = self._declared.topics
+        self.queues = self._declared.queues
+        self.topology = self._declared.topology
 
     @property
     def connection(self) -> Connection:
@@ -119,30 +123,51 @@ class RedBroker(StreamSources):
 
     @overload
     def topic(
-        self, name: str, *, key: type[K] = ..., value: type[V] = ...,
-        partitions: int | None = None, configs: Mapping[str, ConfigValue] | None = None,
-        key_serializer: Callable[[K], bytes | None] | None = None, key_deserializer: Callable[[bytes], K] | None = None,
+        self,
+        name: str,
+        *,
+        key: type[K] = ...,
+        value: type[V] = ...,
+        partitions: int | None = None,
+        configs: Mapping[str, ConfigValue] | None = None,
+        key_serializer: Callable[[K], bytes | None] | None = None,
+        key_deserializer: Callable[[bytes], K] | None = None,
         value_serializer: Callable[[V], bytes | None] | None = None,
         value_deserializer: Callable[[bytes], V] | None = None,
-        key_schema: Schema | None = None, value_schema: Schema | None = None,
-    ) -> TypedTopic[K, V]: ...  # fmt: skip
+        key_schema: Schema | None = None,
+        value_schema: Schema | None = None,
+    ) -> TypedTopic[K, V]: ...
     @overload
     def topic(
-        self, name: str, *, key: type[K] = ..., value: TypeForm[V],  # a union; earlier type checkers lack this
-        partitions: int | None = None, configs: Mapping[str, ConfigValue] | None = None,
-        key_serializer: Callable[[K], bytes | None] | None = None, key_deserializer: Callable[[bytes], K] | None = None,
+        self,
+        name: str,
+        *,
+        key: type[K] = ...,
+        value: TypeForm[V],  # a union; earlier type checkers lack this
+        partitions: int | None = None,
+        configs: Mapping[str, ConfigValue] | None = None,
+        key_serializer: Callable[[K], bytes | None] | None = None,
+        key_deserializer: Callable[[bytes], K] | None = None,
         value_serializer: Callable[[V], bytes | None] | None = None,
         value_deserializer: Callable[[bytes], V] | None = None,
-        key_schema: Schema | None = None, value_schema: Schema | None = None,
-    ) -> TypedTopic[K, V]: ...  # fmt: skip
+        key_schema: Schema | None = None,
+        value_schema: Schema | None = None,
+    ) -> TypedTopic[K, V]: ...
     def topic(
-        self, name: str, *, key: type[K] = bytes, value: Any = bytes,  # type: ignore[assignment]
-        partitions: int | None = None, configs: Mapping[str, ConfigValue] | None = None,
-        key_serializer: Callable[[K], bytes | None] | None = None, key_deserializer: Callable[[bytes], K] | None = None,
+        self,
+        name: str,
+        *,
+        key: type[K] = bytes,
+        value: Any = bytes,  # type: ignore[assignment]
+        partitions: int | None = None,
+        configs: Mapping[str, ConfigValue] | None = None,
+        key_serializer: Callable[[K], bytes | None] | None = None,
+        key_deserializer: Callable[[bytes], K] | None = None,
         value_serializer: Callable[[V], bytes | None] | None = None,
         value_deserializer: Callable[[bytes], V] | None = None,
-        key_schema: Schema | None = None, value_schema: Schema | None = None,
-    ) -> TypedTopic[K, V]:  # fmt: skip
+        key_schema: Schema | None = None,
+        value_schema: Schema | None = None,
+    ) -> TypedTopic[K, V]:
         """Declare a topic. If it does not exist, the app creates it at the start, with `partitions` and `configs`.
 
         An existing topic is not changed. If it differs, a warning names the command that changes it.
@@ -157,11 +182,19 @@ class RedBroker(StreamSources):
         return topic
 
     def queue(
-        self, name: str, *, value: type[V] = bytes, lock: Duration = "1m",  # type: ignore[assignment]
-        retry: Retry = RETRY_JOBS, dlq: bool | str | None = True, keep: Duration = "1d",
-        partitions: int | None = None, priorities: bool = False, concurrency: int | None = None,
+        self,
+        name: str,
+        *,
+        value: type[V] = bytes,
+        lock: Duration = "1m",  # type: ignore[assignment]
+        retry: Retry = RETRY_JOBS,
+        dlq: bool | str | None = True,
+        keep: Duration = "1d",
+        partitions: int | None = None,
+        priorities: bool = False,
+        concurrency: int | None = None,
         drain_s: Duration | None = None,
-    ) -> Queue[V]:  # fmt: skip
+    ) -> Queue[V]:
         """Declare a job queue. Its jobs are records of a topic with this name, which the app creates at the start.
 
         value       the type of the jobs' values, as for `topic`. A queue with functions has none
@@ -179,7 +212,8 @@ class RedBroker(StreamSources):
 
         emails = app.queue("emails", value=Email, lock="2m", retry=Retry(attempts=3))
         """
-        lock_ms, keep_ms = in_ms("lock", lock, least_ms=LOCK_MS_MIN), in_ms("keep", keep)
+        lock_ms = in_ms("lock", lock, least_ms=LOCK_MS_MIN)
+        keep_ms = in_ms("keep", keep)
         levels = [
             TypedTopic(self._declared, each, bytes, value, partitions, FOR_WORK)
             for each in (level_names(name) if priorities else [name])
@@ -255,9 +289,15 @@ class RedBroker(StreamSources):
 
     @sends
     async def send(
-        self, topic: str, value: Any, *, key: Any = None, headers: Any = (), partition: int | None = None,
+        self,
+        topic: str,
+        value: Any,
+        *,
+        key: Any = None,
+        headers: Any = (),
+        partition: int | None = None,
         timestamp_ms: int | None = None,
-    ) -> Sent:  # fmt: skip
+    ) -> Sent:
         """Send a record and wait until it is stored. Raises `DeliveryError` if that fails.
 
         Key and value have the types that the app declares for the topic; for other topics they are bytes, text or JSON.
@@ -269,9 +309,15 @@ class RedBroker(StreamSources):
 
     @sends
     async def send_bytes(
-        self, topic: str, value: bytes | None, *, key: bytes | None = None, headers: Any = (),
-        partition: int | None = None, timestamp_ms: int | None = None,
-    ) -> Sent:  # fmt: skip
+        self,
+        topic: str,
+        value: bytes | None,
+        *,
+        key: bytes | None = None,
+        headers: Any = (),
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> Sent:
         """Send a record whose key and value are bytes."""
         return await self._sender.store(topic, value, key, headers, partition, timestamp_ms)
 

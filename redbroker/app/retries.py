@@ -36,7 +36,7 @@ __all__ = [
     "headers_after",
     "history_of",
     "origin_of",
-]  # fmt: skip
+]
 
 Headers = Sequence[tuple[str, bytes | None]]
 PREFIX = "redbroker-"
@@ -70,9 +70,14 @@ class Retry:
     if TYPE_CHECKING:  # the arguments are any durations, and the fields are seconds
 
         def __init__(
-            self, attempts: int = ..., backoff: Literal["exp", "fixed"] = ..., backoff_s: Duration = ...,
-            backoff_max_s: Duration = ..., factor: float = ..., on: tuple[type[Exception], ...] = ...,
-        ) -> None: ...  # fmt: skip
+            self,
+            attempts: int = ...,
+            backoff: Literal["exp", "fixed"] = ...,
+            backoff_s: Duration = ...,
+            backoff_max_s: Duration = ...,
+            factor: float = ...,
+            on: tuple[type[Exception], ...] = ...,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         check_numbers(factor=self.factor)
@@ -131,7 +136,8 @@ def history_of(record: ConsumerRecord) -> History:
         topic, *numbers = found.get(PREFIX + "origin", b"").decode(errors="replace").split("/")
         if len(numbers) == 3 and all(word.isascii() and word.isdigit() for word in numbers):
             partition, offset, timestamp_ms = (_number(word.encode()) for word in numbers)
-            due_ms, group = _number(found.get(PREFIX + "due-ms")), found.get(PREFIX + "group", b"")
+            due_ms = _number(found.get(PREFIX + "due-ms"))
+            group = found.get(PREFIX + "group", b"")
             return History(attempts, due_ms, topic, partition, offset, timestamp_ms, group.decode(errors="replace"))
     return History(0, 0, record.topic, record.partition, record.offset, max(0, record.timestamp_ms))
 

@@ -27,7 +27,9 @@ class Backoff:
     """
 
     def __init__(self, first_s: float, most_s: float | None = None, *, jitter: tuple[float, float] = (1, 1)) -> None:
-        self._first_s, self._most_s, self._jitter = first_s, first_s if most_s is None else most_s, jitter
+        self._first_s = first_s
+        self._most_s = first_s if most_s is None else most_s
+        self._jitter = jitter
         self.failures = 0
 
     def next_s(self) -> float:
@@ -41,9 +43,12 @@ class Backoff:
         await asyncio.sleep(self.next_s())
 
     async def retry(
-        self, call: Callable[[], Awaitable[T]], again: Callable[[KafkaError], bool] = lambda error: error.retriable,
-        *, within_s: float = math.inf,
-    ) -> T:  # fmt: skip
+        self,
+        call: Callable[[], Awaitable[T]],
+        again: Callable[[KafkaError], bool] = lambda error: error.retriable,
+        *,
+        within_s: float = math.inf,
+    ) -> T:
         """Return the result of `call`. After a KafkaError, call it again if `again` returns True.
 
         Raises the last error if the next attempt would begin after `within_s`. It does not cancel an attempt.

@@ -85,8 +85,13 @@ MOVED: Mapping[str, str] = {
 """Where modules with public names or a logger were in 0.7.0. Programs import from there, and filter logs by it."""
 
 GONE = (
-    "client.app", "client.app.queues", "client.consumer_config", "client.context", "client.delivery", "client.retries",
-)  # fmt: skip
+    "client.app",
+    "client.app.queues",
+    "client.consumer_config",
+    "client.context",
+    "client.delivery",
+    "client.retries",
+)
 """Other modules and packages from which programs could import the public names."""
 
 

@@ -202,10 +202,12 @@ RETRIABLE: frozenset[ErrorCode] = frozenset(
 
 UNCONFIRMED = frozenset(
     {
-        ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.REQUEST_TIMED_OUT, ErrorCode.COORDINATOR_NOT_AVAILABLE,
+        ErrorCode.NOT_LEADER_OR_FOLLOWER,
+        ErrorCode.REQUEST_TIMED_OUT,
+        ErrorCode.COORDINATOR_NOT_AVAILABLE,
         ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
     }
-)  # fmt: skip
+)
 
 
 MESSAGES: Mapping[ErrorCode, str] = {

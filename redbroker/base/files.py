@@ -14,7 +14,8 @@ class FileChanges:
 
     def found(self) -> bool:
         """Return True if a file was written, replaced or removed since the last call."""
-        before, self._versions = self._versions, [_version(file) for file in self._files]
+        before = self._versions
+        self._versions = [_version(file) for file in self._files]
         return before != self._versions
 
 

@@ -28,7 +28,8 @@ class StderrHandler(logging.Handler):
 
     def __init__(self, form: str) -> None:
         super().__init__()
-        self.form, self.formatter = form, _formatter(form)
+        self.form = form
+        self.formatter = _formatter(form)
 
     def format(self, record: logging.LogRecord) -> str:
         if record.name == "redbroker.audit":  # always JSON
@@ -81,7 +82,8 @@ def _escape(record: logging.LogRecord) -> None:
         if shown != parts:
             record.exc_text = "".join(shown)[:-1]
     if not (message := record.getMessage()).isprintable():
-        record.msg, record.args = printable(message), ()
+        record.msg = printable(message)
+        record.args = ()
 
 
 def json_for(stream: TextIO, text: str) -> str:

@@ -14,7 +14,8 @@ def open_port(host: str, port: int, backlog: int | None = None, *, shared: bool 
     """Listen on an address. Raises OSError. `shared`: another socket has this port, so `::` leaves IPv4 to it."""
     both = is_everywhere(host) and not shared
     if both and not socket.has_dualstack_ipv6():  # a machine without IPv6
-        host, both = "", False
+        host = ""
+        both = False
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     return socket.create_server((host, port), family=family, backlog=backlog, dualstack_ipv6=both)
 

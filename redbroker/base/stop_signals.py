@@ -37,7 +37,8 @@ def stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    loop, first_s = asyncio.get_running_loop(), 0.0
+    loop = asyncio.get_running_loop()
+    first_s = 0.0
 
     def received(number: int, _: Any) -> None:
         nonlocal first_s

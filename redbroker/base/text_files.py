@@ -34,7 +34,9 @@ def without_quotes(value: str) -> str:
 def env_value(value: str) -> str:
     """Return the value of a line in an `.env` file: some programs pass on its quotes, comment and line end."""
     value = value.strip()
-    bare, (login, at, rest) = without_quotes(value), value.rpartition("@")  # a password can contain " # "
+    # a password can contain " # "
+    bare = without_quotes(value)
+    login, at, rest = value.rpartition("@")
     return bare if bare != value else without_quotes(login + at + re.split(r"\s#\s", rest)[0].rstrip())
 
 

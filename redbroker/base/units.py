@@ -26,10 +26,19 @@ MS = _by_name(
 )
 BYTES = _by_name(
     {
-        "b byte bytes": 1, "k kb": 10**3, "m M mb": 10**6, "g gb": 10**9, "t tb": 10**12, "p pb": 10**15,
-        "ki kib": 1 << 10, "mi mib": 1 << 20, "gi gib": 1 << 30, "ti tib": 1 << 40, "pi pib": 1 << 50,
+        "b byte bytes": 1,
+        "k kb": 10**3,
+        "m M mb": 10**6,
+        "g gb": 10**9,
+        "t tb": 10**12,
+        "p pb": 10**15,
+        "ki kib": 1 << 10,
+        "mi mib": 1 << 20,
+        "gi gib": 1 << 30,
+        "ti tib": 1 << 40,
+        "pi pib": 1 << 50,
     }
-)  # fmt: skip
+)
 PART = r"(\d{1,18}(?:\.\d{1,9})?)\s?([A-Za-z]{1,12})"
 UNCLEAR = re.compile("M|[KMGTP]b")
 """Units whose case matters: M could be months, and Mb are megabits."""

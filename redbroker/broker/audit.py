@@ -78,7 +78,8 @@ class Audit:
 
     def __init__(self, stored: StoredAudit | None = None, *, allowed: bool = False) -> None:
         log.setLevel(log.level or logging.INFO)  # the setting log_level does not hide these lines
-        self._stored, self.allowed = stored, allowed
+        self._stored = stored
+        self.allowed = allowed
         self.counts = dict.fromkeys(Event, 0)
         self._repeated: dict[tuple[tuple[str, str], ...], tuple[int, dict[str, str]]] = {}  # since the last flush
         self._lines, self._lines_of = 0, Counter[str]()  # without changes; by `Session.holder`
@@ -181,7 +182,8 @@ class Audit:
         self._repeated.clear()
         self._lines_of.clear()
         self._changes_of.clear()
-        self._lines = self._omitted = 0
+        self._lines = 0
+        self._omitted = 0
 
     def write_metrics(self, text: Text) -> None:
         """Append the metrics."""
@@ -217,9 +219,12 @@ def line_of_command(change: list[Any]) -> Line:
     """Return how a command has changed users, ACLs or quotas; see `Security.take_changes`."""
     author, table, field, value, time_ms, *_ = *change, "", "", ""  # older versions have less, newer ones may add more
     if isinstance(table, int):  # `field` is the time
-        details, count, time_ms = {"change": "other fields, which are omitted"}, table, field
+        details = {"change": "other fields, which are omitted"}
+        count = table
+        time_ms = field
     else:
-        details, count = described(table, field, value), 1
+        details = described(table, field, value)
+        count = 1
     fields = {"event": Event.CHANGED, "author": author, "api": "command", **shortened(details)}
     return Line(time_of(time_ms), count, fields)
 

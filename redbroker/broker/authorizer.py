@@ -70,7 +70,8 @@ class AclAuthorizer(Authorizer):
         self._reload()
 
     def allows(self, session: Session, right: Right, name: str) -> bool:
-        principal, host = session.principal, session.host
+        principal = session.principal
+        host = session.host
         key = principal, host, right, name
         if key in self._allowed:
             return True
@@ -83,7 +84,8 @@ class AclAuthorizer(Authorizer):
         return True
 
     def allows_any(self, session: Session, right: Right) -> bool:
-        principal, host = session.principal, session.host
+        principal = session.principal
+        host = session.host
         return principal in self._super_users or self.rules.allows_any(
             principal, host, right.operation, right.resource_type
         )
@@ -112,7 +114,8 @@ class AclAuthorizer(Authorizer):
 
     def _reload(self) -> None:
         """Use the current ACLs. Consumer groups then match their patterns again."""
-        security, known = self._engine.security, self._acls
+        security = self._engine.security
+        known = self._acls
         changed = security.changed_acls
         if changed is None or security.reloads != self._reloads + 1:
             changed = known.keys() ^ security.acls.keys()

@@ -33,20 +33,27 @@ JOIN_BYTES = 32_768
 """Smaller segments are joined, because the socket sends one large segment faster than many small ones."""
 DENIED = frozenset(
     {
-        ErrorCode.CLUSTER_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED,
-        ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+        ErrorCode.CLUSTER_AUTHORIZATION_FAILED,
+        ErrorCode.GROUP_AUTHORIZATION_FAILED,
+        ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+        ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
     }
-)  # fmt: skip
+)
 CONTROL_BYTES_MAX = 2_097_152
 """The default for the largest frame without records."""
 
 
 COORDINATOR_APIS = frozenset(
     {
-        "JoinGroup", "SyncGroup", "ConsumerGroupHeartbeat",
-        "AddPartitionsToTxn", "AddOffsetsToTxn", "TxnOffsetCommit", "EndTxn",
+        "JoinGroup",
+        "SyncGroup",
+        "ConsumerGroupHeartbeat",
+        "AddPartitionsToTxn",
+        "AddOffsetsToTxn",
+        "TxnOffsetCommit",
+        "EndTxn",
     }
-)  # fmt: skip
+)
 """Clients repeat these at once after NOT_COORDINATOR. Others are served: an OffsetCommit can be the last request of a
 client, and producers without transactions send InitProducerId to any worker. librdkafka repeats a Heartbeat only after
 its interval, so a short session would end."""
@@ -61,9 +68,18 @@ class Request:
     """
 
     __slots__ = (
-        "api", "body", "client_id", "closes", "codec", "correlation_id", "error", "large", "opened", "throttle_ms",
+        "api",
+        "body",
+        "client_id",
+        "closes",
+        "codec",
+        "correlation_id",
+        "error",
+        "large",
+        "opened",
+        "throttle_ms",
         "version",
-    )  # fmt: skip
+    )
 
     def __init__(
         self, api: Api, codec: Codec, version: int, correlation_id: int, client_id: str | None, body: Any
@@ -76,7 +92,8 @@ class Request:
         self.body = body
         self.error: KafkaError | None = None
         self.opened: Any = None
-        self.closes = self.large = False
+        self.closes = False
+        self.large = False
         self.throttle_ms = 0  # the worker stops reading from the client for this time after the response
 
 
@@ -150,7 +167,8 @@ async def respond(
             segments = encode(request, response)
         code = first_error(response, api.error_fields) if ctx.error_code is None else ctx.error_code
     except KafkaError as error:
-        key, what = (session.holder, api.name, error.code), description(request, session)
+        key = (session.holder, api.name, error.code)
+        what = description(request, session)
         broker.failed_log.add(key, logging.INFO, "%s failed: %s", what, error)
         code = error.code
         if request.large:
@@ -163,7 +181,8 @@ async def respond(
         log.exception("%s failed unexpectedly: %r", description(request, session), unexpected)
         code = ErrorCode.UNKNOWN_SERVER_ERROR
         segments = encode_error(request, KafkaError(code, "The server failed unexpectedly. See its log."))
-    request.throttle_ms, request.closes = ctx.throttle_ms, ctx.closes
+    request.throttle_ms = ctx.throttle_ms
+    request.closes = ctx.closes
     broker.metrics.api(api.name).done(code, perf_counter() - started_s)
     return segments
 

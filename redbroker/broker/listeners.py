@@ -159,7 +159,8 @@ def parse_listener(text: str) -> Listener:
     if protocol not in PROTOCOLS:
         raise SettingsError(f"listeners: {protocol} is no protocol; fix: use one of {', '.join(PROTOCOLS)}.")
     options = dict(option.partition("=")[::2] for option in (parts["options"] or "").split(",") if option)
-    advertise, client_auth = options.pop("advertise", None), options.pop("client_auth", "none")
+    advertise = options.pop("advertise", None)
+    client_auth = options.pop("client_auth", "none")
     if options:
         raise SettingsError(f"listeners: {min(options)} is no option of a listener; fix: use advertise or client_auth.")
     if client_auth not in CLIENT_AUTH:

@@ -10,7 +10,8 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 CGROUP_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")  # version 2, version 1
-RECENT_SHARE, RECENT_BYTES_MAX = 16, 1 << 30
+RECENT_SHARE = 16
+RECENT_BYTES_MAX = 1 << 30
 
 
 def memory_limit() -> int:

@@ -65,7 +65,8 @@ PAUSE_S_MIN = 0.05
 """Clients need not pause for less, because some log each pause. What they have used more is part of the next pause."""
 BALANCES_MAX = 10_000
 """Users and client ids with their own balance. Any others share one, so that new client ids cannot evade a quota."""
-SHARED_MAX, SMALL_SHARE = 1_000, 0.03
+SHARED_MAX = 1_000
+SMALL_SHARE = 0.03
 """A worker stores the demands of at most so many quotas, and none below this share of a quota."""
 UNREPORTED_SHARE = 0.3
 """All demands that are too small to be stored are together at most this share of a quota."""
@@ -90,7 +91,9 @@ class Quotas:
         self.active = False
         self.paused_s: dict[str, float] = {}
         """The throttle times that clients received, by type of quota."""
-        self._engine, self._settings, self._keys = engine, settings, MetaKeys(settings.key_prefix)
+        self._engine = engine
+        self._settings = settings
+        self._keys = MetaKeys(settings.key_prefix)
         self._table = QuotaTable({})
         self._balances: dict[str, Allowance] = {}  # by type of quota, and user or client id
         self._found: dict[tuple[str, str, str], Allowance | None] = {}  # by type, principal and client id
@@ -177,7 +180,8 @@ class Quotas:
         limit = self._table.connections(ip) if CONNECTIONS in self._table.keys else None
         if limit is None:
             return True
-        balance, now_s = self._balance(CONNECTIONS, limit), monotonic()
+        balance = self._balance(CONNECTIONS, limit)
+        now_s = monotonic()
         if balance.pause_s(now_s):
             message = "A connection from %s is closed, because its quota is %g new ones per second. fix: %s."
             fix = f"redbroker quota set --ip {ip} --connections NUMBER"
@@ -189,9 +193,10 @@ class Quotas:
     def write(self, text: Text) -> None:
         """Append the metrics."""
         text.counter(
-            "redbroker_throttle_seconds_total", "Throttle times that clients received, by type of quota.",
+            "redbroker_throttle_seconds_total",
+            "Throttle times that clients received, by type of quota.",
             [(labelled(quota=key), seconds) for key, seconds in list(self.paused_s.items())],
-        )  # fmt: skip
+        )
 
     # --- other workers ----------------------------------------------------------------------------------------
 
@@ -294,7 +299,8 @@ class Timed(Awaitable[T]):
 
     def __await__(self) -> Generator[Any, Any, T]:
         steps = self._handling.__await__()
-        step, value = steps.send, None
+        step = steps.send
+        value = None
         while True:
             began_s = perf_counter()
             try:
@@ -304,9 +310,11 @@ class Timed(Awaitable[T]):
             finally:
                 self.seconds += perf_counter() - began_s
             try:
-                value, step = (yield waiting), steps.send
+                value = yield waiting
+                step = steps.send
             except BaseException as error:
-                value, step = error, steps.throw
+                value = error
+                step = steps.throw
 
 
 def batch_bytes(produced: Any) -> int:

@@ -57,10 +57,29 @@ class Broker:
     """
 
     __slots__ = (
-        "_delayed", "audit", "authorizer", "budget", "client_certificates", "closed_log", "copies", "draining",
-        "encoded_topics", "engine", "failed_log", "fetch_sessions", "following", "leader_epochs", "leaving", "logins",
-        "metrics", "quotas", "reading", "settings", "share_sessions", "turns",
-    )  # fmt: skip
+        "_delayed",
+        "audit",
+        "authorizer",
+        "budget",
+        "client_certificates",
+        "closed_log",
+        "copies",
+        "draining",
+        "encoded_topics",
+        "engine",
+        "failed_log",
+        "fetch_sessions",
+        "following",
+        "leader_epochs",
+        "leaving",
+        "logins",
+        "metrics",
+        "quotas",
+        "reading",
+        "settings",
+        "share_sessions",
+        "turns",
+    )
 
     def __init__(
         self, engine: Engine, settings: Settings, fetch_sessions: FetchSessions, authorizer: Authorizer
@@ -141,14 +160,34 @@ class RequestContext(Caller):
     """
 
     __slots__ = (
-        "_acls", "_explained", "_required", "api", "broker", "client_id", "closes", "connection", "engine",
-        "error_code", "login", "opened", "session", "settings", "throttle_ms", "version",
-    )  # fmt: skip
+        "_acls",
+        "_explained",
+        "_required",
+        "api",
+        "broker",
+        "client_id",
+        "closes",
+        "connection",
+        "engine",
+        "error_code",
+        "login",
+        "opened",
+        "session",
+        "settings",
+        "throttle_ms",
+        "version",
+    )
 
     def __init__(
-        self, broker: Broker, api: str, version: int, client_id: str | None, session: Session,
-        connection: ConnectionState, login: Login | None,
-    ) -> None:  # fmt: skip
+        self,
+        broker: Broker,
+        api: str,
+        version: int,
+        client_id: str | None,
+        session: Session,
+        connection: ConnectionState,
+        login: Login | None,
+    ) -> None:
         self.broker = broker
         self.engine = broker.engine
         self.settings = broker.settings

@@ -88,8 +88,9 @@ class Server:
             self.certificates = certificates = Certificates(settings, encrypted)
             engine.workers.certificate_ends_s = lambda: certificates.ends_s
             self.metrics.gauges["redbroker_tls_certificate_expiry_timestamp_seconds"] = (
-                "When the TLS certificate expires, in Unix time.", lambda: certificates.ends_s,
-            )  # fmt: skip
+                "When the TLS certificate expires, in Unix time.",
+                lambda: certificates.ends_s,
+            )
         if any(listener.client_auth != "none" for listener in self.listeners):
             from redbroker.broker.logins.client_certificates import (
                 ClientCertificates,  # a slow import, which few workers need
@@ -153,7 +154,8 @@ class Server:
         if self._stopping:
             await self._drained.wait()
             return
-        self._stopping, timeout_s = True, self.settings.drain_ms / 1_000
+        timeout_s = self.settings.drain_ms / 1_000
+        self._stopping = True
         others = False
         with anyio.move_on_after(timeout_s):
             others = await self._deregister()
@@ -207,7 +209,8 @@ class Server:
             context = self.certificates.context(listener)
             return TlsTransport(listener.name, context, self._encrypted, self.handshakes, connection)
 
-        loop, accept = asyncio.get_running_loop(), tls_transport if listener.tls else connection
+        loop = asyncio.get_running_loop()
+        accept = tls_transport if listener.tls else connection
         create = functools.partial(loop.create_server, accept, backlog=BACKLOG, start_serving=False)
         if is_everywhere(listener.host) and not listener.shares_port(self.listeners):  # else it is only for IPv6
             accepting = await create(sock=open_port(listener.host, listener.port))
@@ -237,7 +240,8 @@ class Server:
                 HttpServer,  # a slow import, which a worker without HTTP port does not need
             )
 
-            listener, tls = self._http_listener, None
+            listener = self._http_listener
+            tls = None
             if listener.tls and self.certificates is not None:
                 tls = functools.partial(self.certificates.context, listener)
             self.http = HttpServer(self.broker, self.health, self.exporter.text, tls, self._console)
@@ -333,7 +337,8 @@ class Server:
 
         If memory is short, a frame must be complete within this time. It is not enough that bytes arrive.
         """
-        idle_s, stalled_s = self.settings.idle_connection_ms / 1_000, self.settings.stalled_connection_ms / 1_000
+        idle_s = self.settings.idle_connection_ms / 1_000
+        stalled_s = self.settings.stalled_connection_ms / 1_000
         short = self.budget.crowded or self.budget.full
         for connection in list(self.connections):
             if connection.stalled_s(now_s) > stalled_s or (short and connection.unfinished_s(now_s) > stalled_s):

@@ -16,9 +16,14 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 SHARED = (
-    "super_users", "allow_everyone_if_no_acl_found", "tls_principal_mapping_rules", "sasl_secrets_without_tls",
-    "oauth_issuer", "oauth_audience", "oauth_principal_claim",
-)  # fmt: skip
+    "super_users",
+    "allow_everyone_if_no_acl_found",
+    "tls_principal_mapping_rules",
+    "sasl_secrets_without_tls",
+    "oauth_issuer",
+    "oauth_audience",
+    "oauth_principal_claim",
+)
 
 
 def shared_settings(settings: Settings, listeners: Iterable[Listener]) -> dict[str, str]:

@@ -73,7 +73,8 @@ async def measure(
             advance(count)
     rows = [_rate("append, batched", records, record_bytes, time.perf_counter() - began, output)]
 
-    cluster, partitions = OverRedis(engine), range(topic.partitions)
+    cluster = OverRedis(engine)
+    partitions = range(topic.partitions)
     ends = await resolve(cluster, topic, Position("end"), partitions)
     reader = Reader(cluster, topic, dict.fromkeys(partitions, 0), ends)
     began = time.perf_counter()

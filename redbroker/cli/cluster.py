@@ -25,7 +25,8 @@ app = typer.Typer(no_args_is_help=True, help="Set the rules of the cluster. Crea
 app.command("adopt")(adopt.command)
 app.command("config")(config.of_cluster)
 
-REDIS_PORT, VOTER_PORT = 6379, 6400
+REDIS_PORT = 6379
+VOTER_PORT = 6400
 
 Shard = Annotated[int, typer.Argument(metavar="SHARD", min=0, help="Its number in `redbroker cluster status`.")]
 Copy = Annotated[str, typer.Argument(metavar="HOST:PORT", help="The address of the Redis server.")]
@@ -36,7 +37,8 @@ def address(text: str, port: int) -> str:
     """`host` or `host:port` as `host:port`. Raises `UsageError`."""
     host, colon, number = text.strip().rpartition(":")
     if not colon:
-        host, number = text.strip(), str(port)
+        host = text.strip()
+        number = str(port)
     if not number.isdigit() or not 0 < int(number) < 65_536 or re.search(r"[/\s]|^[^\[]*:|^\d*$", host):
         raise UsageError(f"{text!r} is no address; write HOST:PORT")
     return f"{host}:{number}"
@@ -138,7 +140,8 @@ def add_copy(
     """Add an empty Redis server to a shard. It receives all data, and is then in sync."""
     from redbroker.engine.quorum.copy_changes import add_copy
 
-    name, settings = address(copy, REDIS_PORT), settings_for(storage)
+    name = address(copy, REDIS_PORT)
+    settings = settings_for(storage)
     run(add_copy(settings, shard, name, overwrite=overwrite))
     log_change(settings, "add copy", shard=shard, copy=name)
     print(f"{name} is a copy of shard {shard}, and receives the data now; see: redbroker cluster status --watch")
@@ -149,7 +152,8 @@ def remove_copy(shard: Shard, copy: Copy, storage: StorageOption = None) -> None
     """Remove a copy from a shard. Its server may be stopped when the command ends."""
     from redbroker.engine.quorum.copy_changes import remove_copy
 
-    name, settings = address(copy, REDIS_PORT), settings_for(storage)
+    name = address(copy, REDIS_PORT)
+    settings = settings_for(storage)
     run(remove_copy(settings, shard, name))
     log_change(settings, "remove copy", shard=shard, copy=name)
     print(f"{name} is no longer a copy of shard {shard}; its server may be stopped")
@@ -160,7 +164,8 @@ def lead(shard: Shard, copy: Copy, storage: StorageOption = None) -> None:
     """Make a copy the master, for example before maintenance of the present one. No write is lost or rejected."""
     from redbroker.engine.quorum.copy_changes import lead
 
-    name, settings = address(copy, REDIS_PORT), settings_for(storage)
+    name = address(copy, REDIS_PORT)
+    settings = settings_for(storage)
     run(lead(settings, shard, name))
     log_change(settings, "select master", shard=shard, copy=name)
     print(f"{name} is the master of shard {shard}")
@@ -177,7 +182,8 @@ def elect(
     """Make a copy the master that is not in sync. Only if no copy in sync will ever be back."""
     from redbroker.engine.quorum.copy_changes import check_lost, elect
 
-    name, settings = address(copy, REDIS_PORT), settings_for(storage)
+    name = address(copy, REDIS_PORT)
+    settings = settings_for(storage)
     found, _ = run(check_lost(settings, shard, name))
     others = ", ".join(copy for copy in found.in_sync if copy != name) or "it"
     loss = f"{name} may lack acknowledged writes that {others} had, and they are lost then"
@@ -210,7 +216,8 @@ def add_voter(voter: Voter, storage: StorageOption = None) -> None:
     """Add a running voter."""
     from redbroker.engine.quorum.voter_changes import add_voter
 
-    name, settings = address(voter, VOTER_PORT), settings_for(storage)
+    name = address(voter, VOTER_PORT)
+    settings = settings_for(storage)
     state = run(add_voter(settings, name))
     log_change(settings, "add voter", voter=name)
     print(f"{name} is a voter")
@@ -222,7 +229,8 @@ def remove_voter(voter: Voter, storage: StorageOption = None) -> None:
     """Remove a voter, also one that is lost."""
     from redbroker.engine.quorum.voter_changes import remove_voter
 
-    name, settings = address(voter, VOTER_PORT), settings_for(storage)
+    name = address(voter, VOTER_PORT)
+    settings = settings_for(storage)
     state = run(remove_voter(settings, name))
     log_change(settings, "remove voter", voter=name)
     print(f"{name} is no longer a voter; it may be stopped")

@@ -24,7 +24,8 @@ COLOURS = {WELL: "green", MISSING: "yellow", STOPPED: "red"}
 
 def rows(seen: Overview) -> dict[str, Any]:
     """The JSON form."""
-    report, state = seen.report, seen.report.state
+    report = seen.report
+    state = seen.report.state
     found = health(seen)
     newest = max((voter.entry for voter in report.voters.values()), default=None)
     return {
@@ -71,15 +72,21 @@ def render(seen: Overview) -> RenderableType:
     from rich.console import Group as Lines
     from rich.text import Text
 
-    found, state = health(seen), seen.report.state
+    found = health(seen)
+    state = seen.report.state
     mark = "✓" if found.code == WELL else "✗"
     events = [
         Text.assemble((_clock(event.time_ms), "dim"), f"  {event.text}") for event in state.events[-EVENTS_SHOWN:]
     ]
     return Lines(
-        Text(f"{mark} {found.sentence}", style=f"bold {COLOURS[found.code]}"), "", _voters(seen), "", _copies(seen), "",
+        Text(f"{mark} {found.sentence}", style=f"bold {COLOURS[found.code]}"),
+        "",
+        _voters(seen),
+        "",
+        _copies(seen),
+        "",
         *events,
-    )  # fmt: skip
+    )
 
 
 def _voters(seen: Overview) -> RenderableType:
@@ -89,9 +96,11 @@ def _voters(seen: Overview) -> RenderableType:
     for number, address in report.state.voters.items():
         status = report.voters.get(number)
         if status is None:
-            colour, text = "red", report.errors.get(number, "no reply")
+            colour = "red"
+            text = report.errors.get(number, "no reply")
         elif number == report.leader:
-            colour, text = "green", f"leader, term {report.term}"
+            colour = "green"
+            text = f"leader, term {report.term}"
         else:
             colour, text = ("green", "") if status.entry == newest else ("yellow", "lacks the newest state")
         table.add_row(_dot(colour), f"voter {number}", address, text)

@@ -89,7 +89,8 @@ def of_cluster(
     changes |= pairs(put, "--set")
 
     async def work(engine: Engine) -> tuple[dict[str, str], dict[str, str], Values]:
-        before, own = _visible(engine.topics.configs.broker), await engine.own_rules.read()
+        before = _visible(engine.topics.configs.broker)
+        own = await engine.own_rules.read()
         return before, await _change_broker(engine, changes, unset, dry_run=dry_run), own
 
     before, after, own = with_engine(settings, work)
@@ -136,12 +137,14 @@ async def _change_broker(
     from redbroker.operations.config_files import broker_configs, config_name
     from redbroker.operations.rules import older_workers, some
 
-    changes, unset = broker_configs(given), [config_name(name) for name in unset]
+    changes = broker_configs(given)
+    unset = [config_name(name) for name in unset]
     after = _after(engine.topics.configs.broker, changes, unset)
     for name in changes.keys() - BROKER_CONFIGS.keys():  # Kafka's clients may set them, for plugins
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{did_you_mean(name, BROKER_CONFIGS)}")
     await engine.topics.configs.change_broker(changes, unset, validate_only=True)
-    cluster, defaults = OverRedis(engine), topic_defaults(after, static_configs(engine.settings))
+    cluster = OverRedis(engine)
+    defaults = topic_defaults(after, static_configs(engine.settings))
     for name, topic in sorted(engine.topics.all().items()) if changes or unset else ():
         await warn_of(cluster, "configure", name, after=replace(topic, defaults=defaults))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)

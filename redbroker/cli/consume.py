@@ -94,7 +94,8 @@ def command(
     A terminal shows control characters as \\x1b. A file or pipe gets the data unchanged.
     With REDBROKER_SCHEMA_REGISTRY_URL, Avro, Protobuf and JSON Schema are printed as JSON.
     """
-    position, last = Position.parse(offset), Position.parse(until or "end")
+    position = Position.parse(offset)
+    last = Position.parse(until or "end")
     if follow and until:
         raise UsageError("--until stops at a position and --follow never stops: choose one of them")
     wanted = record_filter(key, grep)
@@ -123,7 +124,8 @@ def command(
         starts = await resolve(cluster, topic, position, partition or range(topic.partitions), committed=True)
         ends = None if follow else await resolve(cluster, topic, last, starts, until=True, committed=True)
         reader = Reader(cluster, topic, starts, ends)
-        left, warned = count, False
+        left = count
+        warned = False
         out = sys.stdout.buffer
         while left != 0 and not reader.done:
             for found in await reader.batches():

@@ -66,12 +66,14 @@ def command(
             target = engine = cluster.engine
             if to_storage is not None:
                 target = await stack.enter_async_context(Engine.open(settings_for(to_storage)))
-                target.changes.author, target.changes.api = engine.changes.author, engine.changes.api
+                target.changes.author = engine.changes.author
+                target.changes.api = engine.changes.api
             made = await target.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
             facts = {"topic": source, "copy": name, "partitions": made.partitions}
             if dry_run:
                 return {**facts, "records": sum((await records_between(cluster, topic, starts, ends)).values())}
-            reader, writer = Reader(cluster, topic, starts, ends), BatchWriter(target, made)
+            reader = Reader(cluster, topic, starts, ends)
+            writer = BatchWriter(target, made)
             try:
                 with progress(f"copy {source}", total=offsets) as advance:
                     await move(reader, writer, advance)

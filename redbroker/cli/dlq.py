@@ -261,7 +261,9 @@ def resend(
                 )
 
     outcome = run(work())
-    sent, left, missing = outcome.sent, outcome.left, outcome.missing
+    sent = outcome.sent
+    left = outcome.left
+    missing = outcome.missing
     if output is Format.JSON:
         print_json({"topic": name, "sent": sent, "left": left, "missing": [f"{at}:{offset}" for at, offset in missing]})
     else:

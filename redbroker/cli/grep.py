@@ -33,7 +33,8 @@ class Grep:
         except re.error as fault:
             raise UsageError(f"--grep takes a regular expression, not {expression!r}: {fault}") from None
         self._searching = False
-        self._chars = self._slow = 0
+        self._chars = 0
+        self._slow = 0
         signal.signal(signal.SIGVTALRM, self._check)
         signal.setitimer(signal.ITIMER_VIRTUAL, TICK_S, TICK_S)
 

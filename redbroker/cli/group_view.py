@@ -55,11 +55,15 @@ def details(seen: Snapshot) -> list[RenderableType]:
     rows = [{name: row[name] for name in columns} for row in seen["partitions"]]
     readers = [
         {
-            "member": each["member"], "client": each["client"], "host": each["host"], "running": each["running"],
+            "member": each["member"],
+            "client": each["client"],
+            "host": each["host"],
+            "running": each["running"],
             "reads": by_topic(each["assigned"]),
         }
-        for each in seen["members"] if shared and each["partitions"]
-    ]  # fmt: skip
+        for each in seen["members"]
+        if shared and each["partitions"]
+    ]
     others = [
         f"standby  {each['member']}  {each['host']}  {by_topic(each['standby'])}"
         if each.get("standby")

@@ -19,7 +19,8 @@ class Documents:
     def __init__(self) -> None:
         self.first = 0
         self._lines: list[bytes] = []
-        self._indent = self._nbytes = 0
+        self._indent = 0
+        self._nbytes = 0
 
     def of(self, line: bytes, number: int) -> list[bytes]:
         """Return the objects that end in this line. Raises ValueError."""
@@ -34,7 +35,10 @@ class Documents:
     def _joined(self, text: bytes, indent: int, number: int) -> list[bytes]:
         """The object, if this is its last line: it has the same indent as the first one."""
         if not self.first:
-            self.first, self._lines, self._indent, self._nbytes = number, [], indent, 0
+            self.first = number
+            self._lines = []
+            self._indent = indent
+            self._nbytes = 0
         self._lines.append(text)
         self._nbytes += len(text)
         if self._nbytes > BYTES_MAX:

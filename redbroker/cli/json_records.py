@@ -30,20 +30,26 @@ def record_of(line: bytes, headers: Headers, partition: int | None) -> tuple[int
     exact = fields if orjson.dumps(fields) == line else _exact(line)
     exported = isinstance(fields, dict) and "offset" in map(str.lower, fields)
     if exported and "value" not in fields:
-        fields, exact = _renamed(fields), _renamed(exact)
+        fields = _renamed(fields)
+        exact = _renamed(exact)
     if not isinstance(fields, dict) or "value" not in fields:
         raise ValueError(
             'expected an object with "value"; fix: jq -c "{value: .}" FILE, or for an array, ".[] | {value: .}"'
         )
-    at, time_ms, to_bytes = fields.get("partition", partition), fields.get("timestamp"), _bytes
+    at = fields.get("partition", partition)
+    time_ms = fields.get("timestamp")
+    to_bytes = _bytes
     if exported:
         to_bytes = _exported_bytes
     if not (exported and isinstance(time_ms, int)):  # others can have another unit
         time_ms = _timestamp(time_ms)
     record = Record(
-        0, time_ms, to_bytes(exact.get("key")), to_bytes(exact["value"]),
+        0,
+        time_ms,
+        to_bytes(exact.get("key")),
+        to_bytes(exact["value"]),
         headers + [(name, to_bytes(value)) for name, value in _headers(exact.get("headers"))],
-    )  # fmt: skip
+    )
     return (None if at is None else _whole("partition", at)), record
 
 

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
     from redbroker.admin.cluster import Cluster
 
-UNREADABLE, TOO_FAR = 1, 3
+UNREADABLE = 1
+TOO_FAR = 3
 
 
 def command(

@@ -30,7 +30,8 @@ async def portions(source: int, line_bytes_max: int, advance: Callable[[int], No
 
     Raises `UsageError` for a line that is too long, before it is read to its end.
     """
-    number, rest = 1, bytearray()
+    number = 1
+    rest = bytearray()
     async for text in _texts(source, advance):
         whole, newline, tail = text.rpartition(b"\n")
         if newline:

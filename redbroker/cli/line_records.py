@@ -31,9 +31,14 @@ class Lines:
     """
 
     def __init__(
-        self, *, key: bytes | None, json: bool, headers: list[tuple[str, bytes | None]], partition: int | None,
+        self,
+        *,
+        key: bytes | None,
+        json: bool,
+        headers: list[tuple[str, bytes | None]],
+        partition: int | None,
         null: bytes | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.separator = key
         self.json = json
         self.headers = headers
@@ -41,7 +46,8 @@ class Lines:
         self.null = null
         self.number = 0
         self._documents = Documents()
-        self._begun = self._warned = False
+        self._begun = False
+        self._warned = False
         self._blank = 0  # an empty line: only the end of the input may have some
 
     def records(self, lines: list[bytes]) -> Iterator[tuple[int | None, Record]]:

@@ -32,14 +32,18 @@ def render(seen: dict[str, Any]) -> RenderableType:
 
     from redbroker.admin.reports.memory import KINDS
 
-    parts, rest, used = seen["parts"][:ROWS_MAX], seen["parts"][ROWS_MAX:], seen["used_bytes"]
+    parts = seen["parts"][:ROWS_MAX]
+    rest = seen["parts"][ROWS_MAX:]
+    used = seen["used_bytes"]
     rows = [
-        {"what": KINDS.get(each["kind"], [each["kind"]])[0],
-         "name": " ".join(filter(None, (each["name"], each["store"]))),
-         "memory": "~" * each["estimated"] + size(each["memory_bytes"])}
+        {
+            "what": KINDS.get(each["kind"], [each["kind"]])[0],
+            "name": " ".join(filter(None, (each["name"], each["store"]))),
+            "memory": "~" * each["estimated"] + size(each["memory_bytes"]),
+        }
         | ({"share": f"{each['memory_bytes'] / used:.0%}"} if used else {})
         for each in parts
-    ]  # fmt: skip
+    ]
     limit = f" of {size(seen['max_bytes'])}" if seen["max_bytes"] else ""
     lines: list[RenderableType] = [f"Redis uses {size(used)}{limit}" if used else "Only what your user may describe:"]
     lines += ["", table(rows)] if rows else ["nothing"]

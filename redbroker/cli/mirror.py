@@ -42,9 +42,12 @@ Options = Annotated[
 
 @app.command()
 def run(
-    servers: Servers, topics: Topics = None, config: ConfigOption = None, options: Options = None,
+    servers: Servers,
+    topics: Topics = None,
+    config: ConfigOption = None,
+    options: Options = None,
     storage: StorageOption = None,
-) -> None:  # fmt: skip
+) -> None:
     """Copy topics and committed offsets, and follow them until Ctrl-C. Start it again, and it continues.
 
     In Kafka, it needs Read, Describe and DescribeConfigs for the topics, and Describe for the groups and the cluster;
@@ -70,10 +73,13 @@ def run(
 
 @app.command()
 def finish(
-    servers: Servers, topics: Annotated[list[str], typer.Argument(metavar="TOPIC", help="Such as orders or 'shop.*'.")],
-    config: ConfigOption = None, options: Options = None, storage: StorageOption = None,
+    servers: Servers,
+    topics: Annotated[list[str], typer.Argument(metavar="TOPIC", help="Such as orders or 'shop.*'.")],
+    config: ConfigOption = None,
+    options: Options = None,
+    storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
-) -> None:  # fmt: skip
+) -> None:
     """Copy the last records of topics, and let producers write to them here. Stop their producers in Kafka first."""
     copied = 0
 
@@ -98,9 +104,12 @@ def finish(
 
 @app.command()
 def status(
-    servers: Servers, config: ConfigOption = None, options: Options = None, storage: StorageOption = None,
+    servers: Servers,
+    config: ConfigOption = None,
+    options: Options = None,
+    storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
-) -> None:  # fmt: skip
+) -> None:
     """Show which records only Kafka has, where groups read, and whether their offsets are copied."""
 
     async def work(engine: Engine, source: Source) -> dict[str, list[dict[str, object]]]:
@@ -120,9 +129,12 @@ def status(
 
 @app.command("return")
 def return_(
-    servers: Servers, group: Annotated[str, typer.Argument(metavar="GROUP")],
-    config: ConfigOption = None, options: Options = None, storage: StorageOption = None,
-) -> None:  # fmt: skip
+    servers: Servers,
+    group: Annotated[str, typer.Argument(metavar="GROUP")],
+    config: ConfigOption = None,
+    options: Options = None,
+    storage: StorageOption = None,
+) -> None:
     """Let a group continue in Kafka where it stopped here. Its consumers must be stopped."""
 
     async def work(engine: Engine, source: Source) -> int:

@@ -154,9 +154,19 @@ async def _next_value(read: Callable[[], Awaitable[T]], every_s: float) -> T:
             return value
 
 
-COUNTS = frozenset({
-    "partitions", "records", "lag", "withheld", "waiting", "delayed", "running", "retrying", "dead_letters",
-})  # fmt: skip
+COUNTS = frozenset(
+    {
+        "partitions",
+        "records",
+        "lag",
+        "withheld",
+        "waiting",
+        "delayed",
+        "running",
+        "retrying",
+        "dead_letters",
+    }
+)
 """Columns with thousands separators. Offsets and partition numbers have none, so that they can be copied."""
 
 AGES = {

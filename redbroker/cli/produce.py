@@ -136,7 +136,9 @@ async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterat
 
 async def pump(source: int, lines: Lines, name: str, cluster: Cluster, producer: AnyProducer, advance: Any) -> int:
     """Send everything from a file descriptor to the topic. Returns the number of records."""
-    count, line, warned = 0, 1, ""
+    count = 0
+    line = 1
+    warned = ""
     records: list[tuple[int | None, Record]] = []
     deliveries: list[Any] = []  # of the first of these records
     topic = await cluster.find_topic(name)
@@ -144,7 +146,8 @@ async def pump(source: int, lines: Lines, name: str, cluster: Cluster, producer:
     line_bytes_max = max(READ_BYTES, record_bytes_max * (ESCAPED_MAX if lines.json else 1))
     try:
         async for portion in portions(source, line_bytes_max, advance):
-            records, deliveries = list(lines.records(portion)), []
+            records = list(lines.records(portion))
+            deliveries = []
             topic = topic or await create(name, cluster)  # not before a first good line: the input can be a wrong file
             if not warned and (warned := expiry(topic, records)):
                 print(f"warning: {warned}", file=sys.stderr)

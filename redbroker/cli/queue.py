@@ -244,16 +244,20 @@ def job_table(state: str, jobs: Sequence[Row]) -> RenderableType:
     """Rows of jobs/listing.py, without the columns that are empty."""
     rows = [
         {
-            f"{state} job": each["name"], "unique": each["unique"], "function": each["function"],
+            f"{state} job": each["name"],
+            "unique": each["unique"],
+            "function": each["function"],
             "arguments": short(each["arguments"]),
             "priority": None if each["priority"] == "normal" else each["priority"],
             "age_s": each["sent_ms"] and max(0.0, time.time() - each["sent_ms"] / 1000),
             "next_s": left_s(each["due_ms"]) if each["due_ms"] and state != "waiting" else None,
-            "attempt": each["attempt"] or None, "process": each["process"], "running_s": each["running_s"],
+            "attempt": each["attempt"] or None,
+            "process": each["process"],
+            "running_s": each["running_s"],
             "last error": short(each["error"]),
         }
         for each in jobs
-    ]  # fmt: skip
+    ]
     columns = [key for key in rows[0] if any(row[key] is not None for row in rows)]
     return table([{key: row[key] for key in columns} for row in rows])
 
@@ -282,10 +286,11 @@ def page(seen: Row) -> RenderableType:
         for row in seen["next_delayed"] or ()
     ]
     functions = [
-        {key: row[key] for key in ("function", "succeeded", "failed")} | {"per minute": round(row["per_minute"], 1)}
+        {key: row[key] for key in ("function", "succeeded", "failed")}
+        | {"per minute": round(row["per_minute"], 1)}
         | {key: age(s) if (s := row[f"{key}_s"]) >= 1 else f"{s * 1000:.0f} ms" for key in ("mean", "longest")}
         for row in seen["functions"]
-    ]  # fmt: skip
+    ]
     configs = [{"group config": name, "value": value} for name, value in (seen["configs"] or {}).items()]
     more = [line for rows in (functions, schedules, delayed, configs) if rows for line in ("", table(rows))]
     return Lines(summary([seen]), "", *details(dict(seen)), *more)

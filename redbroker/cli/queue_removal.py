@@ -26,9 +26,12 @@ Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=queue_names
 
 
 def empty(
-    name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT, yes: YesOption = False,
+    name: Name,
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
     dry_run: DryRunOption = False,
-) -> None:  # fmt: skip
+) -> None:
     """Remove the waiting, delayed and retrying jobs, also while services run. Schedules and dead letters stay.
 
     The unique texts of these jobs become free, and their status is cancelled. Their records stay until `keep` ends, so
@@ -45,9 +48,12 @@ def empty(
 
 
 def delete(
-    name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT, yes: YesOption = False,
+    name: Name,
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
     dry_run: DryRunOption = False,
-) -> None:  # fmt: skip
+) -> None:
     """Delete a queue with its jobs, dead letters, schedules, group and configs. Stop its processes first.
 
     A dead-letter topic with a name of its own stays. So do results, until they expire.

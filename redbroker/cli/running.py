@@ -84,7 +84,8 @@ def connection_for(settings: Settings) -> Connection:
     from redbroker.client.connection import Connection
 
     connection = Connection(settings)
-    connection.logs_risks, connection.api = False, "command"
+    connection.logs_risks = False
+    connection.api = "command"
     return connection
 
 

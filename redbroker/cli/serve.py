@@ -61,7 +61,9 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
             engine = await wait_for_storage(settings, lambda: stack.enter_async_context(Engine.open(settings)))
             for finding in engine.risks:
                 log.warning(str(finding))
-            console, proxy, address = None, None, ""
+            console = None
+            proxy = None
+            address = ""
             if (mode := console_mode(settings, dev=dev)) != "off" and (dev or settings.http_port is not None):
                 if settings.http_port is not None:
                     console, proxy = behind_http_port(settings, may_change=mode == "write")
@@ -199,9 +201,13 @@ def port_error(error: BaseException, settings: Settings, listener: Listener | No
     if not isinstance(error, OSError):
         return error
     if listener is None:
-        host, port, name, flag = settings.http_host, settings.http_port, "REDBROKER_HTTP_HOST", "--http-port"
+        host = settings.http_host
+        port = settings.http_port
+        name = "REDBROKER_HTTP_HOST"
+        flag = "--http-port"
     else:
-        host, port = listener.host, listener.port
+        host = listener.host
+        port = listener.port
         name, flag = ("listeners", "listeners") if settings.listeners else ("--host", "--port")
     if error.errno == errno.EADDRINUSE:
         return SettingsError(f"port {port} on {host} is in use; fix: choose another with {flag}.")

@@ -88,7 +88,8 @@ def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T
 
         async with Engine.open(settings) as engine:
             engine.durability.on_unconfirmed = _warn_unconfirmed
-            engine.changes.author, engine.changes.api = this_user(), "command"
+            engine.changes.author = this_user()
+            engine.changes.api = "command"
             return await work(engine)
 
     return run(whole())
@@ -148,7 +149,8 @@ def pairs(words: list[str], flag: str) -> dict[str, str]:
     for word in words:
         name, equals, value = word.partition("=")
         if name != (bare := name.strip()):  # a = 1
-            name, value = bare, value.strip()
+            name = bare
+            value = value.strip()
         if not equals or not name:
             shown = re.split(r"[:\s]", word)[0]  # the rest can be a password
             raise UsageError(f"{flag} takes NAME=VALUE, not {shown!r}")

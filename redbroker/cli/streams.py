@@ -55,10 +55,15 @@ def list_applications(storage: StorageOption = None, output: FormatOption = Form
                 print(printable(error.message), file=sys.stderr)
                 rows.append({"application": name, **dict.fromkeys(("members", "tasks", "lag", "stores"))})
                 continue
-            rows.append({
-                "application": name, "members": seen["members"], "tasks": len(seen["tasks"]), "lag": seen["lag"],
-                "stores": sum(len(part["stores"]) for part in seen["subtopologies"]),
-            })  # fmt: skip
+            rows.append(
+                {
+                    "application": name,
+                    "members": seen["members"],
+                    "tasks": len(seen["tasks"]),
+                    "lag": seen["lag"],
+                    "stores": sum(len(part["stores"]) for part in seen["subtopologies"]),
+                }
+            )
         return rows
 
     settings = settings_for(storage)
@@ -107,7 +112,8 @@ def reset(
     """
     from redbroker.admin.streams import reset_application
 
-    position, settings = Position.parse(to), settings_for(storage)
+    position = Position.parse(to)
+    settings = settings_for(storage)
     note(position.note)
     if position != Position.parse("start"):
         note("app.table and app.global_table are read from their start; other state gets only the records from there")

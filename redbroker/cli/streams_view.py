@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 async def snapshot(engine: Engine, application: Application, *, sizes: bool = True) -> Snapshot:
     """The current state of an application. `sizes`: measure its stores, too."""
-    seen, stores = await streams.snapshot(engine, application), []
+    seen = await streams.snapshot(engine, application)
+    stores = []
     for part in application.parts if sizes else ():
         totals: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
         for row in (row for row in seen["tasks"] if row["subtopology"] == part.name):
@@ -66,10 +67,11 @@ def render(application: Application, seen: Snapshot) -> RenderableType:
         counted(seen["members"], "member") if seen["members"] else "not running",
         counted(len(seen["tasks"]), "task"),
         f"lag {counted(seen['lag'], 'record')}",
-        "late records not known: version 0.7 does not store them" if seen["late"] is None
+        "late records not known: version 0.7 does not store them"
+        if seen["late"] is None
         else counted(seen["late"], "late record") + ("" if seen["is_counted_from_start"] else " or more"),
         *(f"{topic} is deleted" for topic in seen["missing_topics"]),
-    ]  # fmt: skip
+    ]
     tasks = [_task(row) for row in seen["tasks"]]
     stores = [row | {"memory": size(row.pop("bytes"))} for row in map(dict, seen["stores"])]
     shown: list[RenderableType] = ["  ".join(headline), *(["", *str(application).splitlines()] if tasks else [])]

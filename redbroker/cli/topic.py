@@ -82,7 +82,8 @@ def create(
 def _show_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
     """Replace `bytes` and `bucket_bytes` by sizes for people. The second one is only shown for tiered topics."""
     for row in rows:
-        in_redis, in_bucket = size(row.pop("bytes")), size(row.pop("bucket_bytes"))
+        in_redis = size(row.pop("bytes"))
+        in_bucket = size(row.pop("bucket_bytes"))
         row |= {"in_redis": in_redis, "in_bucket": in_bucket} if tiered else {"bytes": in_redis}
 
 
@@ -120,7 +121,8 @@ def list_topics(
             for row, topic, in_bucket in zip(rows, topics, buckets, strict=True):
                 bounds = await admin.bounds_of(cluster, topic)
                 row["records"] = sum(await admin.record_counts(cluster, topic, bounds))
-                row["bytes"], row["bucket_bytes"] = sum(bound.nbytes for bound in bounds), sum(in_bucket or ())
+                row["bytes"] = sum(bound.nbytes for bound in bounds)
+                row["bucket_bytes"] = sum(in_bucket or ())
             if output is Format.TEXT:
                 _show_sizes(rows, tiered=any(buckets))
             for row in rows:
@@ -138,7 +140,8 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
 
     async def work(cluster: Cluster) -> tuple[Topic, list[dict[str, Any]]]:
         topic = await find_topic(cluster, name)
-        bounds, in_bucket = await admin.bounds_of(cluster, topic), await admin.bucket_bytes(cluster, topic)
+        bounds = await admin.bounds_of(cluster, topic)
+        in_bucket = await admin.bucket_bytes(cluster, topic)
         records = await admin.record_counts(cluster, topic, bounds)
         await cluster.report("topic.configs", name)  # raises if the user may see the topic, but not its configs
         states = await cluster.report("topic.partitions", name)

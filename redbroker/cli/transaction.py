@@ -83,7 +83,8 @@ def abort(
     """
     settings = cluster_settings(storage)
     found = with_cluster(settings, lambda cluster: cluster.report("transaction.abortable", name))
-    number, open_for = found["number"], age(found["open_s"])
+    number = found["number"]
+    open_for = age(found["open_s"])
     if not confirm(f"abort the transaction of {name}, which is open for {open_for}", yes=yes, dry_run=dry_run):
         return
 

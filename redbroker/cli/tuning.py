@@ -11,9 +11,13 @@ from __future__ import annotations
 import ctypes
 import gc
 
-TRIM_THRESHOLD, MMAP_THRESHOLD = -1, -3  # mallopt(3)
+# mallopt(3)
+TRIM_THRESHOLD = -1
+MMAP_THRESHOLD = -3
 KEPT_BYTES = 32 * 1024 * 1024
-YOUNG_OBJECTS, MIDDLE_COLLECTIONS, OLD_COLLECTIONS = 10_000, 20, 50
+YOUNG_OBJECTS = 10_000
+MIDDLE_COLLECTIONS = 20
+OLD_COLLECTIONS = 50
 
 
 def tune() -> None:

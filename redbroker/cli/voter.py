@@ -17,8 +17,14 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 SETTINGS = (
-    "storage_", "credential_provider", "tls_cert_file", "tls_key_file", "copy_timeout_ms", "allow_anonymous", "log_",
-)  # fmt: skip
+    "storage_",
+    "credential_provider",
+    "tls_cert_file",
+    "tls_key_file",
+    "copy_timeout_ms",
+    "allow_anonymous",
+    "log_",
+)
 """How the names of the settings begin that a voter uses."""
 
 

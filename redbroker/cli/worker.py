@@ -50,9 +50,15 @@ def command(
     if listeners and (port, host, advertise) != (None, None, None):
         raise typer.BadParameter("It replaces --host, --port and --advertise.", param_hint="--listener")
     settings = settings_for(
-        storage, port=port, host=host, advertise=advertise, listeners=listeners, http_port=http_port, rack=rack,
+        storage,
+        port=port,
+        host=host,
+        advertise=advertise,
+        listeners=listeners,
+        http_port=http_port,
+        rack=rack,
         workers=workers,
-    )  # fmt: skip
+    )
     if settings.listeners and (port, host) != (None, None):
         raise UsageError("--host and --port have no effect if there are listeners; fix: write the address into them.")
     if settings.workers > 1:

@@ -60,7 +60,8 @@ class _Ports:
     """Opens each port for a moment, to find one that is in use before any worker starts."""
 
     def __init__(self, settings: Settings, opened: contextlib.ExitStack) -> None:
-        self._settings, self._opened = settings, opened
+        self._settings = settings
+        self._opened = opened
         self._taken: set[int] = set()
 
     def take(self, host: str, first: int, number: int, listener: Listener | None = None) -> int:

@@ -66,7 +66,8 @@ class Worker:
         self.process = multiprocessing.get_context("fork").Process(target=work, args=(self, link, [*others, self.link]))
         self.process.start()
         link.close()
-        self.failure, self.started_s = "", time.monotonic()
+        self.failure = ""
+        self.started_s = time.monotonic()
 
     def receive(self) -> bool:
         """Store the message of the process. Return False if the process has ended."""
@@ -87,7 +88,9 @@ class Worker:
         assert self.link is not None
         self.process.join()
         self.link.close()
-        code, self.process, self.link = self.process.exitcode or 0, None, None
+        code = self.process.exitcode or 0
+        self.process = None
+        self.link = None
         return self.failure or end_of(code)
 
 

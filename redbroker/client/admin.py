@@ -38,8 +38,13 @@ if TYPE_CHECKING:
     from redbroker.remote.engine import RemoteEngine
 
 __all__ = [
-    "Admin", "ClusterDescription", "GroupDescription", "GroupListing", "PartitionDescription", "TopicDescription",
-]  # fmt: skip
+    "Admin",
+    "ClusterDescription",
+    "GroupDescription",
+    "GroupListing",
+    "PartitionDescription",
+    "TopicDescription",
+]
 
 log = logging.getLogger(__name__)
 
@@ -152,7 +157,8 @@ class Admin:
 
     async def close(self) -> None:
         """Close the connection if it is the client's own."""
-        stack, self._stack = self._stack, None
+        stack = self._stack
+        self._stack = None
         if stack is not None:
             await stack.aclose()
 
@@ -237,7 +243,8 @@ class Admin:
         queue also loses its delayed jobs, but not its schedules.
         """
         async with self._asking() as cluster:
-            before, emptied = await exact_offsets(cluster, _by_partition(offsets)), _emptied(offsets)
+            before = await exact_offsets(cluster, _by_partition(offsets))
+            emptied = _emptied(offsets)
             if not isinstance(cluster, OverRedis):
                 for name in {at.topic for at in before}:
                     await cluster.require_trimmable(name)

@@ -116,7 +116,8 @@ class Blocking:
     def _close(self, error: BaseException | None) -> None:
         """Close the client as a `with` block does that ends with `error`."""
         check_fork()
-        portal, self._portal = self._portal, None
+        portal = self._portal
+        self._portal = None
         if portal is None:
             return
         OPEN.discard(self)
@@ -152,7 +153,8 @@ class Blocking:
 
     def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a function in the event loop of the async client, and return its result."""
-        portal, role = self._opened, type(self).__name__.lower()
+        portal = self._opened
+        role = type(self).__name__.lower()
 
         async def work() -> Any:
             result = method(*args, **kwargs)
@@ -186,9 +188,11 @@ class Producer(Blocking):
     async_class = AsyncProducer
 
     def __init__(
-        self, storage: str | Connection | None = None, config: Mapping[str, Any] | None = None,
+        self,
+        storage: str | Connection | None = None,
+        config: Mapping[str, Any] | None = None,
         **settings: Unpack[ProducerSettings],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(storage, config, **settings)
 
     send = from_async(AsyncProducer.send)
@@ -216,7 +220,8 @@ class Producer(Blocking):
         Blocks while 10,000 records or `buffer_bytes` are neither stored nor failed. Records that one thread sends to a
         partition keep their order.
         """
-        limit, nbytes = self._limit, len(value) if isinstance(value, (bytes, str)) else 0
+        limit = self._limit
+        nbytes = len(value) if isinstance(value, (bytes, str)) else 0
         limit.acquire(nbytes)
         try:
             future = self._opened.start_task_soon(functools.partial(self._client.send, topic, value, **fields))
@@ -255,8 +260,10 @@ class SendLimit:
     """Limits the records and bytes that threads have sent and that are not done. One record of any size is accepted."""
 
     def __init__(self, records_max: int, nbytes_max: int) -> None:
-        self._records_max, self._nbytes_max = records_max, nbytes_max
-        self._records = self._nbytes = 0
+        self._records_max = records_max
+        self._nbytes_max = nbytes_max
+        self._records = 0
+        self._nbytes = 0
         self._changed = threading.Condition()
 
     def acquire(self, nbytes: int) -> None:
@@ -301,9 +308,12 @@ class Consumer(Blocking):
     cancels_calls = True
 
     def __init__(
-        self, *topics: str, storage: str | Connection | None = None, config: Mapping[str, Any] | None = None,
+        self,
+        *topics: str,
+        storage: str | Connection | None = None,
+        config: Mapping[str, Any] | None = None,
         **settings: Unpack[ConsumerSettings],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(*topics, storage=storage, config=config, **settings)
 
     subscribe = from_sync(AsyncConsumer.subscribe)
@@ -402,7 +412,8 @@ class Work:
     """`redbroker.client.consumer.work.Work` without async."""
 
     def __init__(self, consumer: Consumer, work: AsyncWork) -> None:
-        self._consumer, self._work = consumer, work
+        self._consumer = consumer
+        self._work = work
         self.send = work.send
 
     def __len__(self) -> int:
@@ -433,7 +444,8 @@ class Portal:
         self._loop = self._started.result()
 
     async def _run(self) -> None:
-        self._ident, self._stopping = threading.get_ident(), asyncio.Event()
+        self._ident = threading.get_ident()
+        self._stopping = asyncio.Event()
         self._started.set_result(asyncio.get_running_loop())
         await self._stopping.wait()
 
@@ -494,9 +506,12 @@ class Call:
     """A call in the event loop that any thread can cancel, even before it has started."""
 
     def __init__(self, portal: Portal, work: Callable[[], Awaitable[Any]], cancelled_message: str = "") -> None:
-        self._portal, self._work, self._cancelled_message = portal, work, cancelled_message
+        self._portal = portal
+        self._work = work
+        self._cancelled_message = cancelled_message
         self._scope: anyio.CancelScope | None = None
-        self._cancelled = self._done = False
+        self._cancelled = False
+        self._done = False
 
     def wait(self) -> Any:
         """Return the result. Raises `ClientClosed` if the call was cancelled. An interrupt cancels it."""

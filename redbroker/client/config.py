@@ -48,15 +48,21 @@ class ClientConfig(BaseModel):
 
 
 def configure(
-    model: type[C], storage_url: str | None, mapping: Mapping[str, Any] | None, keywords: Mapping[str, Any], *,
-    shared: bool = False, arguments: Collection[str] = (),
-) -> tuple[C, Settings]:  # fmt: skip
+    model: type[C],
+    storage_url: str | None,
+    mapping: Mapping[str, Any] | None,
+    keywords: Mapping[str, Any],
+    *,
+    shared: bool = False,
+    arguments: Collection[str] = (),
+) -> tuple[C, Settings]:
     """The settings of the client and of the storage. Raises SettingsError for the first wrong one.
 
     With `shared`, the client uses the storage settings of a `Connection` and accepts none itself. `arguments` are other
     arguments of the caller: the error for a misspelt name may suggest them, too.
     """
-    own, storage = {}, {}
+    own = {}
+    storage = {}
     client = f"{'an' if client_name(model)[0] in 'aeiou' else 'a'} {client_name(model)}"
     for name, value in {**(mapping or {}), **keywords}.items():
         bare = setting_name(name.replace(".", "_"))

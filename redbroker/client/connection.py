@@ -95,11 +95,13 @@ class Connection:
 
             _warn_of_unused(self.settings)
             remote = RemoteEngine.of_url(self.settings, self.client_id)
-            self._engine, self._context = await remote.__aenter__(), remote
+            self._engine = await remote.__aenter__()
+            self._context = remote
             return self
         context = Engine.open(self.settings)
         self._engine = engine = await context.__aenter__()
-        engine.changes.author, engine.changes.api = this_user(), self.api
+        engine.changes.author = this_user()
+        engine.changes.api = self.api
         self._context = context
         for risk in engine.risks if self.logs_risks else ():
             warn_once(str(risk))
@@ -111,7 +113,9 @@ class Connection:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        context, self._context, self._engine = self._context, None, None
+        context = self._context
+        self._context = None
+        self._engine = None
         if context is not None:
             await context.__aexit__(kind, error, trace)
 

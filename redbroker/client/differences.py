@@ -41,7 +41,8 @@ def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) 
         return f"{path or 'it'} has {has} time zone and would be read {read_as} one"
     if sent != sent and read != read:  # NaN
         return None
-    ours, theirs = _parts(sent), _parts(read)
+    ours = _parts(sent)
+    theirs = _parts(read)
     if ours is None or theirs is None:
         return _sentence(sent, read, path)
     if ours.keys() != theirs.keys():

@@ -9,9 +9,17 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 
 __all__ = [
-    "Aborted", "BrokenBatchError", "BufferFullError", "DeliveryError", "DeserializationError", "Fenced",
-    "ProducerRecord", "SerializationError", "UndeclaredTypeError", "as_exception",
-]  # fmt: skip
+    "Aborted",
+    "BrokenBatchError",
+    "BufferFullError",
+    "DeliveryError",
+    "DeserializationError",
+    "Fenced",
+    "ProducerRecord",
+    "SerializationError",
+    "UndeclaredTypeError",
+    "as_exception",
+]
 
 
 class ProducerRecord(NamedTuple):
@@ -57,7 +65,10 @@ class BrokenBatchError(KafkaError):
 
     def __init__(self, error: KafkaError, partition: TopicPartition, batch: bytes, first: int, end: int) -> None:
         super().__init__(error.code, f"{partition}, offsets {first} to {end - 1}: {error.message}")
-        self.partition, self.batch, self.first, self.end = partition, batch, first, end
+        self.partition = partition
+        self.batch = batch
+        self.first = first
+        self.end = end
 
 
 class BufferFullError(KafkaError):

@@ -113,9 +113,15 @@ def processing(record: ConsumerRecord, group: str | None = None) -> Iterator[Any
 def attributes_of(record: ConsumerRecord, group: str | None, count: int = 1) -> dict[str, Any]:
     """The attributes of a span that processes a record, or a batch of `count` records that begins with it."""
     attributes: dict[str, Any] = {
-        SYSTEM: "kafka", SYSTEM_BEFORE: "kafka", OPERATION: "process", OPERATION_TYPE: "process",
-        TOPIC: record.topic, PARTITION: str(record.partition), OFFSET: record.offset, OFFSET_BEFORE: record.offset,
-    }  # fmt: skip
+        SYSTEM: "kafka",
+        SYSTEM_BEFORE: "kafka",
+        OPERATION: "process",
+        OPERATION_TYPE: "process",
+        TOPIC: record.topic,
+        PARTITION: str(record.partition),
+        OFFSET: record.offset,
+        OFFSET_BEFORE: record.offset,
+    }
     if group is not None:
         attributes[GROUP] = group
     if count > 1:

@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Access", "Right", "Visitor", "visitor_headers"]
 
-SECRET, PRINCIPAL, HOST = b"x-redbroker-secret", b"x-redbroker-principal", b"x-redbroker-host"
+SECRET = b"x-redbroker-secret"
+PRINCIPAL = b"x-redbroker-principal"
+HOST = b"x-redbroker-host"
 """Headers that a worker adds to each request, after the login. Those of a browser are removed.
 
 Only the worker knows the secret. So other programs on this machine cannot name a visitor.
@@ -166,10 +168,17 @@ class Access:
     """
 
     def __init__(
-        self, engine: Engine, *, may_change: bool, secret: str = "", audit: Audit | None = None,
+        self,
+        engine: Engine,
+        *,
+        may_change: bool,
+        secret: str = "",
+        audit: Audit | None = None,
         of_worker: bool = False,
-    ) -> None:  # fmt: skip
-        self._may_change, self._secret, self._audit = may_change, secret.encode(), audit or Audit()
+    ) -> None:
+        self._may_change = may_change
+        self._secret = secret.encode()
+        self._audit = audit or Audit()
         self._authorizer = authorizer_for(engine, engine.settings) if secret else Authorizer()
         self.hosts = advertised_hosts(engine.settings)
         """Names of this machine that clients know."""

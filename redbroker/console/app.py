@@ -53,12 +53,15 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 HEADERS = [
-    (b"content-security-policy", b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
-     b"connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"),
+    (
+        b"content-security-policy",
+        b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+        b"connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    ),
     (b"x-content-type-options", b"nosniff"),
     (b"cross-origin-resource-policy", b"same-origin"),
     (b"referrer-policy", b"same-origin"),  # with no-referrer, a form sends no Origin
-]  # fmt: skip
+]
 """Browsers then run and load only files of the console, even if a page should contain foreign HTML."""
 NO_STORE = (b"cache-control", b"no-store")
 """Pages contain messages, so browsers do not write them to a disk."""
@@ -79,11 +82,14 @@ def application(console: Console) -> ASGIApp:
             Mount("/static", Files()),
         ],
         exception_handlers={
-            KafkaError: _known_error, UsageError: _known_error, HTTPException: _http_error, MemoryError: _no_memory,
+            KafkaError: _known_error,
+            UsageError: _known_error,
+            HTTPException: _http_error,
+            MemoryError: _no_memory,
             Exception: _failure,
         },
         middleware=[Middleware(Entrance, access=console.access)],
-    )  # fmt: skip
+    )
     app.state.console = console
     return SafeHeaders(Prefixed(app))  # outside, because Starlette handles unexpected errors after all middleware
 

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-RENEW_S, VALID_S = 60.0, 90.0
+RENEW_S = 60.0
+VALID_S = 90.0
 """After the first time, the checks run again. After the second, their result is not shown any more."""
 PAUSE_S = 1.0
 
@@ -34,8 +35,10 @@ class Checkup:
     """The newest findings. `run` reads them after a page has asked for them."""
 
     def __init__(self, settings: Settings, now_s: Callable[[], float] = time.monotonic) -> None:
-        self._settings, self._now_s = settings, now_s
-        self._wanted, self._ended = asyncio.Event(), asyncio.Event()
+        self._settings = settings
+        self._now_s = now_s
+        self._wanted = asyncio.Event()
+        self._ended = asyncio.Event()
         self._asked: object = None
         self._state: object = None
         self._found: list[Finding] | str = []

@@ -98,7 +98,8 @@ def from_console(request: Request) -> bool:
     Only then may the URL say what has happened, for example that a topic is deleted. Anyone can send a link to others.
     Browsers send Sec-Fetch-Site only to HTTPS and to this machine, and to others the header Referer.
     """
-    site, host = request.headers.get("sec-fetch-site"), request.headers.get("host")
+    site = request.headers.get("sec-fetch-site")
+    host = request.headers.get("host")
     return site == "same-origin" if site else urlsplit(request.headers.get("referer", "")).netloc == host
 
 
@@ -107,7 +108,9 @@ async def topic_of(request: Request, right: Right = Right.DESCRIBE_TOPIC, *, cha
 
     `change`: the console must also allow changes.
     """
-    cluster, visitor, name = cluster_of(request), visitor_of(request), request.path_params["topic"]
+    cluster = cluster_of(request)
+    visitor = visitor_of(request)
+    name = request.path_params["topic"]
     (visitor.require_change if change else visitor.require)(right, name)
     await cluster.reload_topics()
     return topic_named(cluster, name)

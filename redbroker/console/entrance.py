@@ -46,7 +46,8 @@ class Entrance:
     """Finds the visitor of each request, and rejects what other programs and other web sites send."""
 
     def __init__(self, app: ASGIApp, access: Access) -> None:
-        self._app, self._access = app, access
+        self._app = app
+        self._access = access
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""

@@ -41,7 +41,8 @@ class Step:
 def arranged(application: Application) -> list[Step]:
     """The rows from top to bottom. Each one is below all that it reads. Empty if there are too many."""
     steps = _steps(application)
-    rows, lanes = _ordered(steps) if len(steps) <= STEPS_MAX else [], dict[int, Step]()
+    rows = _ordered(steps) if len(steps) <= STEPS_MAX else []
+    lanes = dict[int, Step]()
     for place, step in enumerate(rows):
         lanes = {lane: each for lane, each in lanes.items() if any(other in rows[place:] for other in each.readers)}
         step.passing = [each for each in lanes.values() if any(other in rows[place + 1 :] for other in each.readers)]
@@ -55,13 +56,17 @@ def _steps(application: Application) -> list[Step]:
     """All steps with their parents and readers. An internal topic is one step, for its sink and its source."""
     operations = [(number, each) for number, part in enumerate(application.parts) for each in part.operations]
     internal = {topic for part in application.parts for topic in part.internal}
-    steps, of_topic, of_store, late = dict[str, Step](), dict[str | None, Step](), dict[str | None, Step](), []
+    steps = dict[str, Step]()
+    of_topic = dict[str | None, Step]()
+    of_store = dict[str | None, Step]()
+    late = []
     for number, each in operations:
         kind = each.operation if each.operation in ("source", "sink") else "state" if each.stores else "operation"
         step = steps[each.name] = Step(kind, each.name, number, [], each.topic, each.operation, each.stores)
         of_store |= dict.fromkeys(each.stores, step)
         if kind == "source" and each.topic in internal:
-            step.kind, of_topic[each.topic] = "internal", step
+            step.kind = "internal"
+            of_topic[each.topic] = step
         elif each.topic and kind != each.operation:
             late.append(Step("late", "", number, [step], each.topic))
     for _, each in operations:
@@ -76,7 +81,8 @@ def _steps(application: Application) -> list[Step]:
 
 def _ordered(steps: list[Step]) -> list[Step]:
     """Keep each chain together. Those that end soon come first, so that few lines pass others."""
-    rows, seen = list[Step](), set[Step]()
+    rows = list[Step]()
+    seen = set[Step]()
 
     def add(step: Step) -> None:
         if step not in seen:
@@ -92,7 +98,8 @@ def _ordered(steps: list[Step]) -> list[Step]:
         return len(found)
 
     sizes = {step: size(step) for step in steps}
-    waiting, followed = sorted(steps, key=sizes.__getitem__), set[Step]()
+    waiting = sorted(steps, key=sizes.__getitem__)
+    followed = set[Step]()
     while waiting:
         add(step := waiting.pop())
         if step not in followed:

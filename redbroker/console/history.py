@@ -114,7 +114,8 @@ class History:
         now_s: Callable[[], float] | None = None,
         cpu_s: Callable[[], float] = time.thread_time,
     ) -> None:
-        self._engine, self._cpu_s = engine, cpu_s
+        self._engine = engine
+        self._cpu_s = cpu_s
         self._now_s = steady_clock() if now_s is None else now_s
         self.since_s = self._now_s()
         """Since when there are samples, in seconds since 1970."""
@@ -122,7 +123,8 @@ class History:
         self._recent_memory = RecentMemory(engine.storage, engine.settings.key_prefix)
         self.memory: Mapping[str, Sequence[int | None]] = {}
         """The memory of each partition at the newest sample."""
-        self._ends, self._lags = Series(), Series()
+        self._ends = Series()
+        self._lags = Series()
         self._charted_s = 0.0
         self._charted_ends: Mapping[str, int] = {}
         self._appended = 0
@@ -157,7 +159,8 @@ class History:
 
     def rates(self, topic: str) -> list[float | None]:
         """The records per second of each partition now. None if it is unknown, for example of a new topic."""
-        before, now = self._before, self._newest
+        before = self._before
+        now = self._newest
         return rates(before.logs.get(topic, ()), now.logs.get(topic, ()), now.time_s - before.time_s)
 
     def traffic(self, topic: str = ALL) -> list[tuple[float, float | None]]:
@@ -166,12 +169,14 @@ class History:
         Without a topic, these are the records of all topics.
         """
         found: list[tuple[float, float | None]] = []
-        before_s, before = 0.0, None
+        before_s = 0.0
+        before = None
         for time_s, values in self._ends.of(topic):
             end = None if values is None else values[0]
             grown = None if end is None or before is None or end < before else end - before
             found.append((time_s, None if grown is None else grown / (time_s - before_s)))
-            before_s, before = time_s, end
+            before_s = time_s
+            before = end
         return found[1:]
 
     def lag(self, group: str) -> list[tuple[float, float | None, float | None]]:
@@ -220,7 +225,8 @@ class History:
             log.exception("A sample is missing.")
         finally:
             self._sampling = None
-        time_s, before = self._now_s(), self._newest
+        time_s = self._now_s()
+        before = self._newest
         topics = {
             name: state_of(before.logs.get(name, ()), found, time_s - before.time_s) for name, found in logs.items()
         }
@@ -254,7 +260,8 @@ class History:
         """The rows of each group, and whether Redis has answered for all."""
         names = sorted(each.name for each in await self._engine.groups.list())
         found: dict[str, list[dict[str, Any]]] = {}
-        left, is_whole = PARTITIONS_MAX, True
+        left = PARTITIONS_MAX
+        is_whole = True
         for some in portions(names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
             lags = await self._engine.lags.read(some, partitions_max=left)
             left -= sum(len(each.partitions) for each in lags if not isinstance(each, KafkaError))
@@ -272,7 +279,8 @@ class History:
         ends = {name: sum(each.log_end_offset for each in found if each) for name, found in logs.items() if all(found)}
         before = self._charted_ends
         self._appended += sum(max(0, end - before.get(name, end)) for name, end in ends.items())
-        self._charted_s, self._charted_ends = time_s, ends
+        self._charted_s = time_s
+        self._charted_ends = ends
         charted = {name: (end,) for name, end in list(ends.items())[: self._engine.settings.metrics_topics_max]}
         if ends:
             charted[ALL] = (self._appended,)

@@ -20,14 +20,17 @@ class Listing:
     def __init__(
         self, request: Request, rows_max: int, columns: Mapping[str, Callable[[Any], Any]] | None = None, sort: str = ""
     ) -> None:
-        self._path, self._query = request.url.path, dict(request.query_params)
+        self._path = request.url.path
+        self._query = dict(request.query_params)
         self._query.pop("result", None)  # of a change before this page
-        self._rows_max, self._columns = rows_max, columns or {}
+        self._rows_max = rows_max
+        self._columns = columns or {}
         self.part = self._query.get("q", "").strip()
         asked = self._query.get("sort", "")
         self.sort = asked if asked.removeprefix("-") in self._columns else sort
         """The name of a column. With `-`, the largest comes first."""
-        self.number = self.pages = 1
+        self.number = 1
+        self.pages = 1
         self.total = 0
         """The number of rows on all pages."""
 

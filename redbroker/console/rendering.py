@@ -22,9 +22,13 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 TEMPLATES = Environment(
-    loader=FileSystemLoader(HERE / "templates"), autoescape=True, undefined=StrictUndefined, trim_blocks=True,
-    lstrip_blocks=True, auto_reload=False,
-)  # fmt: skip
+    loader=FileSystemLoader(HERE / "templates"),
+    autoescape=True,
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+    auto_reload=False,
+)
 
 
 def number(value: float | None) -> str:
@@ -52,7 +56,11 @@ def page(request: Request, template: str, status: int = 200, **values: Any) -> H
     """Return a page. Each template also knows these values. `result` is that of a change before this page."""
     console = console_of(request)
     text = TEMPLATES.get_template(template).render(
-        console=console, visitor=visitor_of(request), path=request.url.path, now_ms=time.time_ns() // 1_000_000,
-        result=request.query_params.get("result", "") if from_console(request) else "", **values,
-    )  # fmt: skip
+        console=console,
+        visitor=visitor_of(request),
+        path=request.url.path,
+        now_ms=time.time_ns() // 1_000_000,
+        result=request.query_params.get("result", "") if from_console(request) else "",
+        **values,
+    )
     return HTMLResponse(with_prefix(text, request.scope), status)

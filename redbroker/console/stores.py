@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-WAIT_S, KEPT_TIMES, APPLICATIONS_MAX = 1.0, 20, 100
+WAIT_S = 1.0
+KEPT_TIMES = 20
+APPLICATIONS_MAX = 100
 
 
 class Measured(NamedTuple):
@@ -38,7 +40,8 @@ class StoreSizes:
 
     def __init__(self) -> None:
         self._newest: dict[str, Measured] = {}
-        self._running, self._turn = Tasks(), asyncio.Lock()
+        self._running = Tasks()
+        self._turn = asyncio.Lock()
 
     async def of(self, engine: Engine, application: Application) -> Measured | None:
         """Return the newest sizes, or None if the first measurement has not ended."""
@@ -52,7 +55,8 @@ class StoreSizes:
 
     async def _measure(self, engine: Engine, application: Application) -> None:
         async with self._turn:
-            began_s, rows = time.time(), None
+            began_s = time.time()
+            rows = None
             try:
                 rows = {row["store"]: row for row in await store_sizes(engine, application) if row["store"] != OUTBOX}
             except KafkaError as error:  # some managed services forbid MEMORY USAGE

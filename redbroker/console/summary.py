@@ -29,7 +29,8 @@ class Summary(NamedTuple):
 
 def summary_of(console: Console, visitor: Visitor, topic: Topic) -> Summary:
     """Return the summary. It asks Redis nothing."""
-    history, retention = console.history, list[str]()
+    history = console.history
+    retention = list[str]()
     if visitor.allows(Right.DESCRIBE_CONFIGS_TOPIC, topic.name):
         retention = retention_of({each.name: each.value or "" for each in readable_configs(console.engine, topic)})
     groups = [row for row in history.lag_rows if row["topic"] == topic.name and visitor.sees_lag(row)]
@@ -43,7 +44,8 @@ def duration(time_ms: int) -> str:
 
 def retention_of(configs: Mapping[str, str]) -> list[str]:
     """`["7 d", "1.0 GiB per partition", "compacted"]`, or `["no limit"]`."""
-    found, policy = [], configs["cleanup.policy"]
+    found = []
+    policy = configs["cleanup.policy"]
     if "delete" in policy:
         if 0 <= (time_ms := int(configs["retention.ms"])) < LONG_MAX:
             found.append(duration(time_ms).partition(" 0 ")[0])

@@ -32,7 +32,8 @@ JOINERS = "\u200c\u200d"
 """They belong to the words of some languages and to emoji, but not between ASCII characters."""
 TOKEN = re.compile(rf'"(?:[^"\\]+|\\.){{0,{TEXT_CHARS}}}"?|[\[\]{{}},:]|[^\s"\[\]{{}},:]+')
 """A string may be cut where the text on a page ends anyway. Otherwise, `re` needs 100 bytes for each escape."""
-OPENING, CLOSING = frozenset("{["), frozenset("}]")
+OPENING = frozenset("{[")
+CLOSING = frozenset("}]")
 SPACES = re.compile(r"\s+")
 
 Kind = Literal["json", "text", "binary", "null", "empty"]
@@ -128,7 +129,9 @@ def visible(text: str) -> str:
 
 
 def _escape(found: re.Match[str]) -> str:
-    char, text, place = found[0], found.string, found.start()
+    char = found[0]
+    text = found.string
+    place = found.start()
     if char in JOINERS and not (text[place - 1 : place] or "a").isascii() and not text[place + 1 : place + 2].isascii():
         return char
     return f"\\u{ord(char):04x}" if ord(char) < 0x10000 else f"\\U{ord(char):08x}"
@@ -137,7 +140,8 @@ def _escape(found: re.Match[str]) -> str:
 def indented(text: str) -> str:
     """Return valid JSON with one member per line. It stops a little after TEXT_CHARS."""
     parts: list[str] = []
-    depth = length = 0
+    depth = 0
+    length = 0
     before = ""
     for found in TOKEN.finditer(text):
         token = found[0]

@@ -42,7 +42,10 @@ APPS: dict[str, RedBroker] = {}
 class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
     """For `BACKEND` in the setting TASKS."""
 
-    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
 
     @property
     def app(self) -> RedBroker:
@@ -75,17 +78,22 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         sent_at = now()
         due = sent_at + task.run_after if isinstance(task.run_after, timedelta) else task.run_after
         call = {
-            "args": base.normalize_json(args), "kwargs": base.normalize_json(kwargs), "priority": int(task.priority),
-            "run_after": due and due.isoformat(), "enqueued_at": sent_at.isoformat(),
-        }  # fmt: skip
+            "args": base.normalize_json(args),
+            "kwargs": base.normalize_json(kwargs),
+            "priority": int(task.priority),
+            "run_after": due and due.isoformat(),
+            "enqueued_at": sent_at.isoformat(),
+        }
         job = {"function": task.module_path, "arguments": call}
         value = json.dumps(job, ensure_ascii=False, separators=(",", ":")).encode()
         if len(value) > PROGRESS_BYTES_MAX and is_kafka(self._app.connection.settings.storage_url):
             raise ValueError(f"With kafka://, a task has at most {PROGRESS_BYTES_MAX:,} bytes. Fix: pass an id.")
         sent = self._app.queues[task.queue_name].blocking.send(
-            value, at=due and due.astimezone(), result=(DEFAULTS | self.options)["result"],
+            value,
+            at=due and due.astimezone(),
+            result=(DEFAULTS | self.options)["result"],
             priority="high" if task.priority > 0 else "low" if task.priority < 0 else "normal",
-        )  # fmt: skip
+        )
         result = result_of(task, self.alias, call, JobStatus(sent.id, task.queue_name, task.module_path, "waiting"))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -138,7 +146,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             if encode_result(value, str).startswith(b"!"):
                 raise ValueError("The return value has more than 1 MiB. Fix: store it, and return its id.")
         except BaseException as error:
-            path, retry = f"{type(error).__module__}.{type(error).__qualname__}", self._app.queues[queue].options.retry
+            path = f"{type(error).__module__}.{type(error).__qualname__}"
+            retry = self._app.queues[queue].options.retry
             attempt["error"] = {"exception_class_path": path, "traceback": traceback_of(error, TRACEBACK_BYTES_MAX)}
             attempt["finished_at"] = now().isoformat()
             failure = error if isinstance(error, Exception) else RuntimeError(f"The task has raised {error!r}.")

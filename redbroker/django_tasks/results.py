@@ -22,7 +22,8 @@ STATES = {"running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED", "
 
 def result_of(task: Any, alias: str, call: Mapping[str, Any], job: JobStatus) -> Any:
     """The result of a job of this task. `call` has the arguments of the job."""
-    attempt, state = job.progress or {}, STATES.get(job.state, "READY")
+    attempt = job.progress or {}
+    state = STATES.get(job.state, "READY")
     if state == "RUNNING" and not attempt:  # its first report follows at once
         state = "READY"
     errors = [base.TaskError(**attempt["error"])] if "error" in attempt else []
@@ -31,12 +32,19 @@ def result_of(task: Any, alias: str, call: Mapping[str, Any], job: JobStatus) ->
     options = {"priority": call["priority"], "run_after": _time(call["run_after"]), "queue_name": job.queue}
     started = _time(attempt.get("started_at"))
     result = base.TaskResult(
-        task=replace(task, backend=alias, **options), id=job.id, status=base.TaskResultStatus(state), backend=alias,
-        args=call["args"], kwargs=call["kwargs"], errors=errors, enqueued_at=_time(call["enqueued_at"]),
-        started_at=started, last_attempted_at=started,
+        task=replace(task, backend=alias, **options),
+        id=job.id,
+        status=base.TaskResultStatus(state),
+        backend=alias,
+        args=call["args"],
+        kwargs=call["kwargs"],
+        errors=errors,
+        enqueued_at=_time(call["enqueued_at"]),
+        started_at=started,
+        last_attempted_at=started,
         finished_at=_time(attempt.get("finished_at")) if job.has_ended else None,
         worker_ids=[*["unknown"] * (job.attempt - 1), attempt.get("worker", "unknown")] if job.attempt else [],
-    )  # fmt: skip
+    )
     object.__setattr__(result, "_return_value", json.loads(job.result or "null"))  # as Django's own backends do
     return result
 

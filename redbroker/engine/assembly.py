@@ -76,7 +76,8 @@ NEVER_MS = 10**10
 async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifetime) -> Engine:
     """Check the rights, count the replicas, check the servers' settings, and build the engine: two round trips."""
     durability = Durability(settings, storage.replicas, storage.source)
-    embedded, logger = is_embedded(settings.storage_url), logging.getLogger(check_rights.__module__)
+    embedded = is_embedded(settings.storage_url)
+    logger = logging.getLogger(check_rights.__module__)
     replica_counts = None
     if not storage.keeps_in_sync and not embedded:
         replica_counts = ReplicaCounts(storage, MetaKeys(settings.key_prefix), settings, durability)
@@ -136,14 +137,19 @@ async def open_in_memory(settings: Settings, now_ms: Callable[[], int], lifetime
     lifetime.at_end(announcements.close)
     return await assemble(
         settings, storage, announcements, MemoryDurability(settings, 0), lifetime, tier_problem=lambda: None
-    )  # fmt: skip
+    )
 
 
 async def assemble(
-    settings: Settings, storage: Storage, announcements: Announcements, durability: Durability, lifetime: Lifetime,
+    settings: Settings,
+    storage: Storage,
+    announcements: Announcements,
+    durability: Durability,
+    lifetime: Lifetime,
     tier_problem: Callable[[], str | None] | None = None,
-    first: Sequence[Callable[[], Awaitable[None]]] = (), then: Sequence[Callable[[], Awaitable[None]]] = (),
-) -> Engine:  # fmt: skip
+    first: Sequence[Callable[[], Awaitable[None]]] = (),
+    then: Sequence[Callable[[], Awaitable[None]]] = (),
+) -> Engine:
     """Build all parts over an open storage, read the metadata, and start the background tasks.
 
     `tier_problem`: why topics cannot become tiered. By default, the workers decide. `first` and `then` run beside
@@ -161,14 +167,25 @@ async def assemble(
     changes = Changes(storage, keys, settings)
     security = Security(storage, SecurityKeys(settings.key_prefix), keys, settings, durability, changes)
     topics = Topics(
-        storage, keys, settings, durability, changes, open_partitions, drop_partitions,
+        storage,
+        keys,
+        settings,
+        durability,
+        changes,
+        open_partitions,
+        drop_partitions,
         tier_problem or (lambda: workers.tier_problem()),
-    )  # fmt: skip
+    )
     pressure = Pressure(storage, settings)
     log = Log(
-        storage, announcements, settings, copies=durability.copies, choice=durability.choice, exists=topics.exists,
+        storage,
+        announcements,
+        settings,
+        copies=durability.copies,
+        choice=durability.choice,
+        exists=topics.exists,
         pressure=pressure,
-    )  # fmt: skip
+    )
     lifetime.at_end(log.close)
     expiry = Expiry(storage, pressure, settings.key_prefix)
     log.partitions.holds = expiry.holds
@@ -178,7 +195,8 @@ async def assemble(
     topics.stretch = changes.stretch = security.stretch = workers.stretch
     pressure.workers = lambda: len(workers.live())
     shares = Shares(storage, log, announcements, settings, durability.copies)
-    shares.is_paused, shares.choice = topics.configs.is_paused, durability.choice
+    shares.is_paused = topics.configs.is_paused
+    shares.choice = durability.choice
     groups = Groups(storage, announcements, settings, durability, topics, shares)
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
@@ -213,9 +231,19 @@ async def assemble(
         *(each() for each in then), workers.refresh(), pressure.check(), _cluster_id(storage, keys, settings)
     )
     tier = WorkerTier(
-        storage, keys, settings, cluster_id, log.partitions, topics, workers, durability, pressure, announcements,
-        janitor.own_partitions, janitor.retention.run,
-    )  # fmt: skip
+        storage,
+        keys,
+        settings,
+        cluster_id,
+        log.partitions,
+        topics,
+        workers,
+        durability,
+        pressure,
+        announcements,
+        janitor.own_partitions,
+        janitor.retention.run,
+    )
     lifetime.at_end(tier.close)
     for part in (topics, workers, group_maintenance, transaction_maintenance, held_up, pressure, janitor, expiry):
         lifetime.run(part.run())

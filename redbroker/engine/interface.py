@@ -108,9 +108,14 @@ class ClientOffsets(Protocol):
     """Committed offsets."""
 
     async def commit(
-        self, name: str, commits: Sequence[Commit], *, member_id: str = "", epoch: int = -1,
+        self,
+        name: str,
+        commits: Sequence[Commit],
+        *,
+        member_id: str = "",
+        epoch: int = -1,
         instance_id: str | None = None,
-    ) -> list[KafkaError | None]: ...  # fmt: skip
+    ) -> list[KafkaError | None]: ...
     async def fetch(
         self, name: str, partitions: Sequence[TopicPartition] | None = None, *, stable: bool = False
     ) -> dict[TopicPartition, Committed]: ...
@@ -135,9 +140,17 @@ class ClientWrites(Protocol):
 
     async def append(self, name: str, number: int, entry: Append, timeout_ms: int) -> Appended | KafkaError: ...
     async def commit_offsets(
-        self, name: str, producer: ProducerEpoch, group: str, commits: Sequence[Commit], *, number: int, member_id: str,
-        epoch: int, instance_id: str | None,
-    ) -> list[KafkaError | None]: ...  # fmt: skip
+        self,
+        name: str,
+        producer: ProducerEpoch,
+        group: str,
+        commits: Sequence[Commit],
+        *,
+        number: int,
+        member_id: str,
+        epoch: int,
+        instance_id: str | None,
+    ) -> list[KafkaError | None]: ...
 
 
 class ClientEngine(Protocol):

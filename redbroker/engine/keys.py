@@ -244,10 +244,29 @@ class PartitionKeys:
     """The keys of one partition."""
 
     __slots__ = (
-        "aborted", "compacted", "compacted_times", "delayed", "delayed_batches", "epochs", "janitor", "log", "objects",
-        "open", "producers", "resending", "schedule_times", "schedules", "shares", "stable", "state", "tail", "times",
-        "transactions", "unique", "waste",
-    )  # fmt: skip
+        "aborted",
+        "compacted",
+        "compacted_times",
+        "delayed",
+        "delayed_batches",
+        "epochs",
+        "janitor",
+        "log",
+        "objects",
+        "open",
+        "producers",
+        "resending",
+        "schedule_times",
+        "schedules",
+        "shares",
+        "stable",
+        "state",
+        "tail",
+        "times",
+        "transactions",
+        "unique",
+        "waste",
+    )
 
     def __init__(self, prefix: str, partition: TopicPartition) -> None:
         stem = f"{prefix}:{{{partition.topic}:{partition.partition}}}:"
@@ -317,8 +336,16 @@ class GroupKeys:
     """The keys of one group."""
 
     __slots__ = (
-        "assignment", "beats", "head", "offset_transactions", "offsets", "pending_offsets", "sessions", "state", "wake",
-    )  # fmt: skip
+        "assignment",
+        "beats",
+        "head",
+        "offset_transactions",
+        "offsets",
+        "pending_offsets",
+        "sessions",
+        "state",
+        "wake",
+    )
 
     def __init__(self, prefix: str, name: str) -> None:
         stem = f"{prefix}:{{g:{name}}}:"
@@ -372,9 +399,13 @@ class TaskKeys(_StoreNames):
     __slots__ = ("outbox", "stem", "task")
 
     def __init__(
-        self, prefix: str, application_id: str, subtopology: str, partition: int,
+        self,
+        prefix: str,
+        application_id: str,
+        subtopology: str,
+        partition: int,
         stored_as: dict[str, str] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._named = (stored_as or {}).get
         self.stem = f"{prefix}:{{s:{application_id}:{subtopology}:{partition}}}:".encode()
         self.task = self.stem + b"task"
@@ -444,7 +475,7 @@ class MetaKeys:
         "versions",
         "waste",
         "workers",
-    )  # fmt: skip
+    )
 
     def __init__(self, prefix: str) -> None:
         stem = f"{prefix}:{{meta}}:"
@@ -488,9 +519,23 @@ class SecurityKeys:
     """The keys of users, ACLs, quotas and the audit log."""
 
     __slots__ = (
-        "acls", "audit_allowed", "audit_clients", "audit_commands", "audit_denied", "audit_logins", "audit_offsets",
-        "audit_security", "audit_writers", "journal", "quotas", "secret", "taken", "unlogged", "users", "versions",
-    )  # fmt: skip
+        "acls",
+        "audit_allowed",
+        "audit_clients",
+        "audit_commands",
+        "audit_denied",
+        "audit_logins",
+        "audit_offsets",
+        "audit_security",
+        "audit_writers",
+        "journal",
+        "quotas",
+        "secret",
+        "taken",
+        "unlogged",
+        "users",
+        "versions",
+    )
 
     def __init__(self, prefix: str) -> None:
         stem = f"{prefix}-security:{{meta}}:"

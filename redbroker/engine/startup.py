@@ -77,7 +77,8 @@ async def wait_for_storage(settings: Settings, attempt: Callable[[], Awaitable[T
             return await attempt()
         except KafkaError as error:
             ends = ends or time.monotonic() + settings.storage_start_ms / 1000
-            left_s, embedded = ends - time.monotonic(), is_embedded(settings.storage_url)
+            left_s = ends - time.monotonic()
+            embedded = is_embedded(settings.storage_url)
             temporary = error.retriable or error.code is ErrorCode.BROKER_NOT_AVAILABLE
             if embedded or not temporary or left_s <= 0:
                 raise

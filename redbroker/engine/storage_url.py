@@ -96,7 +96,8 @@ def url_with_voters(known: Settings, voters: str) -> str:
     scheme, _, rest = (url := plain_url(known.storage_url)).partition("://")
     tls = uses_tls(url)
     if is_embedded(known.storage_url):
-        rest, tls = "", bool(known.storage_tls_ca_file or known.storage_tls_cert_file)
+        rest = ""
+        tls = bool(known.storage_tls_ca_file or known.storage_tls_cert_file)
     place, _, options = rest.partition("?")
     credentials, at, _ = place.rpartition("@")
     if not scheme.endswith("+voters"):

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 FUNCTIONS_MAX = 2_000
-PERIOD_MS, HOUR_MS = 300_000, 3_600_000
+PERIOD_MS = 300_000
+HOUR_MS = 3_600_000
 RATE_MS_MIN = 10_000
 
 
@@ -64,7 +65,8 @@ async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
         await asyncio.sleep(0)
         for row in orjson.loads(report.text):
             if (each := Period(*row[: len(Period._fields)])).start_ms > now_ms - HOUR_MS - PERIOD_MS:
-                first_ms, total = min(first_ms, each.first_ms), sums[each.function]
+                first_ms = min(first_ms, each.first_ms)
+                total = sums[each.function]
                 total["recent"] += each.succeeded + each.failed if each.start_ms >= recent_ms else 0
                 total["succeeded"] += each.succeeded
                 total["failed"] += each.failed
@@ -87,7 +89,8 @@ async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
 async def running_of(engine: Engine, queue: str, members: Iterable[str]) -> dict[str, Running]:
     """What these members have last said that they run. Name only those that hold locks: others may be dead."""
     found = await engine.activity.read(queue, "running", list(members))
-    now_ms, running = await engine.activity.now_ms(queue) if found else 0, dict[str, Running]()
+    now_ms = await engine.activity.now_ms(queue) if found else 0
+    running = dict[str, Running]()
     for member, (time_ms, text) in found.items():
         await asyncio.sleep(0)
         report = orjson.loads(text)

@@ -30,7 +30,8 @@ def jobs_in(
     What is decoded counts as loaded, because a small batch can have very many headers.
     """
     is_worker = engine.workers.node_id >= 0
-    most, left = BYTES_MAX if is_worker else engine.settings.frame_bytes_max, BYTES_MAX
+    most = BYTES_MAX if is_worker else engine.settings.frame_bytes_max
+    left = BYTES_MAX
     for stored in batches:
         shape = ConsumerRecord, (read.topic.name, read.partition), (stored.leader_epoch,)
         try:

@@ -10,7 +10,8 @@ from pydantic import BaseModel, ConfigDict, TypeAdapter, create_model
 
 from redbroker.jobs.store import Calls
 
-CALLS_MAX, JSON_BYTES_MAX = 200, 4 << 20
+CALLS_MAX = 200
+JSON_BYTES_MAX = 4 << 20
 """Of one request."""
 CONSUMING = ("read", "find", "scheduled", "cancel", "cancel_unique")
 """The calls that count for the quota to consume."""
@@ -33,6 +34,7 @@ def format_of(call: str) -> Format:
     result = TypeAdapter(types.pop("return"), config=CONFIG)
     fields: dict[str, Any] = {
         name: (types[name], ... if each.default is each.empty else each.default)
-        for name, each in inspect.signature(method).parameters.items() if name not in ("self", "topic", "data")
-    }  # fmt: skip
+        for name, each in inspect.signature(method).parameters.items()
+        if name not in ("self", "topic", "data")
+    }
     return Format(types, create_model(call, __config__=CONFIG, **fields), result)

@@ -73,7 +73,10 @@ class QueueChanges:
     """
 
     def __init__(self, engine: Engine, queue: str, timeout_s: float = STORE_S, results: Results | None = None) -> None:
-        self._engine, self._queue, self._timeout_s, self._results = engine, queue, timeout_s, results or engine.results
+        self._engine = engine
+        self._queue = queue
+        self._timeout_s = timeout_s
+        self._results = results or engine.results
 
     @property
     def topics(self) -> list[Topic]:
@@ -90,7 +93,8 @@ class QueueChanges:
         return "done" if was_waiting else best_of(outcomes)
 
     async def _cancel(self, job: FoundJob) -> Outcome:
-        id, record = id_of(job.record), job.record
+        id = id_of(job.record)
+        record = job.record
         if wants_result(record) and OWN_ID.fullmatch(id) and self.is_own(await self._state(id)):
             await self._results.note(id, queue=self._queue)  # its sender may not have stored that yet
             place = Place(job.topic, record.partition, id, record.offset, unique_of(record))
@@ -126,7 +130,8 @@ class QueueChanges:
 
         The mark in its result has no expiry until no process can get the job any more.
         """
-        results, cancelled = self._results, no_result(id, self._queue, "cancelled")
+        results = self._results
+        cancelled = no_result(id, self._queue, "cancelled")
         level = self._queue if place is None else place.topic.name
         if not await results.cancel(id, cancelled, topic=level, queue=self._queue):
             return False
@@ -164,7 +169,8 @@ class QueueChanges:
             if not self.is_own(stored := await self._state(id)):
                 return
             keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
-            cancelled, keep_ms = no_result(id, self._queue, "cancelled"), max(keep_ms, TTL_MS * needs_mark)
+            cancelled = no_result(id, self._queue, "cancelled")
+            keep_ms = max(keep_ms, TTL_MS * needs_mark)
             await self._results.store(id, cancelled, keep_ms, cancelled=True, topic=topic.name, queue=self._queue)
 
         with contextlib.suppress(KafkaError):  # then counts are right, and its sender learns it, a little later
@@ -190,7 +196,9 @@ class QueueChanges:
         return best_of([await self._run_now(job) async for job in self._find(name)])
 
     async def _run_now(self, job: FoundJob) -> Outcome:
-        engine, id, record = self._engine, id_of(job.record), job.record
+        engine = self._engine
+        id = id_of(job.record)
+        record = job.record
         if record.offset >= 0:
             return await self._change("run", job)
         batch = with_time(job.batch, min(record.timestamp_ms, await engine.delayed.now_ms(job.topic)))
@@ -210,7 +218,8 @@ class QueueChanges:
 
     async def _places(self, name: str) -> list[Place]:
         """Where they can be."""
-        engine, topics = self._engine, {topic.name: topic for topic in self.topics}
+        engine = self._engine
+        topics = {topic.name: topic for topic in self.topics}
         holders = [(topic, await engine.delayed.holder(topic, UNIQUE_PARTITION, name)) for topic in topics.values()]
         places = [Place(topic, UNIQUE_PARTITION, id, unique=name) for topic, id in holders if id]
         if (named := RECORD.fullmatch(name)) and named[1] in topics and int(named[2]) < topics[named[1]].partitions:

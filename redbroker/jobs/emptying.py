@@ -23,9 +23,12 @@ LIMITS = ShareLimits(attempts_max=2**31, in_flight_max=2**31, dead_letters=True)
 
 async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) -> int:
     """Finish the new jobs of a partition as a member would, and cancel those in a pause. Returns their number."""
-    share, member, removed = engine.shares.of(topic, number, queue), new_id(), 0
+    share = engine.shares.of(topic, number, queue)
+    member = new_id()
+    removed = 0
     [log] = map(raised, await engine.log.bounds([(topic, number)]))
-    at, held = max(log.log_start_offset, (await share.describe()).next_offset), await share.all_held()
+    at = max(log.log_start_offset, (await share.describe()).next_offset)
+    held = await share.all_held()
     while at < log.high_watermark:
         check_loads()
         at = min(at + STEP, log.high_watermark)

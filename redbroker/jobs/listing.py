@@ -42,8 +42,11 @@ if TYPE_CHECKING:
 
 STATES = ("waiting", "running", "retrying", "delayed")
 LIMIT_MAX = 1_000
-ARGUMENTS_SHOWN, NAME_SHOWN = 1_000, 200
-READ_BYTES, RANGES_AT_ONCE, AT_ONCE = 65_536, 1_000, 10
+ARGUMENTS_SHOWN = 1_000
+NAME_SHOWN = 200
+READ_BYTES = 65_536
+RANGES_AT_ONCE = 1_000
+AT_ONCE = 10
 PAGE_BYTES = 64 << 20
 """A page ends early when so many bytes were read for it."""
 SEARCHES_MAX = 50
@@ -73,14 +76,17 @@ async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", 
         raise UsageError(f"there is no state {state}; a job is {', '.join(STATES[:-1])} or {STATES[-1]}")
     if not 1 <= limit <= LIMIT_MAX:
         raise UsageError(f"a page has 1 to {LIMIT_MAX:,} jobs, not {limit:,}")
-    listing, jobs, searches = Listing(engine, queue, state, limit), list[Found](), 0
+    listing = Listing(engine, queue, state, limit)
+    jobs = list[Found]()
+    searches = 0
     cursor: str | None = after
     with counting_loads() as loads:
         async with contextlib.aclosing(listing.after(after)) as found:
             async for each in found:
                 if len(jobs) == limit or searches == SEARCHES_MAX or (cursor != after and loads.nbytes > PAGE_BYTES):
                     break
-                cursor, searches = each.cursor, searches + (each.row is None)
+                cursor = each.cursor
+                searches = searches + (each.row is None)
                 jobs += [each] if each.row else []
             else:
                 cursor = None
@@ -91,7 +97,10 @@ class Listing:
     """Finds the jobs in one state."""
 
     def __init__(self, engine: Engine, queue: str, state: str, limit: int) -> None:
-        self._engine, self._queue, self._state, self._limit = engine, queue, state, limit
+        self._engine = engine
+        self._queue = queue
+        self._state = state
+        self._limit = limit
         self._levels = level_names(queue)
         topics = QueueChanges(engine, queue).topics
         self._partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
@@ -99,7 +108,8 @@ class Listing:
 
     async def after(self, cursor: str) -> AsyncGenerator[Found, None]:
         """The jobs after a cursor."""
-        record, delayed = RECORD.fullmatch(cursor), DELAYED.fullmatch(cursor)
+        record = RECORD.fullmatch(cursor)
+        delayed = DELAYED.fullmatch(cursor)
         if cursor and not delayed and not (record and record[1] in self._levels):
             raise UsageError(f"{cursor} is no place in the jobs of queue {self._queue}; begin at the first page")
         start = (self._levels.index(record[1]), int(record[2])) if record else (0, 0)
@@ -113,10 +123,12 @@ class Listing:
                 yield each
 
     async def _in_log(self, share: SharePartition, offset: int) -> AsyncIterator[Found]:
-        (topic, number), state = share.topic_partition, await share.describe()
+        topic, number = share.topic_partition
+        state = await share.describe()
         locked = sum(state.locked.values())
         wanted = {"waiting": state.unbegun, "running": locked, "retrying": state.in_flight - locked}[self._state]
-        now_ms, offset = await self._engine.delayed.now_ms(topic) if wanted else 0, max(offset, state.first_offset)
+        now_ms = await self._engine.delayed.now_ms(topic) if wanted else 0
+        offset = max(offset, state.first_offset)
         while wanted and (ranges := await share.held(offset, RANGES_AT_ONCE)):
             for held in ranges:
                 is_locked = held.member is not None and held.due_ms > now_ms
@@ -145,10 +157,8 @@ class Listing:
             records = [each for each in read[1][low:high] if each.offset not in cancelled]
             for record in records:
                 row = self._row(record, held.attempts, held.due_ms if self._state == "retrying" else 0)
-                after, key = (
-                    record_name(topic.name, number, record.offset + 1),
-                    record_key(topic, number, record.offset),
-                )
+                after = record_name(topic.name, number, record.offset + 1)
+                key = record_key(topic, number, record.offset)
                 yield Found(after, row, key, (held.member or "") if self._state == "running" else "")
             if not records:
                 yield Found(record_name(topic.name, number, until))
@@ -169,7 +179,8 @@ class Listing:
                 if is_hidden(stored, found.aborted):
                     continue
                 if isinstance(jobs, KafkaError):
-                    first, text = max(offset, stored.base_offset), f"Its batch cannot be read: {jobs}".encode()
+                    first = max(offset, stored.base_offset)
+                    text = f"Its batch cannot be read: {jobs}".encode()
                     for at in range(first, end := min(end, first + LIMIT_MAX)):
                         records[at] = ConsumerRecord(read.topic.name, read.partition, at, -1, None, text)
                 else:
@@ -181,8 +192,10 @@ class Listing:
         delayed = self._engine.delayed
         now_ms = await delayed.now_ms(self._partitions[0][0])
         if self._state == "delayed" and after_ms <= now_ms:
-            after_ms, after_id = now_ms + 1, ""
-        end_ms, first = now_ms if self._state == "waiting" else APPENDED, list[tuple[int, str, int]]()
+            after_ms = now_ms + 1
+            after_id = ""
+        end_ms = now_ms if self._state == "waiting" else APPENDED
+        first = list[tuple[int, str, int]]()
         for some in portions(list(enumerate(self._partitions)), AT_ONCE):
             found = await asyncio.gather(
                 *(delayed.after(*each, after_ms, after_id, self._limit + 1) for _, each in some)
@@ -190,7 +203,8 @@ class Listing:
             first += [(*each, at) for (at, _), jobs in zip(some, found, strict=True) for each in jobs]
             first = sorted(each for each in first if each[0] <= end_ms)[: self._limit + 1]
         for due_ms, id, at in first:  # one by one, because jobs can be large
-            batch, row = await delayed.waiting_batch(place := Place(*self._partitions[at], id)), None
+            batch = await delayed.waiting_batch(place := Place(*self._partitions[at], id))
+            row = None
             for _, time_ms, key, value, headers in iter_records(batch) if batch else ():
                 record = ConsumerRecord(place.topic.name, place.number, -1, time_ms, key, value, headers)
                 row = self._row(record, 0, due_ms, id) | ({"sent_ms": None} if due_ms > now_ms else {})
@@ -204,12 +218,21 @@ class Listing:
         place = record_name(record.topic, record.partition, record.offset) if record.offset >= 0 else None
         id = id_of(record) if any(name == ID for name, _ in record.headers) else own_id or place or ""
         return {
-            "name": place or own_id, "id": id if OWN_ID.fullmatch(id) else place or own_id,
-            "unique": unique_of(record)[:ARGUMENTS_SHOWN] or None, "function": function, "arguments": arguments,
-            "priority": PRIORITIES[self._levels.index(record.topic)], "record": place, "state": self._state,
-            "sent_ms": record.timestamp_ms if record.timestamp_ms >= 0 else None, "due_ms": due_ms or None,
-            "attempt": attempt, "process": None, "running_s": None, "error": None,
-        }  # fmt: skip
+            "name": place or own_id,
+            "id": id if OWN_ID.fullmatch(id) else place or own_id,
+            "unique": unique_of(record)[:ARGUMENTS_SHOWN] or None,
+            "function": function,
+            "arguments": arguments,
+            "priority": PRIORITIES[self._levels.index(record.topic)],
+            "record": place,
+            "state": self._state,
+            "sent_ms": record.timestamp_ms if record.timestamp_ms >= 0 else None,
+            "due_ms": due_ms or None,
+            "attempt": attempt,
+            "process": None,
+            "running_s": None,
+            "error": None,
+        }
 
 
 def call_of(value: bytes | None) -> tuple[str | None, str | None]:
@@ -227,7 +250,8 @@ async def with_activity(engine: Engine, queue: str, jobs: list[Found]) -> list[R
     """The rows, with what the processes have reported about these jobs."""
     errors = await engine.activity.read(queue, "errors", [each.key for each in jobs if each.key])
     members = {each.member for each in jobs if each.member}
-    running, group = await running_of(engine, queue, members), await engine.groups.get(queue) if members else None
+    running = await running_of(engine, queue, members)
+    group = await engine.groups.get(queue) if members else None
     rows = []
     for _, row, key, member in jobs:
         assert row is not None

@@ -28,13 +28,15 @@ def next_time(line: str, zone: tzinfo, after: int) -> int:
     Raises CronSimError if the line is wrong, and StopIteration if there is no time in 50 years.
     """
     here = datetime.fromtimestamp(after, UTC).astimezone(zone)
-    clock, is_second_pass = here.replace(tzinfo=None, fold=0), here.fold == 1
+    clock = here.replace(tzinfo=None, fold=0)
+    is_second_pass = here.fold == 1
     times = CronSim(line, clock)
     all_hours = len(times.hours) == HOURS
     first, second = both_passes(clock, zone)
     if first < second:  # the clock shows this time twice
         change = change_between(first, second, zone)
-        begin, end = clock_at(change, zone), clock_at(change - 1, zone) + SECOND
+        begin = clock_at(change, zone)
+        end = clock_at(change - 1, zone) + SECOND
         if not is_second_pass and (found := next(times)) < end:
             return both_passes(found, zone)[0]
         if all_hours or any(part.startswith("*") for part in times.parts[:3]):  # seconds, minutes, hours

@@ -47,8 +47,11 @@ class RedisStore:
     is_plain = False
 
     def __init__(self, engine: Engine, queue: str, timeout_s: float = STORE_S, results: Results | None = None) -> None:
-        self._engine, self._queue, self._timeout_s = engine, queue, timeout_s
-        self._delayed, self._results = engine.delayed, results or engine.results
+        self._engine = engine
+        self._queue = queue
+        self._timeout_s = timeout_s
+        self._delayed = engine.delayed
+        self._results = results or engine.results
         self._changes = QueueChanges(engine, queue, timeout_s, results)
 
     async def create(self, priorities: bool) -> None:
@@ -66,9 +69,17 @@ class RedisStore:
         self, topic: Topic, number: int, id: str, data: bytes, due_ms: int, delay_ms: int, unique: str, findable: bool
     ) -> str:
         store = partial(
-            self._delayed.add, topic, number, self._queue, data, due_ms, delay_ms=delay_ms, id=id, unique=unique,
+            self._delayed.add,
+            topic,
+            number,
+            self._queue,
+            data,
+            due_ms,
+            delay_ms=delay_ms,
+            id=id,
+            unique=unique,
             findable=findable,
-        )  # fmt: skip
+        )
         stored = await store()
         if (other := await self._state(id, stored)) and other.has_ended and self._changes.is_own(other):
             if other.cancel:  # the process that cancels it needs its text to find it
@@ -81,9 +92,20 @@ class RedisStore:
         return None if stored == id else await self._results.read(stored, brief=True)
 
     async def register(
-        self, topic: Topic | None, number: int, id: str, offset: int, unique: str, *, function: str, keep_ms: int,
-        due_ms: int, delay_ms: int, durable: bool, data: bytes = b"",
-    ) -> None:  # fmt: skip
+        self,
+        topic: Topic | None,
+        number: int,
+        id: str,
+        offset: int,
+        unique: str,
+        *,
+        function: str,
+        keep_ms: int,
+        due_ms: int,
+        delay_ms: int,
+        durable: bool,
+        data: bytes = b"",
+    ) -> None:
         origin = Origin(function, keep_ms, due_ms, call=data.decode(errors="replace"))
         origin = origin if topic is None else origin.at(Place(topic, number, id, offset, unique))
         await self._results.register(id, self._queue, origin.pack(), delay_ms, topic=origin.topic if durable else "")
@@ -126,7 +148,8 @@ class RedisStore:
 
         But if that is later than two times from now, it was stored while the clock of Redis was wrong.
         """
-        delayed, others = self._delayed, [each for each in self._changes.topics if each.name != topic.name]
+        delayed = self._delayed
+        others = [each for each in self._changes.topics if each.name != topic.name]
         seen = await delayed.find_schedule(topic, name)
         due_ms = next_ms(*times_of(text), await delayed.now_ms(topic))
         before = [seen, *[await delayed.find_schedule(each, name) for each in others]]
@@ -169,7 +192,8 @@ class RedisStore:
     # --- members -------------------------------------------------------------------------------------------------
 
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
-        groups, version = self._engine.groups, self._engine.groups.version(self._queue)
+        groups = self._engine.groups
+        version = self._engine.groups.version(self._queue)
         response = await groups.share_heartbeat(self._queue, heartbeat)
         interval_s = groups.settings_of(self._queue).group_share_heartbeat_interval_ms / 1000
         wait = partial(groups.wait_for_change, self._queue, version, interval_s)
@@ -204,7 +228,8 @@ class RedisStore:
     async def acknowledge(
         self, topic: Topic, number: int, member: str, limits: tuple[int, int], endings: Sequence[Ending]
     ) -> list[int]:
-        share, ends = self._engine.shares.of(topic, number, self._queue), [*map(Acknowledgement._make, endings)]
+        share = self._engine.shares.of(topic, number, self._queue)
+        ends = [*map(Acknowledgement._make, endings)]
         # No attempt is the last one here: members store dead letters themselves, with their own rights.
         return await share.acknowledge(member, ShareLimits(limits[0], 2**31, limits[1], dead_letters=True), ends)
 

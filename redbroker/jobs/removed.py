@@ -26,14 +26,17 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STAYING = "%s:%d: the states of removed jobs stay until they expire: %s"
-READ_BYTES, DELETED_BYTES = 1 << 18, 64 << 20
+READ_BYTES = 1 << 18
+DELETED_BYTES = 64 << 20
 DELETED_MAX = 2_000
 """Of so many jobs in a topic, the results end when it is deleted: that must be fast, however many there are."""
 
 
 async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[int]) -> list[str]:
     """The ids of the jobs with `result=` at these sorted offsets, as far as they can be read."""
-    found, wanted, at = dict[int, str](), set(offsets), 0
+    found = dict[int, str]()
+    wanted = set(offsets)
+    at = 0
     while at < len(offsets):
         try:
             check_loads()
@@ -62,7 +65,8 @@ def offsets_in(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
 
 async def unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
     """The ids of some unfinished jobs of each partition: the first ones in its log, and the first delayed ones."""
-    found, most = list[str](), max(1, DELETED_MAX // topic.partitions)
+    found = list[str]()
+    most = max(1, DELETED_MAX // topic.partitions)
 
     def check() -> None:
         if loads.nbytes > DELETED_BYTES:

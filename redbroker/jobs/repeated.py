@@ -11,7 +11,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 
 T = TypeVar("T")
-PAUSE_S, PAUSE_S_MAX = 0.05, 1.0
+PAUSE_S = 0.05
+PAUSE_S_MAX = 1.0
 
 
 async def repeated(

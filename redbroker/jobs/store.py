@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.reader import Delivery, ShareRules
     from redbroker.machines.share_group import ShareHeartbeat
 
-IN_FLIGHT_MAX, SENT_MAX = 200_000, 500
+IN_FLIGHT_MAX = 200_000
+SENT_MAX = 500
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
 Text = Annotated[str, Field(max_length=UNIQUE_KEY_BYTES_MAX)]
 Ms = Annotated[int, Field(ge=0, le=APPENDED // 2)]
@@ -46,9 +47,20 @@ class Calls(Protocol):
         """See `Delayed.add`. `data` is the batch."""
 
     async def register(
-        self, topic: Topic | None, number: int, id: Id, offset: Offset, unique: Text, *, function: Text, keep_ms: Ms,
-        due_ms: Ms, delay_ms: Ms, durable: bool, data: bytes = b"",
-    ) -> None:  # fmt: skip
+        self,
+        topic: Topic | None,
+        number: int,
+        id: Id,
+        offset: Offset,
+        unique: Text,
+        *,
+        function: Text,
+        keep_ms: Ms,
+        due_ms: Ms,
+        delay_ms: Ms,
+        durable: bool,
+        data: bytes = b"",
+    ) -> None:
         """Store the `Origin` of a job with `result=`. `data` is its call."""
 
     async def schedule(self, topic: Topic, name: Text, text: Text, data: bytes) -> bool:
@@ -89,9 +101,13 @@ class Calls(Protocol):
         """Store a result, with as many copies as the topic `level` has. Without `data`, the job was cancelled."""
 
     async def acknowledge(
-        self, topic: Topic, number: int, member: Annotated[str, Field(max_length=36)], limits: tuple[Ms, Count],
+        self,
+        topic: Topic,
+        number: int,
+        member: Annotated[str, Field(max_length=36)],
+        limits: tuple[Ms, Count],
         endings: Annotated[list[Ending], Field(max_length=TOGETHER_MAX)],
-    ) -> list[int]:  # fmt: skip
+    ) -> list[int]:
         """See `SharePartition.acknowledge`. `limits` are `lock_ms` and `in_flight_max`."""
 
     async def copied(self, topic: Topic, number: int, first: Offset, last: Offset, exhausted: bool) -> None:

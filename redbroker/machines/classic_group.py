@@ -92,14 +92,27 @@ class _Transition:
     """
 
     def __init__(self, group: ClassicGroup | None, now_ms: int, settings: Settings) -> None:
-        self.before, self.now_ms, self.settings = group, now_ms, settings
+        self.before = group
+        self.now_ms = now_ms
+        self.settings = settings
         base = group or ClassicGroup(since_ms=now_ms)
-        self.state, self.generation, self.since_ms = base.state, base.generation, base.since_ms
-        self.protocol_type, self.protocol, self.leader = base.protocol_type, base.protocol, base.leader
-        self.members, self.pending = base.members, base.pending
-        self.deadline_ms, self.remaining_ms, self.expected = base.deadline_ms, base.remaining_ms, base.expected
-        self.nbytes, self.common, self.extra = base.nbytes, base.common, base.extra
-        self.changed = self.wake = self.copied = False
+        self.state = base.state
+        self.generation = base.generation
+        self.since_ms = base.since_ms
+        self.protocol_type = base.protocol_type
+        self.protocol = base.protocol
+        self.leader = base.leader
+        self.members = base.members
+        self.pending = base.pending
+        self.deadline_ms = base.deadline_ms
+        self.remaining_ms = base.remaining_ms
+        self.expected = base.expected
+        self.nbytes = base.nbytes
+        self.common = base.common
+        self.extra = base.extra
+        self.changed = False
+        self.wake = False
+        self.copied = False
         self.touched: set[str] = set()
 
     def result(self) -> ClassicGroup | None:
@@ -107,16 +120,30 @@ class _Transition:
         if not self.changed:
             return self.before
         return ClassicGroup(
-            self.state, self.generation, self.protocol_type, self.protocol, self.leader, self.members, self.pending,
-            self.deadline_ms, self.remaining_ms, self.expected, self.since_ms, self.nbytes, self.common, self.extra,
-        )  # fmt: skip
+            self.state,
+            self.generation,
+            self.protocol_type,
+            self.protocol,
+            self.leader,
+            self.members,
+            self.pending,
+            self.deadline_ms,
+            self.remaining_ms,
+            self.expected,
+            self.since_ms,
+            self.nbytes,
+            self.common,
+            self.extra,
+        )
 
     # --- basics --------------------------------------------------------------------------------------------------
 
     def change(self) -> tuple[dict[str, Member], dict[str, int]]:
         """Return `members` and `pending`, to be changed."""
         if not self.copied:
-            self.members, self.pending, self.copied = dict(self.members), dict(self.pending), True
+            self.members = dict(self.members)
+            self.pending = dict(self.pending)
+            self.copied = True
         self.changed = True
         return self.members, self.pending  # type: ignore[return-value]
 
@@ -124,7 +151,9 @@ class _Transition:
         self.change()[0][member.id] = member
 
     def enter(self, state: str) -> None:
-        self.state, self.since_ms, self.changed = state, self.now_ms, True
+        self.state = state
+        self.since_ms = self.now_ms
+        self.changed = True
 
     def static_id(self, instance_id: str) -> str | None:
         """The member id of a static member."""
@@ -200,8 +229,10 @@ class _Transition:
         if overdue_ms > OVERDUE_MS or self.now_ms < self.since_ms - OVERDUE_MS:
             first = self.remaining_ms is not None
             span_ms = self.initial_delay_ms if first else self.rebalance_timeout_ms
-            self.deadline_ms, self.since_ms = self.now_ms + span_ms, min(self.since_ms, self.now_ms)
-            self.changed = self.wake = True
+            self.deadline_ms = self.now_ms + span_ms
+            self.since_ms = min(self.since_ms, self.now_ms)
+            self.changed = True
+            self.wake = True
         elif overdue_ms >= 0:
             self.deadline_passed()
 
@@ -210,7 +241,8 @@ class _Transition:
         if self.state == PREPARING:
             self.complete()
             return
-        self.deadline_ms, self.changed = None, True
+        self.deadline_ms = None
+        self.changed = True
         late = [member.id for member in self.members.values() if member.unsynced]
         for member_id in late:
             self.remove(member_id)
@@ -237,9 +269,11 @@ class _Transition:
         first = self.state == EMPTY
         self.enter(PREPARING)
         self.wake = True
-        self.deadline_ms = self.remaining_ms = None
+        self.deadline_ms = None
+        self.remaining_ms = None
         if first:
-            self.deadline_ms, self.remaining_ms = self.now_ms, self.rebalance_timeout_ms
+            self.remaining_ms = self.rebalance_timeout_ms
+            self.deadline_ms = self.now_ms
             self.wait_for_more()
         elif self.all_joined:
             self.complete()
@@ -252,7 +286,8 @@ class _Transition:
         assert self.remaining_ms is not None
         last_ms = self.deadline_ms + self.remaining_ms
         self.deadline_ms = min(self.now_ms + self.initial_delay_ms, last_ms)
-        self.remaining_ms, self.changed = last_ms - self.deadline_ms, True
+        self.remaining_ms = last_ms - self.deadline_ms
+        self.changed = True
         if self.deadline_ms <= self.now_ms:
             self.complete()
 
@@ -263,18 +298,22 @@ class _Transition:
 
     def complete(self) -> None:
         """Begin a new generation with the members that have joined. Without any, the group is empty."""
-        self.changed = self.wake = True
+        self.changed = True
+        self.wake = True
         for member in list(self.members.values()):
             if not member.joined and member.instance_id is None:
                 self.remove(member.id)
         joined = [member.id for member in self.members.values() if member.joined]
         if self.members and not joined:  # static members can join until their sessions expire
-            self.deadline_ms, self.remaining_ms = self.now_ms + self.rebalance_timeout_ms, None
+            self.deadline_ms = self.now_ms + self.rebalance_timeout_ms
+            self.remaining_ms = None
             return
         self.generation = max(self.generation + 1, (self.now_ms - GENERATION_ZERO_MS) // 1000)
-        self.deadline_ms = self.remaining_ms = None
+        self.deadline_ms = None
+        self.remaining_ms = None
         if not self.members:
-            self.protocol = self.leader = None
+            self.protocol = None
+            self.leader = None
             self.enter(EMPTY)
             return
         self.expected = 0
@@ -299,10 +338,17 @@ class _Transition:
         self.nbytes += weight(event.protocols)
         self.put(
             Member(
-                member_id, event.instance_id, event.client_id, event.client_host, event.session_timeout_ms,
-                rebalance_timeout(event), event.protocols, joined=True, new=True,
+                member_id,
+                event.instance_id,
+                event.client_id,
+                event.client_host,
+                event.session_timeout_ms,
+                rebalance_timeout(event),
+                event.protocols,
+                joined=True,
+                new=True,
             )
-        )  # fmt: skip
+        )
         self.leader = self.leader or member_id
         self.touched.add(member_id)
         if self.remaining_ms is None:
@@ -331,7 +377,8 @@ class _Transition:
         if self.remaining_ms is None:
             self.expected = max(self.expected, len(self.members))
         self.nbytes -= weight(self.change()[0].pop(member_id).protocols)
-        self.common, self.wake = None, True
+        self.common = None
+        self.wake = True
         if self.leader == member_id:
             self.leader = next(iter(self.members), None)
 
@@ -347,7 +394,8 @@ class _Transition:
         if event.delayed:
             return self.join_again(event)
         settings = self.settings
-        shortest_ms, longest_ms = settings.group_min_session_timeout_ms, settings.group_max_session_timeout_ms
+        shortest_ms = settings.group_min_session_timeout_ms
+        longest_ms = settings.group_max_session_timeout_ms
         if not shortest_ms <= event.session_timeout_ms <= longest_ms:
             return rejected(event, ErrorCode.INVALID_SESSION_TIMEOUT)
         if weight(event.protocols) > settings.group_member_bytes_max:
@@ -425,15 +473,24 @@ class _Transition:
 
     def replace_static(self, event: JoinGroup, owner: str) -> JoinGroupResponse | Delayed:
         """A static member has restarted: replace its old member id."""
-        member_id, led, leader_before = event.new_member_id, self.leader == owner, self.leader
+        member_id = event.new_member_id
+        led = self.leader == owner
+        leader_before = self.leader
         # At the same place: the order of the members decides which one becomes the leader.
         self.members = {
             (member_id if each.id == owner else each.id): replace(
-                each, id=member_id, client_id=event.client_id, client_host=event.client_host,
-                joined=False, new=False, syncing=False,
-            ) if each.id == owner else each
+                each,
+                id=member_id,
+                client_id=event.client_id,
+                client_host=event.client_host,
+                joined=False,
+                new=False,
+                syncing=False,
+            )
+            if each.id == owner
+            else each
             for each in self.members.values()
-        }  # fmt: skip
+        }
         self.leader = member_id if led else self.leader
         self.wake = True
         self.touched.add(member_id)
@@ -458,9 +515,15 @@ class _Transition:
         """The response with the current generation."""
         members = self.members.values() if leads else ()
         return JoinGroupResponse(
-            ErrorCode.NONE, member_id, self.generation, self.protocol_type, self.protocol, self.leader or "", False,
+            ErrorCode.NONE,
+            member_id,
+            self.generation,
+            self.protocol_type,
+            self.protocol,
+            self.leader or "",
+            False,
             tuple((each.id, each.instance_id, each.metadata(self.protocol)) for each in members),
-        )  # fmt: skip
+        )
 
     # --- SyncGroup, Heartbeat, LeaveGroup, Expire ----------------------------------------------------------------
 

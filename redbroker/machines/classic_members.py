@@ -86,7 +86,8 @@ def join(group: ConsumerGroup, event: JoinGroup, now_ms: int, settings: Settings
 
 def check_join(group: ConsumerGroup, event: JoinGroup, settings: Settings, context: GroupContext) -> Any:
     """The subscription in a JoinGroup. Raises an error if the member cannot join."""
-    shortest_ms, longest_ms = settings.group_min_session_timeout_ms, settings.group_max_session_timeout_ms
+    shortest_ms = settings.group_min_session_timeout_ms
+    longest_ms = settings.group_max_session_timeout_ms
     if not shortest_ms <= event.session_timeout_ms <= longest_ms:
         raise KafkaError(ErrorCode.INVALID_SESSION_TIMEOUT)
     if weight(event.protocols) > settings.group_member_bytes_max:

@@ -14,7 +14,10 @@ from redbroker.base.errors import ErrorCode
 from redbroker.base.later_fields import later_fields
 from redbroker.machines.group import LaterValue, Session
 
-EMPTY, PREPARING, COMPLETING, STABLE = "Empty", "PreparingRebalance", "CompletingRebalance", "Stable"
+EMPTY = "Empty"
+PREPARING = "PreparingRebalance"
+COMPLETING = "CompletingRebalance"
+STABLE = "Stable"
 
 NEW_MEMBER_JOIN_MS = 300_000
 """The session of a new member while its first JoinGroup is delayed: it cannot send heartbeats yet. Kafka's value."""

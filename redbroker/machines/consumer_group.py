@@ -125,7 +125,8 @@ class ConsumerGroup(AssignedGroup):
         session = AssignedGroup.session_of(self, member)
         if member.classic is None:
             return session
-        timeout_ms, reconciled = member.classic.session_timeout_ms, not self.must_rejoin(member)
+        timeout_ms = member.classic.session_timeout_ms
+        reconciled = not self.must_rejoin(member)
         return session._replace(timeout_ms=timeout_ms, reconciled=reconciled, classic=True)
 
     def must_rejoin(self, member: Member) -> bool:
@@ -173,7 +174,8 @@ def apply(group: Any, event: Event, now_ms: int, settings: Settings, context: Gr
     """Like `step`, but a due assignment may be missing."""
     if group is not None:
         group = apply_deadlines(group, now_ms)
-    session_ms, interval_ms = settings.group_consumer_session_timeout_ms, settings.group_consumer_assignment_interval_ms
+    session_ms = settings.group_consumer_session_timeout_ms
+    interval_ms = settings.group_consumer_assignment_interval_ms
     current = update_intervals(group or ConsumerGroup(), session_ms, interval_ms)
     try:
         match event:

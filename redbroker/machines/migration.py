@@ -77,11 +77,19 @@ def to_consumer(group: ClassicGroup, settings: Settings, context: GroupContext) 
             assigned = with_ids(context.read_assignment(each.assignment), context.catalogue) - taken
             taken |= assigned
             members[each.id] = Member(
-                each.id, each.instance_id, read.rack, each.client_id, each.client_host, each.rebalance_timeout_ms,
-                topics=tuple(sorted(set(read.topics))), epoch=group.generation, previous_epoch=group.generation,
-                assigned=assigned, since=group.generation,
+                each.id,
+                each.instance_id,
+                read.rack,
+                each.client_id,
+                each.client_host,
+                each.rebalance_timeout_ms,
+                topics=tuple(sorted(set(read.topics))),
+                epoch=group.generation,
+                previous_epoch=group.generation,
+                assigned=assigned,
+                since=group.generation,
                 classic=ClassicClient(each.session_timeout_ms, each.protocols),
-            )  # fmt: skip
+            )
     except ValueError:
         raise rejected from None
     topics, _ = resolve({name for each in members.values() for name in each.topics}, (), context.catalogue)
@@ -132,16 +140,28 @@ def to_classic(group: ConsumerGroup, now_ms: int) -> ClassicGroup:
     """
     members = {
         each.id: ClassicMember(
-            each.id, each.instance_id, each.client_id, each.client_host, each.classic.session_timeout_ms,
-            each.rebalance_timeout_ms, each.classic.protocols,
+            each.id,
+            each.instance_id,
+            each.client_id,
+            each.client_host,
+            each.classic.session_timeout_ms,
+            each.rebalance_timeout_ms,
+            each.classic.protocols,
         )
-        for each in group.members.values() if each.classic
-    }  # fmt: skip
+        for each in group.members.values()
+        if each.classic
+    }
     if not members:
         return ClassicGroup(EMPTY, group.epoch, CONSUMER_PROTOCOL, since_ms=now_ms)
     longest_ms = max(each.rebalance_timeout_ms for each in members.values())
     generation = max(group.members[member_id].epoch for member_id in members)
     return ClassicGroup(
-        PREPARING, generation, CONSUMER_PROTOCOL, None, next(iter(members)), members,
-        deadline_ms=now_ms + longest_ms, since_ms=now_ms,
-    )  # fmt: skip
+        PREPARING,
+        generation,
+        CONSUMER_PROTOCOL,
+        None,
+        next(iter(members)),
+        members,
+        deadline_ms=now_ms + longest_ms,
+        since_ms=now_ms,
+    )

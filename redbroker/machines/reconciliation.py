@@ -260,9 +260,12 @@ def member_from_json(member_id: str, value: dict[str, Any]) -> Member:
         classic = known["classic"]
         protocols = tuple((name, data.encode("latin-1")) for name, data, *_ in classic["protocols"])
         known["classic"] = ClassicClient(
-            classic["session_timeout_ms"], protocols, classic.get("rejoin_by_ms"), classic.get("sync_by_ms"),
+            classic["session_timeout_ms"],
+            protocols,
+            classic.get("rejoin_by_ms"),
+            classic.get("sync_by_ms"),
             later_fields(classic, CLASSIC_FIELDS),
-        )  # fmt: skip
+        )
     return Member(member_id, **known, extra=extra)
 
 

@@ -139,10 +139,8 @@ def apply(group: ShareGroup | None, event: Event, now_ms: int, settings: Setting
     """Like `step`, but a due assignment may be missing."""
     match event:
         case ShareHeartbeat(member_epoch=epoch) if epoch != LEAVE:
-            session_ms, interval_ms = (
-                settings.group_share_session_timeout_ms,
-                settings.group_share_assignment_interval_ms,
-            )
+            session_ms = settings.group_share_session_timeout_ms
+            interval_ms = settings.group_share_assignment_interval_ms
             current = update_intervals(group or ShareGroup(), session_ms, interval_ms)
             member = find_member(current, event, settings.group_share_max_size)
             return heartbeat(current, member, event, now_ms, context)

@@ -28,9 +28,12 @@ from typing import Any, Final, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError, known_later
 from redbroker.base.later_fields import later_fields
 
-EMPTY, ONGOING = "Empty", "Ongoing"
-PREPARE_COMMIT, PREPARE_ABORT = "PrepareCommit", "PrepareAbort"
-COMPLETE_COMMIT, COMPLETE_ABORT = "CompleteCommit", "CompleteAbort"
+EMPTY = "Empty"
+ONGOING = "Ongoing"
+PREPARE_COMMIT = "PrepareCommit"
+PREPARE_ABORT = "PrepareAbort"
+COMPLETE_COMMIT = "CompleteCommit"
+COMPLETE_ABORT = "CompleteAbort"
 ENDING = frozenset({PREPARE_COMMIT, PREPARE_ABORT})
 CLOSED = frozenset({EMPTY, COMPLETE_COMMIT, COMPLETE_ABORT})
 
@@ -133,15 +136,21 @@ class Transaction(NamedTuple):
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> Transaction:
         """Read a stored value."""
-        before, marker = value["before"], value["marker"]
+        before = value["before"]
+        marker = value["marker"]
         return cls(
-            ProducerEpoch(*value["producer"][:2]), int(value["timeout_ms"]), str(value["state"]),
+            ProducerEpoch(*value["producer"][:2]),
+            int(value["timeout_ms"]),
+            str(value["state"]),
             None if before is None else ProducerEpoch(*before[:2]),
             None if marker is None else ProducerEpoch(*marker[:2]),
-            int(value["number"]), int(value["started_ms"]),
+            int(value["number"]),
+            int(value["started_ms"]),
             frozenset((topic, each) for topic, numbers in value["partitions"].items() for each in numbers),
-            frozenset(value["groups"]), tuple(value["committed"]), later_fields(value, FIELDS),
-        )  # fmt: skip
+            frozenset(value["groups"]),
+            tuple(value["committed"]),
+            later_fields(value, FIELDS),
+        )
 
 
 FIELDS = Transaction(ProducerEpoch(0, 0), 0).to_json().keys()

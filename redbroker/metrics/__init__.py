@@ -14,4 +14,4 @@ __all__ = [
     "Text",
     "TopicStats",
     "labelled",
-]  # fmt: skip
+]

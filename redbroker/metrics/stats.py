@@ -61,7 +61,11 @@ class TopicStats:
     __slots__ = ("batches_in", "bytes_in", "bytes_out", "records_in", "records_out")
 
     def __init__(self) -> None:
-        self.batches_in = self.records_in = self.bytes_in = self.records_out = self.bytes_out = 0
+        self.batches_in = 0
+        self.records_in = 0
+        self.bytes_in = 0
+        self.records_out = 0
+        self.bytes_out = 0
 
     def appended(self, records: int, nbytes: int, batches: int = 1) -> None:
         """Count batches, with all their records and bytes."""
@@ -77,25 +81,30 @@ class RedisStats:
 
     def __init__(self) -> None:
         self.refusals: dict[str, int] = {}  # by the first word: MOVED, ASK, NOSCRIPT, TRYAGAIN, …
-        self.connected = self.lost = self.waits_short = 0
+        self.connected = 0
+        self.lost = 0
+        self.waits_short = 0
         self.waits = Histogram()
 
     def write(self, text: Text) -> None:
         """Append the metrics."""
         text.counter(
-            "redbroker_redis_refusals_total", "Calls that Redis redirected or rejected, by error.",
+            "redbroker_redis_refusals_total",
+            "Calls that Redis redirected or rejected, by error.",
             [(labelled(error=word), count) for word, count in list(self.refusals.items())],
-        )  # fmt: skip
+        )
         text.counter("redbroker_redis_connections_opened_total", "Opened connections to Redis.", self.connected)
         text.counter("redbroker_redis_connections_lost_total", "Lost connections to Redis.", self.lost)
         text.histogram(
-            "redbroker_replication_wait_seconds", "Duration of waits for replicas (acks=all).",
+            "redbroker_replication_wait_seconds",
+            "Duration of waits for replicas (acks=all).",
             {"": self.waits.sample()},
-        )  # fmt: skip
+        )
         text.counter(
-            "redbroker_replication_waits_short_total", "Waits that ended before enough replicas confirmed.",
+            "redbroker_replication_waits_short_total",
+            "Waits that ended before enough replicas confirmed.",
             self.waits_short,
-        )  # fmt: skip
+        )
 
 
 class Metrics:
@@ -123,9 +132,10 @@ class Metrics:
             "redbroker_bytes_sent_total": ("Bytes of sent responses.", lambda: self.bytes_sent),
             "redbroker_connections_accepted_total": ("Accepted client connections.", lambda: self.connections_accepted),
             "redbroker_connections_refused_total": (
-                "Client connections rejected because of connections_max.", lambda: self.connections_refused,
+                "Client connections rejected because of connections_max.",
+                lambda: self.connections_refused,
             ),
-        }  # fmt: skip
+        }
 
     def api(self, name: str) -> RequestStats:
         """The stats of an API."""
@@ -167,17 +177,19 @@ class Metrics:
         """Append all metrics."""
         requests = list(self.requests.items())
         text.counter(
-            "redbroker_requests_total", "Answered requests.",
+            "redbroker_requests_total",
+            "Answered requests.",
             [
                 (labelled(api=name, error=error_name(code)), count)
                 for name, stats in requests
                 for code, count in list(stats.by_error.items())
             ],
-        )  # fmt: skip
+        )
         text.histogram(
-            "redbroker_request_seconds", "Duration of requests.",
+            "redbroker_request_seconds",
+            "Duration of requests.",
             {labelled(api=name): stats.sample() for name, stats in requests},
-        )  # fmt: skip
+        )
         self._forget_deleted()
         topics = [(labelled(topic=name), stats) for name, stats in list(self.topics.items())]
         for field, help_ in TOPIC_FAMILIES.items():
@@ -185,13 +197,15 @@ class Metrics:
                 f"redbroker_topic_{field}_total", help_, [(labels, getattr(stats, field)) for labels, stats in topics]
             )
         text.counter(
-            "redbroker_connections_closed_total", "Client connections closed by the worker.",
+            "redbroker_connections_closed_total",
+            "Client connections closed by the worker.",
             [(labelled(reason=reason), count) for reason, count in list(self.connections_closed.items())],
-        )  # fmt: skip
+        )
         text.counter(
-            "redbroker_tls_handshakes_total", "TLS handshakes of clients, by result.",
+            "redbroker_tls_handshakes_total",
+            "TLS handshakes of clients, by result.",
             [(labelled(result=result), count) for result, count in list(self.tls_handshakes.items())],
-        )  # fmt: skip
+        )
         text.histogram("redbroker_event_loop_delay_seconds", "Delays of the event loop.", {"": self.loop_lag.sample()})
         for name, (help_, read) in self.counters.items():
             text.counter(name, help_, read())

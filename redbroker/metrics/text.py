@@ -49,7 +49,8 @@ class Text:
             return
         self.lines += (f"# HELP {name} {text}", f"# TYPE {name} histogram")
         for labels, (buckets, total) in samples.items():
-            inner, count = f"{labels[1:-1]}," if labels else "", 0.0
+            inner = f"{labels[1:-1]}," if labels else ""
+            count = 0.0
             for bound, count in buckets:
                 self.lines.append(f'{name}_bucket{{{inner}le="{bound}"}} {count}')
             self.lines += (f"{name}_sum{labels} {total}", f"{name}_count{labels} {count}")

@@ -64,9 +64,15 @@ def check_resource(kind: ResourceType, pattern: PatternType, name: str, label: L
 
 
 def wanted_acls(
-    user: str, producer: bool, consumer: bool, operations: list[str], resources: list[Resource], hosts: list[str],
-    deny: bool, label: Label = as_flag,
-) -> list[AclBinding]:  # fmt: skip
+    user: str,
+    producer: bool,
+    consumer: bool,
+    operations: list[str],
+    resources: list[Resource],
+    hosts: list[str],
+    deny: bool,
+    label: Label = as_flag,
+) -> list[AclBinding]:
     """Return the ACLs for these roles and operations, or raise `UsageError`."""
     kinds = {kind for kind, _, _ in resources}
     if not resources:

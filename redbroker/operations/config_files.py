@@ -49,7 +49,8 @@ def read_file(path: Path) -> tuple[dict[str, str], dict[str, Any]]:
 
     It is a file with settings (TOML or `.env`), Kafka's `server.properties`, or the JSON of `redbroker cluster config`.
     """
-    configs, others = {}, {}
+    configs = {}
+    others = {}
     try:
         pairs = list(_pairs(_text(path), path))
     except RecursionError:
@@ -129,7 +130,8 @@ def _of_lines(text: str, path: Path) -> Iterator[tuple[str, str]]:
         parts.append(line.removesuffix("\\"))
         if line.endswith("\\"):  # it continues in the next line
             continue
-        found, parts = LINE.fullmatch("".join(parts)), []
+        found = LINE.fullmatch("".join(parts))
+        parts = []
         if not found:
             raise UsageError(f"line {number} of {path} is not a config; fix: write NAME=VALUE")
         yield found[1], env_value(found[2])

@@ -28,8 +28,14 @@ NAMES = {
 """The name of each quota in commands and forms."""
 EACH = "*"
 UNITS = {
-    "": 1, "k": 1_000, "M": 1_000_000, "G": 1_000_000_000, "Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30,
-}  # fmt: skip
+    "": 1,
+    "k": 1_000,
+    "M": 1_000_000,
+    "G": 1_000_000_000,
+    "Ki": 1 << 10,
+    "Mi": 1 << 20,
+    "Gi": 1 << 30,
+}
 BYTES = (PRODUCER_BYTES, CONSUMER_BYTES)
 
 

@@ -25,9 +25,14 @@ if TYPE_CHECKING:
 
 
 async def recover(
-    settings: Settings, may_take_over: Callable[[str], bool], *, before_ms: int | None, missing: bool, only_read: bool,
+    settings: Settings,
+    may_take_over: Callable[[str], bool],
+    *,
+    before_ms: int | None,
+    missing: bool,
+    only_read: bool,
     dry_run: bool,
-) -> dict[str, Any] | None:  # fmt: skip
+) -> dict[str, Any] | None:
     """Restore the cluster `settings.cluster_id`, or the only one in the bucket. Returns the result as JSON values.
 
     If another cluster with this id may still run, `may_take_over` decides. If it returns False, the result is None.

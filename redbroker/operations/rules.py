@@ -24,10 +24,14 @@ DEFAULT_OF = {config: None if DEFAULTS[name] is None else as_text(DEFAULTS[name]
 def rule_rows(stored: Mapping[str, str], own: Values) -> list[dict[str, Any]]:
     """All rules, and the other broker configs that are set."""
     return [
-        {"config": name, "value": value, "source": "cluster" if name in stored else "default",
-         "own_settings": own.get(name, {})}
+        {
+            "config": name,
+            "value": value,
+            "source": "cluster" if name in stored else "default",
+            "own_settings": own.get(name, {}),
+        }
         for name, value in sorted({**DEFAULT_OF, **stored}.items())
-    ]  # fmt: skip
+    ]
 
 
 def changed_rows(before: Mapping[str, str], after: Mapping[str, str]) -> list[dict[str, str]]:
@@ -57,12 +61,16 @@ def check_rules(engine: Engine, own: Values) -> Iterator[Finding]:
 
     If all workers agree, it is only advice. That was the recommended way, so `doctor --strict` continues to accept it.
     """
-    stored, older = engine.topics.configs.broker, older_workers(engine)
+    stored = engine.topics.configs.broker
+    older = older_workers(engine)
     if older and stored.keys() & OWN_DYNAMIC.keys():
         yield Finding(
-            "note", some(older), "this worker has an older version that does not use the rules of the cluster",
-            "it uses its own settings, for example for the retention of offsets", "update it",
-        )  # fmt: skip
+            "note",
+            some(older),
+            "this worker has an older version that does not use the rules of the cluster",
+            "it uses its own settings, for example for the retention of offsets",
+            "update it",
+        )
     workers = {f"worker {each.host}:{each.port}" for each in engine.workers.live()} - {
         f"worker {each}" for each in older
     }
@@ -72,13 +80,18 @@ def check_rules(engine: Engine, own: Values) -> Iterator[Finding]:
         for value, processes in values.items():
             if config in stored and value != stored[config]:
                 yield Finding(
-                    "note", some(processes), f"{name} is {value} here, but the cluster has {config}={stored[config]}",
-                    "the setting has no effect", "remove the setting",
-                )  # fmt: skip
+                    "note",
+                    some(processes),
+                    f"{name} is {value} here, but the cluster has {config}={stored[config]}",
+                    "the setting has no effect",
+                    "remove the setting",
+                )
             elif config not in stored:
                 fix = set_command(config, value) if len(values) == 1 else set_command(config, "VALUE")
                 yield Finding(
-                    "note" if len(values) > 1 or without else "advice", some(processes),
+                    "note" if len(values) > 1 or without else "advice",
+                    some(processes),
                     f"{name} is {value} here, and the cluster has no value",
-                    "apps, commands and workers without this setting use another one", fix,
-                )  # fmt: skip
+                    "apps, commands and workers without this setting use another one",
+                    fix,
+                )

@@ -12,7 +12,8 @@ MEMORY_PER_BYTE = 1.12
 """Redis memory for a byte of a batch, measured for batches of 200 bytes to 900 kB: 1.08 to 1.12 with jemalloc."""
 MEMORY_PER_OBJECT = 200
 """Redis memory for the name of an object, measured."""
-FILLED_SHARE, FILLED_SHARE_TIERED = 0.85, 0.75
+FILLED_SHARE = 0.85
+FILLED_SHARE_TIERED = 0.75
 """Above this share of `maxmemory`, producers are slowed down; copied records leave Redis early (`Pressure`)."""
 MAXMEMORY_SHARE = 0.65
 """`maxmemory` as a share of the machine's memory. Redis needs the rest when it rewrites its append-only file."""
@@ -71,7 +72,9 @@ def need(load: Load, keep_ms: int, local_ms: int | None = None, prices: Prices |
     """
     prices = prices or Prices()
     records = load.bytes_per_day * (keep_ms if local_ms is None else local_ms) / DAY_MS * MEMORY_PER_BYTE
-    objects_per_ms = gets_per_ms = bucket = 0.0
+    objects_per_ms = 0.0
+    gets_per_ms = 0.0
+    bucket = 0.0
     if local_ms is not None:
         bytes_per_ms = load.bytes_per_day / DAY_MS
         # A partition writes an object when it is full, or when its first record has waited long enough.
@@ -82,10 +85,17 @@ def need(load: Load, keep_ms: int, local_ms: int | None = None, prices: Prices |
         FILLED_SHARE if local_ms is None else FILLED_SHARE_TIERED
     )
     memory = maxmemory / MAXMEMORY_SHARE * load.copies
-    puts, gets = objects_per_ms * MONTH_MS, gets_per_ms * MONTH_MS
+    puts = objects_per_ms * MONTH_MS
+    gets = gets_per_ms * MONTH_MS
     return Need(
-        keep_ms, local_ms, maxmemory, memory, bucket, puts, gets,
+        keep_ms,
+        local_ms,
+        maxmemory,
+        memory,
+        bucket,
+        puts,
+        gets,
         memory_cost=memory / (1 << 30) * prices.memory,
         storage_cost=bucket / (1 << 30) * prices.storage,
         requests_cost=(puts * prices.puts + gets * prices.gets) / 1e6,
-    )  # fmt: skip
+    )

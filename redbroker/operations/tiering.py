@@ -27,7 +27,8 @@ async def tier_summary(engine: Engine, names: Sequence[str], *, partitions: bool
     Ages and waiting times are in seconds.
     """
     url, found = await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix))
-    now_ms, addresses = time.time() * 1000, {worker.node_id: str(worker) for worker in engine.workers.live()}
+    now_ms = time.time() * 1000
+    addresses = {worker.node_id: str(worker) for worker in engine.workers.live()}
     failures = [
         {
             "worker": addresses.get(node_id, f"node {node_id}"),
@@ -77,7 +78,14 @@ async def check_bucket(
         )
     topics = [topic_named(OverRedis(engine), name) for name in names]
     checking = Checking(
-        engine.storage, engine.settings, engine.topics, bucket, engine.cluster_id,
-        read=read, delete=fix, copy_again=fix, progress=progress,
-    )  # fmt: skip
+        engine.storage,
+        engine.settings,
+        engine.topics,
+        bucket,
+        engine.cluster_id,
+        read=read,
+        delete=fix,
+        copy_again=fix,
+        progress=progress,
+    )
     return await checking.run(topics)

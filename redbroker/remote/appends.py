@@ -23,9 +23,13 @@ if TYPE_CHECKING:
     """The leader, acks, the time limit in ms, and the transactional id."""
 
 PRODUCE = Shape(
-    "produce", Right.WRITE_TOPIC, has_ids=True, topics=("topic_data", "responses"),
-    partitions=("partition_data", "partition_responses"), number=("index", "index"),
-)  # fmt: skip
+    "produce",
+    Right.WRITE_TOPIC,
+    has_ids=True,
+    topics=("topic_data", "responses"),
+    partitions=("partition_data", "partition_responses"),
+    number=("index", "index"),
+)
 REQUEST_BYTES = 1 << 20
 ENGINE_CODES = {
     ErrorCode.UNKNOWN_PRODUCER_ID: ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER,
@@ -48,7 +52,9 @@ class Appends:
     """A leader receives the batches in the order in which they were submitted."""
 
     def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
-        self._leaders, self._tasks, self._loop = leaders, tasks, asyncio.get_running_loop()
+        self._leaders = leaders
+        self._tasks = tasks
+        self._loop = asyncio.get_running_loop()
         self._open: dict[Route, Request] = {}
         self._throttled_until_s: dict[object, float] = {}  # by leader
 
@@ -56,7 +62,8 @@ class Appends:
         self, entry: Append, acks: int, timeout_ms: int, transactional_id: str | None = None
     ) -> asyncio.Future[Appended | KafkaError]:
         """Send a batch. acks=0 has a response, too, so that a loss can be logged."""
-        topic, number = entry.topic, entry.partition
+        topic = entry.topic
+        number = entry.partition
         route = self._leaders.topics.leader(topic, number), acks or 1, min(timeout_ms, 2**31 - 1), transactional_id
         request = self._open.get(route)
         if request is None or (topic.hex, number) in request.parts or request.nbytes + len(entry.batch) > REQUEST_BYTES:
@@ -80,9 +87,15 @@ class Appends:
         leader, acks, timeout_ms, name = route
         try:
             results, throttle_s = await self._leaders.ask_one(
-                leader, PRODUCE, list(request.parts.values()), (Right.WRITE_TRANSACTIONAL_ID, name or ""),
-                lane="produce", acks=acks, timeout_ms=timeout_ms, transactional_id=name,
-            )  # fmt: skip
+                leader,
+                PRODUCE,
+                list(request.parts.values()),
+                (Right.WRITE_TRANSACTIONAL_ID, name or ""),
+                lane="produce",
+                acks=acks,
+                timeout_ms=timeout_ms,
+                transactional_id=name,
+            )
             self._throttled_until_s.pop(leader, None)
             if throttle_s:
                 self._throttled_until_s[leader] = time.monotonic() + throttle_s
@@ -98,7 +111,8 @@ class RemoteProducerIds:
     """See `ClientProducerIds`. Sequences are counted by partition, so one id serves each partition once."""
 
     def __init__(self, brokers: Brokers) -> None:
-        self._brokers, self._turn = brokers, asyncio.Lock()
+        self._brokers = brokers
+        self._turn = asyncio.Lock()
         self._id: int | None = None
         self._taken: set[tuple[str, int]] = set()
 
@@ -114,7 +128,8 @@ class RemoteProducerIds:
                 response = await self._brokers.ask("init_producer_id", transactional_id=None)
                 if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
                     raise self._brokers.refusal(Right.WRITE_TOPIC, topic.name)
-                self._id, self._taken = self._brokers.check(response).producer_id, set()
+                self._id = self._brokers.check(response).producer_id
+                self._taken = set()
 
     def _is_free(self, topic: Topic, partition: int) -> bool:
         return self._id is not None and (topic.name, partition) not in self._taken and len(self._taken) < PARTITIONS_MAX

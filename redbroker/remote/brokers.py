@@ -31,11 +31,13 @@ RESPONSE_S = 20.0
 """The limit for a response. A worker that cannot reach Redis responds earlier."""
 GONE_S = 2.0
 """The limit for a broker that the cluster lists no more: it stops, or hangs."""
-SHARED_MAX, WAITING_MAX = 3, 256
+SHARED_MAX = 3
+WAITING_MAX = 256
 """Connections to one broker."""
 IDLE_S = 60.0
 COORDINATORS_MAX = 10_000
-GROUP, TRANSACTION = 0, 1
+GROUP = 0
+TRANSACTION = 1
 """What a coordinator is for."""
 SERVER = "the broker"
 CODES = frozenset(ErrorCode)
@@ -49,7 +51,8 @@ class Brokers:
     """
 
     def __init__(self, target: Target, *, only_one: bool = False) -> None:
-        self.target, self.only_one = target, only_one
+        self.target = target
+        self.only_one = only_one
         self.nodes: dict[int, Address] = {}
         self.features: dict[str, int] = {}
         self.cluster_id = ""
@@ -123,7 +126,8 @@ class Brokers:
                 self.avoid(address)
                 continue
             if lane.channel is not None:
-                self._versions, self.features = lane.channel.versions, lane.channel.features
+                self._versions = lane.channel.versions
+                self.features = lane.channel.features
             self._note(address, response)
             return response
         raise KafkaError(ErrorCode.NETWORK_EXCEPTION, ". ".join(reasons))
@@ -193,7 +197,8 @@ class Brokers:
         nodes = {each.node_id: Address(each.host, each.port) for each in metadata.brokers}
         self.cluster_id, live = metadata.cluster_id or "", {asked, *nodes.values()}
         if nodes != self.nodes:
-            self.nodes, self._coordinators = nodes, {}
+            self.nodes = nodes
+            self._coordinators = {}
             self._addresses = list(dict.fromkeys([asked, *self.target.addresses, *nodes.values()]))
         for key, lanes in list(self._lanes.items()):
             if key[0] not in live and not any(each.load for each in lanes):

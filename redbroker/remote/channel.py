@@ -56,9 +56,12 @@ class Channel(asyncio.BufferedProtocol):
         self.limit_s = math.inf
         self.failure: Exception | None = None
         self.in_flight: deque[InFlight] = deque()
-        self._client_id, self._loop = client_id.encode(), asyncio.get_running_loop()
+        self._client_id = client_id.encode()
+        self._loop = asyncio.get_running_loop()
         self._number = 0
-        self._buffer, self._filled = memoryview(bytearray(BUFFER_BYTES)), 0  # it begins with the next response
+        # it begins with the next response
+        self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        self._filled = 0
         self._silent_since_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -96,7 +99,8 @@ class Channel(asyncio.BufferedProtocol):
     def _send(self, api: Api, version: int, fields: Mapping[str, Any], limit_s: float) -> asyncio.Future[Any]:
         if self.failure is not None:
             raise self.failure
-        flexible, name = version >= api.flexible, self._client_id
+        flexible = version >= api.flexible
+        name = self._client_id
         self._number = (self._number + 1) % (1 << 31)
         parts = [REQUEST_HEAD.pack(api.key, version, self._number, len(name)), name, bytes(flexible)]
         schema.encoder(api.request, version, flexible)(_message(api.request, fields), parts.append)
@@ -144,12 +148,14 @@ class Channel(asyncio.BufferedProtocol):
         try:
             while self._filled >= (end := self._frame_end(self._buffer[: self._filled])):
                 self._respond(self._buffer[SIZE.size : end].toreadonly())
-                self._buffer, self._filled = self._buffer[end:], self._filled - end
+                self._buffer = self._buffer[end:]
+                self._filled = self._filled - end
         except BROKEN as error:
             self.close(error)
         else:
             if len(self._buffer) < end:  # responses have views into the old buffer, so it is not used again
-                begun, self._buffer = self._buffer[: self._filled], memoryview(new_buffer(None, max(end, BUFFER_BYTES)))
+                begun = self._buffer[: self._filled]
+                self._buffer = memoryview(new_buffer(None, max(end, BUFFER_BYTES)))
                 self._buffer[: self._filled] = begun
 
     def _frame_end(self, received: memoryview) -> int:
@@ -204,6 +210,7 @@ def _message(struct: schema.Struct, fields: Mapping[str, Any]) -> Any:
     """Convert dicts, also those in lists, to the classes of a field table."""
     inner = {
         field.name: [_message(field.struct, each) for each in fields[field.name]]
-        for field in struct.fields if field.struct and fields.get(field.name)
-    }  # fmt: skip
+        for field in struct.fields
+        if field.struct and fields.get(field.name)
+    }
     return struct.cls(**{**fields, **inner})

@@ -42,10 +42,14 @@ APIS = (
 class RemoteEngine:
     """See `ClientEngine`. `tasks` are stopped when it closes."""
 
-    is_remote, server = True, SERVER
+    is_remote = True
+    server = SERVER
 
     def __init__(self, settings: Settings, brokers: Brokers) -> None:
-        self.settings, self.brokers, self.cluster_id, self.tasks = settings, brokers, brokers.cluster_id, Tasks()
+        self.settings = settings
+        self.brokers = brokers
+        self.cluster_id = brokers.cluster_id
+        self.tasks = Tasks()
         self.topics = RemoteTopics(brokers, settings)
         self.leaders = Leaders(brokers, self.topics)
         self.log = RemoteLog(self.leaders, self.tasks)

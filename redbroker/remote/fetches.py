@@ -26,9 +26,13 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
 
 FETCH = Shape(
-    "fetch", Right.READ_TOPIC, "topic", has_ids=True, topics=("topics", "responses"),
+    "fetch",
+    Right.READ_TOPIC,
+    "topic",
+    has_ids=True,
+    topics=("topics", "responses"),
     number=("partition", "partition_index"),
-)  # fmt: skip
+)
 WAIT_S = 0.5
 WAITING_MAX = 2
 """For each leader. Further requests wait only for `SHORT_S`."""
@@ -53,7 +57,8 @@ class RemoteFetches:
     """See `Fetches`."""
 
     def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
-        self._leaders, self._tasks = leaders, tasks
+        self._leaders = leaders
+        self._tasks = tasks
         self._in_flight: list[InFlight] = []
         self._results: dict[Position, ReadResult | KafkaError] = {}
         self._next: dict[tuple[bytes, int], int] = {}  # the offset after the last result of each partition
@@ -61,7 +66,9 @@ class RemoteFetches:
         self._arrived = asyncio.Event()
 
     async def read(self, reads: Sequence[Read], max_bytes: int) -> list[ReadResult | KafkaError | None]:
-        results, self._results, self._max_bytes = self._results, {}, min(max_bytes, BYTES_MAX)
+        results = self._results
+        self._results = {}
+        self._max_bytes = min(max_bytes, BYTES_MAX)
         self._arrived.clear()
         return [results.get(_position(each)) for each in reads]
 
@@ -72,7 +79,8 @@ class RemoteFetches:
             if _position(read) not in asked:
                 due.setdefault(self._leaders.topics.leader(read.topic, read.partition), []).append(read)
         for leader, some in due.items():
-            others, now_s = [each.until_s for each in self._in_flight if each.leader == leader], time.monotonic()
+            others = [each.until_s for each in self._in_flight if each.leader == leader]
+            now_s = time.monotonic()
             if len(others) > WAITING_MAX:
                 continue
             wait_s = max(others, default=now_s + WAIT_S) - now_s if len(others) < WAITING_MAX else 0
@@ -97,9 +105,15 @@ class RemoteFetches:
         ]
         try:
             found, throttle_s = await self._leaders.ask_one(
-                leader, FETCH, [part_of(each) for each in sent], wait_s=WAIT_S, max_wait_ms=int(1000 * wait_s),
-                min_bytes=1, max_bytes=max_bytes, isolation_level=int(reads[0].committed),
-            )  # fmt: skip
+                leader,
+                FETCH,
+                [part_of(each) for each in sent],
+                wait_s=WAIT_S,
+                max_wait_ms=int(1000 * wait_s),
+                min_bytes=1,
+                max_bytes=max_bytes,
+                isolation_level=int(reads[0].committed),
+            )
             results = list(map(result_of, sent, found))
             codes = [each.code for each in results if isinstance(each, KafkaError)]
             if len(codes) == len(results) or WRONG_EPOCH.intersection(codes):
@@ -134,10 +148,15 @@ def result_of(read: Read, found: Any) -> ReadResult | KafkaError:
         AbortedTransaction(each.producer_id, each.first_offset, -1, -1) for each in found.aborted_transactions or ()
     ]
     return ReadResult(
-        found.log_start_offset, found.high_watermark, read.leader_epoch, 0, batches,
-        sum(len(each.batch) for each in batches), last_stable_offset=found.last_stable_offset,
+        found.log_start_offset,
+        found.high_watermark,
+        read.leader_epoch,
+        0,
+        batches,
+        sum(len(each.batch) for each in batches),
+        last_stable_offset=found.last_stable_offset,
         aborted=sorted(aborted, key=lambda each: each.first_offset),
-    )  # fmt: skip
+    )
 
 
 def batches_in(records: bytes | memoryview) -> Iterator[StoredBatch]:

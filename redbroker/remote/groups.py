@@ -43,7 +43,9 @@ class RemoteGroups:
     """See `ClientGroups`."""
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics, settings: Settings) -> None:
-        self._brokers, self._topics, self._settings = brokers, topics, settings
+        self._brokers = brokers
+        self._topics = topics
+        self._settings = settings
         self._seen: dict[str, Seen] = {}
         self.pauses = Pauses(SERVER)
 
@@ -67,13 +69,20 @@ class RemoteGroups:
         seen = self._seen[name]
         async with self._brokers.coordinator(GROUP, name) as coordinator:
             response = await self._brokers.ask(
-                "consumer_group_heartbeat", to=coordinator, lane="heartbeats", group_id=name,
-                member_id=heartbeat.member_id, member_epoch=heartbeat.member_epoch, instance_id=heartbeat.instance_id,
-                rack_id=heartbeat.rack_id, rebalance_timeout_ms=min(heartbeat.rebalance_timeout_ms, 2**31 - 1),
-                subscribed_topic_names=heartbeat.topics, subscribed_topic_regex=heartbeat.pattern,
+                "consumer_group_heartbeat",
+                to=coordinator,
+                lane="heartbeats",
+                group_id=name,
+                member_id=heartbeat.member_id,
+                member_epoch=heartbeat.member_epoch,
+                instance_id=heartbeat.instance_id,
+                rack_id=heartbeat.rack_id,
+                rebalance_timeout_ms=min(heartbeat.rebalance_timeout_ms, 2**31 - 1),
+                subscribed_topic_names=heartbeat.topics,
+                subscribed_topic_regex=heartbeat.pattern,
                 server_assignor=heartbeat.assignor,
                 topic_partitions=None if heartbeat.owned is None else _by_topic(heartbeat.owned),
-            )  # fmt: skip
+            )
             if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")
             if response.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:

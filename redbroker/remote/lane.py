@@ -34,7 +34,9 @@ class Lane:
     """
 
     def __init__(self, target: Target, address: Address, has_logged_in: Callable[[], bool]) -> None:
-        self._target, self._address, self._has_logged_in = target, address, has_logged_in
+        self._target = target
+        self._address = address
+        self._has_logged_in = has_logged_in
         self.used_s = time.monotonic()
         self.channel: Channel | None = None
         self._turn = asyncio.Lock()
@@ -50,7 +52,8 @@ class Lane:
 
     async def ask(self, name: str, limit_s: float, fields: Mapping[str, Any]) -> Any:
         """Return the response. Raises NETWORK_EXCEPTION if there is none."""
-        self._waiting, self.used_s = self._waiting + 1, time.monotonic()
+        self._waiting = self._waiting + 1
+        self.used_s = time.monotonic()
         try:
             try:
                 async with self._turn:
@@ -98,9 +101,11 @@ class Lane:
         except (*BROKEN, KafkaError) as error:
             if not isinstance(error, KafkaError):
                 error = KafkaError(ErrorCode.NETWORK_EXCEPTION, f"{self._address} {self._reason(error, channel)}")
-            code, pause_s = error.code, RECONNECT_S
+            code = error.code
+            pause_s = RECONNECT_S
             if code is ErrorCode.SASL_AUTHENTICATION_FAILED and self._has_logged_in():
-                code, pause_s = ErrorCode.NETWORK_EXCEPTION, LOGIN_AGAIN_S
+                code = ErrorCode.NETWORK_EXCEPTION
+                pause_s = LOGIN_AGAIN_S
             self._failure = time.monotonic() + pause_s, KafkaError(code, target.worded(error.message))
             self._disconnect()
             raise self._failure[1] from None
@@ -110,7 +115,8 @@ class Lane:
         return channel
 
     async def _log_in(self, channel: Channel, password: str) -> None:
-        target, lifetime_ms = self._target, 0
+        target = self._target
+        lifetime_ms = 0
         async with timeout(LOGIN_S):
             if target.mechanism:
                 lifetime_ms = await log_in(channel, target.mechanism, target.user, password)
@@ -120,7 +126,8 @@ class Lane:
 
     def _reason(self, error: Exception, channel: Channel | None) -> str:
         """Why a connection could not begin, and the usual fix."""
-        tls, login = self._target.tls is not None, bool(self._target.mechanism)
+        tls = self._target.tls is not None
+        login = bool(self._target.mechanism)
         if isinstance(error, ssl.SSLCertVerificationError):
             fix = "name its CA with --ca-file, and use a host name of the certificate"
             return f"has a certificate that cannot be trusted: {error.verify_message.rstrip('.')}; fix: {fix}"

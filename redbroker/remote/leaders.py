@@ -23,10 +23,12 @@ if TYPE_CHECKING:
 
 MOVED = frozenset(
     {
-        ErrorCode.LEADER_NOT_AVAILABLE, ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.NETWORK_EXCEPTION,
+        ErrorCode.LEADER_NOT_AVAILABLE,
+        ErrorCode.NOT_LEADER_OR_FOLLOWER,
+        ErrorCode.NETWORK_EXCEPTION,
         ErrorCode.OFFSET_NOT_AVAILABLE,
     }
-)  # fmt: skip
+)
 """Errors that end when the partition has a leader again."""
 EXPLAINED = {
     ErrorCode.CORRUPT_MESSAGE: "the records are damaged or lost. The log of the broker has the reason and the fix.",
@@ -64,8 +66,9 @@ class Shape(NamedTuple):
         """The struct or the error of each partition in a response. `needed`: rights besides that on the topic."""
         found = {
             (getattr(topic, self.name) or topic.topic_id.int, getattr(each, self.number[1])): each
-            for topic in getattr(response, self.topics[1]) for each in getattr(topic, self.partitions[1])
-        }  # fmt: skip
+            for topic in getattr(response, self.topics[1])
+            for each in getattr(topic, self.partitions[1])
+        }
         results = []
         for topic, number, _ in parts:
             each = found.get((topic.id.int, number)) or found.get((topic.name, number))
@@ -83,8 +86,11 @@ class Leaders:
     """After an error that another leader may not have, the topics are read again."""
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics) -> None:
-        self.brokers, self.topics = brokers, topics
-        self._worked_s = self._failed_s = -math.inf  # when a leader has served a request last, and when one could not
+        self.brokers = brokers
+        self.topics = topics
+        # when a leader has served a request last, and when one could not
+        self._worked_s = -math.inf
+        self._failed_s = -math.inf
         self._outage = Outage("No leader has served a request")
 
     @property
@@ -123,12 +129,11 @@ class Leaders:
             response = await self.brokers.ask(shape.api, to=raised(leader), **shape.fields(parts), **fields)
             if hasattr(response, "error_code"):
                 self.brokers.check(response)
-            results, throttle_s = (
-                shape.results(self.brokers, parts, response, *needed),
-                response.throttle_time_ms / 1000,
-            )
+            results = shape.results(self.brokers, parts, response, *needed)
+            throttle_s = response.throttle_time_ms / 1000
         except KafkaError as error:
-            results, throttle_s = [error] * len(parts), 0
+            results = [error] * len(parts)
+            throttle_s = 0
         errors = {each.code: each for each in results if isinstance(each, KafkaError)}
         if errors.keys() - {ErrorCode.THROTTLING_QUOTA_EXCEEDED}:
             self.topics.changed()

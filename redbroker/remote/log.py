@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 LIST_OFFSETS = Shape("list_offsets", Right.DESCRIBE_TOPIC)
 EPOCH_END = Shape("offset_for_leader_epoch", Right.DESCRIBE_TOPIC, "topic", number=("partition", "partition"))
 DELETE_RECORDS = Shape("delete_records", Right.DELETE_TOPIC)
-EARLIEST, LATEST = -2, -1
+EARLIEST = -2
+LATEST = -1
 TIMEOUT_MS = 10_000
 ARRIVING_MS = 100
 """How long a read waits for records that are on their way from the bucket."""
@@ -38,7 +39,8 @@ class RemoteLog:
     """See `ClientLog`. Kafka's protocol has neither the size nor the largest timestamp of a log: both are -1."""
 
     def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
-        self._leaders, self._tasks = leaders, tasks
+        self._leaders = leaders
+        self._tasks = tasks
         self._open: dict[object, tuple[dict[object, Part], asyncio.Task[dict[object, Any]]]] = {}
         self.appends = Appends(leaders, tasks)
         self.throttle_ms = self.appends.throttle_ms
@@ -59,18 +61,26 @@ class RemoteLog:
         self, reads: Sequence[Read], *, max_bytes: int, wait_ms: int = ARRIVING_MS
     ) -> list[ReadResult | KafkaError]:
         found = await self._ask(
-            FETCH, [part_of(each) for each in reads], False, wait_s=wait_ms / 1000, max_wait_ms=wait_ms, min_bytes=1,
-            max_bytes=min(max_bytes, BYTES_MAX), isolation_level=int(any(each.committed for each in reads)),
-        )  # fmt: skip
+            FETCH,
+            [part_of(each) for each in reads],
+            False,
+            wait_s=wait_ms / 1000,
+            max_wait_ms=wait_ms,
+            min_bytes=1,
+            max_bytes=min(max_bytes, BYTES_MAX),
+            isolation_level=int(any(each.committed for each in reads)),
+        )
         return list(map(result_of, reads, found))
 
     async def bounds(
         self, partitions: Sequence[tuple[Topic, int]], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
-        found = await asyncio.gather(*(
-            self._offsets([(*each, place) for each in partitions], fail_fast, committed)
-            for place, committed in ((EARLIEST, False), (LATEST, True), (LATEST, False))
-        ))  # fmt: skip
+        found = await asyncio.gather(
+            *(
+                self._offsets([(*each, place) for each in partitions], fail_fast, committed)
+                for place, committed in ((EARLIEST, False), (LATEST, True), (LATEST, False))
+            )
+        )
         return list(map(_bounds, *found))
 
     async def find_time(
@@ -78,10 +88,13 @@ class RemoteLog:
     ) -> list[tuple[int, int, int] | KafkaError | None]:
         found = await self._offsets([(topic, number, max(0, at)) for topic, number, at in wants], fail_fast, False)
         return [
-            each if isinstance(each, KafkaError) else None if each.offset < 0
+            each
+            if isinstance(each, KafkaError)
+            else None
+            if each.offset < 0
             else (each.offset, each.timestamp, each.leader_epoch)
             for each in found
-        ]  # fmt: skip
+        ]
 
     async def epoch_end(self, wants: Wants, *, fail_fast: bool = False) -> list[EpochEnd | KafkaError]:
         current = self._leaders.topics.leader_epoch
@@ -91,10 +104,11 @@ class RemoteLog:
         ]
         found = await self._ask(EPOCH_END, parts, fail_fast, replica_id=-1)
         return [
-            each if isinstance(each, KafkaError)
+            each
+            if isinstance(each, KafkaError)
             else EpochEnd(each.leader_epoch, each.end_offset, fields["current_leader_epoch"])
             for (*_, fields), each in zip(parts, found, strict=True)
-        ]  # fmt: skip
+        ]
 
     async def trim(self, wants: Wants) -> list[int | KafkaError]:
         parts = [(topic, number, {"offset": offset}) for topic, number, offset in wants]
@@ -110,7 +124,8 @@ class RemoteLog:
     async def _ask(self, shape: Shape, parts: Sequence[Part], fail_fast: bool, /, **fields: Any) -> list[Any]:
         if fail_fast and len(parts) == 1:
             return [await self._ask_together(shape, parts[0], fields)]
-        end_s, backoff = time.monotonic() + (0 if fail_fast else MOVE_S), Backoff(0.05, 1.0)
+        end_s = time.monotonic() + (0 if fail_fast else MOVE_S)
+        backoff = Backoff(0.05, 1.0)
         while True:
             found = await self._leaders.ask(shape, parts, **fields)
             if time.monotonic() >= end_s or not any(getattr(each, "code", None) in MOVED for each in found):
@@ -119,7 +134,8 @@ class RemoteLog:
 
     async def _ask_together(self, shape: Shape, part: Part, fields: dict[str, Any]) -> Any:
         """A consumer asks for each partition. Equal questions of one iteration of the event loop share a request."""
-        key, place = (shape, *fields.values(), *part[2].values()), (part[0].hex, part[1])
+        key = (shape, *fields.values(), *part[2].values())
+        place = (part[0].hex, part[1])
 
         async def ask() -> dict[object, Any]:
             parts, _ = self._open.pop(key)

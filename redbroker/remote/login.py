@@ -41,21 +41,21 @@ async def log_in(channel: Channel, mechanism: str, user: str, password: str) -> 
 
 async def _scram(channel: Channel, mechanism: Mechanism, user: str, password: str) -> Any:
     """Prove the password, and check that the server knows it, too."""
-    nonce, hash_name = secrets.token_hex(16).encode(), mechanism.hash_name
+    nonce = secrets.token_hex(16).encode()
+    hash_name = mechanism.hash_name
     first = b"n=%b,r=%b" % (user.replace("=", "=3D").replace(",", "=2C").encode(), nonce)
     challenge = bytes((await _send(channel, b"n,," + first)).auth_bytes)
     found = SERVER_FIRST.match(challenge)
     if not found or not found[1].startswith(nonce) or not ITERATIONS_MIN <= int(found[3]) <= ITERATIONS_MAX:
         raise _failed("The server does not follow the rules of SCRAM.")
-    salt, iterations = b64decode(found[2]), int(found[3])
+    salt = b64decode(found[2])
+    iterations = int(found[3])
     salted = _salted(hash_name, password.encode(), salt, iterations)
     credential = from_salted_password(mechanism, salted, iterations, salt)
     final = b"c=biws,r=" + found[1]
     signed = b",".join((first, challenge, final))
-    key, signature = (
-        hmac.digest(salted, b"Client Key", hash_name),
-        hmac.digest(credential.stored_key, signed, hash_name),
-    )
+    key = hmac.digest(salted, b"Client Key", hash_name)
+    signature = hmac.digest(credential.stored_key, signed, hash_name)
     proof = bytes(left ^ right for left, right in zip(key, signature, strict=True))
     last = await _send(channel, b"%b,p=%b" % (final, b64encode(proof)))
     expected = b"v=" + b64encode(hmac.digest(credential.server_key, signed, hash_name))

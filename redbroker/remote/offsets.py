@@ -34,12 +34,19 @@ class RemoteOffsets:
     """See `ClientOffsets`."""
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics) -> None:
-        self._brokers, self._topics = brokers, topics
+        self._brokers = brokers
+        self._topics = topics
 
     async def commit(
-        self, name: str, commits: Sequence[Commit], *, member_id: str = "", epoch: int = -1,
-        instance_id: str | None = None, **transaction: Any,
-    ) -> list[KafkaError | None]:  # fmt: skip
+        self,
+        name: str,
+        commits: Sequence[Commit],
+        *,
+        member_id: str = "",
+        epoch: int = -1,
+        instance_id: str | None = None,
+        **transaction: Any,
+    ) -> list[KafkaError | None]:
         """`transaction`: the other fields of TxnOffsetCommit. A topic that was just deleted is no error."""
         check_group_id(name)
         shape = Shape("txn_offset_commit" if transaction else "offset_commit", Right.READ_TOPIC, has_ids=True)
@@ -48,10 +55,16 @@ class RemoteOffsets:
         errors: list[KafkaError | None] = []
         async with self._brokers.coordinator(GROUP, name) as coordinator:
             response = await self._brokers.ask(
-                shape.api, to=coordinator, lane="" if transaction else "commits", group_id=name, member_id=member_id,
-                generation_id_or_member_epoch=epoch, group_instance_id=instance_id, **shape.fields(parts),
+                shape.api,
+                to=coordinator,
+                lane="" if transaction else "commits",
+                group_id=name,
+                member_id=member_id,
+                generation_id_or_member_epoch=epoch,
+                group_instance_id=instance_id,
+                **shape.fields(parts),
                 **transaction,
-            )  # fmt: skip
+            )
             results = shape.results(self._brokers, parts, response, *needed)
             if any(getattr(each, "code", None) in DELETED for each in results):
                 await self._topics.refresh()
@@ -100,7 +113,8 @@ class RemoteOffsets:
             await self._topics.reload()
         topics = filter(None, [await self._topics.find(each) for each in numbers])
         wanted = [{"name": each.name, "topic_id": each.id, "partition_indexes": numbers[each.name]} for each in topics]
-        groups, found = [{"group_id": name, "topics": None if partitions is None else wanted}], {}
+        groups = [{"group_id": name, "topics": None if partitions is None else wanted}]
+        found = {}
         async with self._brokers.coordinator(GROUP, name) as to:
             [group] = (await self._brokers.ask("offset_fetch", to=to, groups=groups, require_stable=stable)).groups
             for result in self._brokers.check(group, (Right.DESCRIBE_GROUP, name)).topics:

@@ -9,7 +9,8 @@ from redbroker.base.errors import KafkaError
 
 log = logging.getLogger(__name__)
 
-AFTER_S, AGAIN_S = 4.0, 60.0
+AFTER_S = 4.0
+AGAIN_S = 60.0
 
 
 class Outage:
@@ -31,4 +32,5 @@ class Outage:
         """A request has succeeded."""
         if self._warns_after_s > AFTER_S:
             log.info("The brokers respond again.")
-        self._since_s, self._warns_after_s = None, AFTER_S
+        self._since_s = None
+        self._warns_after_s = AFTER_S

@@ -63,25 +63,29 @@ class Target(NamedTuple):
     def of(cls, settings: Settings, password: Callable[[], str]) -> Target:
         """Raises `UsageError` if the settings do not fit together. A login has TLS, unless the address says no."""
         addresses, protocol = _parse(settings.bootstrap_server or "")
-        user, token = settings.kafka_username or "", settings.kafka_mechanism == "OAUTHBEARER"
+        user = settings.kafka_username or ""
+        token = settings.kafka_mechanism == "OAUTHBEARER"
         login = bool(user or token or settings.kafka_password_file)
         files = bool(settings.kafka_tls_ca_file or settings.kafka_tls_cert_file or settings.kafka_tls_key_file)
         protocol = protocol or ("sasl_ssl" if login else "ssl" if files else "plaintext")
-        sasl, tls = protocol.startswith("sasl_"), protocol.endswith("ssl")
+        sasl = protocol.startswith("sasl_")
+        tls = protocol.endswith("ssl")
         if sasl and not (user or token):
             raise UsageError("a login needs a name; fix: add --user NAME before the command")
         if login and not sasl:
             raise UsageError(f"{protocol}:// has no login; fix: write sasl_{protocol}://, or remove the user")
         if files and not tls:
             raise UsageError(f"{protocol}:// has no TLS; fix: remove it from the address, or remove the certificates")
-        context, mechanism = _context(settings) if tls else None, settings.kafka_mechanism if sasl else ""
+        context = _context(settings) if tls else None
+        mechanism = settings.kafka_mechanism if sasl else ""
         return cls(addresses, context, mechanism, user, password, settings.storage_timeout_ms / 1_000)
 
     @classmethod
     def of_url(cls, settings: Settings, client_id: str) -> Target:
         """The same for the SDK, whose `storage_url` is `kafka[+PROTOCOL]://HOST:PORT,…`. Raises `SettingsError`."""
         scheme, _, hosts = settings.storage_url.partition("://")
-        protocol, file = scheme.partition("+")[2], settings.kafka_password_file
+        protocol = scheme.partition("+")[2]
+        file = settings.kafka_password_file
         hosts = hosts.replace(f"{scheme}://", "").strip().removesuffix("/")
         if "@" in hosts or "?" in hosts:
             fix = "set kafka_username, kafka_password_file and kafka_tls_ca_file"

@@ -36,7 +36,8 @@ TOPIC = 2
 """The type of resource in the APIs for configs."""
 LIST_S = 60.0
 REFUSED_S = 10.0
-GAP_S, GAP_S_MAX = 0.12, 0.5
+GAP_S = 0.12
+GAP_S_MAX = 0.5
 """The least time between two reads in the background. It grows while errors continue."""
 SPREAD_S = 2.0
 """Within this time, all brokers know of a new topic."""
@@ -61,7 +62,8 @@ class RemoteTopics:
     losses = 0
 
     def __init__(self, brokers: Brokers, settings: Settings) -> None:
-        self._brokers, self._settings = brokers, settings
+        self._brokers = brokers
+        self._settings = settings
         self.refused: dict[str, KafkaError] = {}
         self.forbids_creation = "" if settings.auto_create_topics else "auto_create_topics"
         self._topics: dict[str, Topic] = {}
@@ -69,7 +71,8 @@ class RemoteTopics:
         self._used: set[str] = set()
         self._refused_s = 0.0  # when the refused topics were asked for
         self._watchers: set[Callable[[], None]] = set()
-        self._changed, self._turn = asyncio.Event(), asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._turn = asyncio.Lock()
         self._listed_s = self._read_s = -LIST_S  # when the last read of all topics began, and of the used ones
 
     def get(self, name: str) -> Topic | None:
@@ -112,7 +115,8 @@ class RemoteTopics:
 
     async def run(self) -> None:
         """Follow changes until cancelled."""
-        outage, gaps = Outage("No broker has responded"), Backoff(GAP_S, GAP_S_MAX)
+        outage = Outage("No broker has responded")
+        gaps = Backoff(GAP_S, GAP_S_MAX)
         while True:
             gaps.failures *= self._changed.is_set()
             with contextlib.suppress(TimeoutError):
@@ -131,13 +135,15 @@ class RemoteTopics:
         called_s = time.monotonic()
         async with self._turn:
             if self._listed_s <= called_s:  # otherwise another task has just done it
-                began_s, found = time.monotonic(), await self._metadata(None)
+                began_s = time.monotonic()
+                found = await self._metadata(None)
                 names = {each.name for each in found}
                 for name in self._topics.keys() - names - self._used:
                     self._remove(name)
                 found += await self._metadata(self._wanted() - names)  # a topic that the list omits may only be hidden
                 await self._update(found)
-                self._listed_s = self._read_s = began_s
+                self._listed_s = began_s
+                self._read_s = began_s
 
     async def refresh(self) -> None:
         """Read the topics in use."""
@@ -214,7 +220,8 @@ class RemoteTopics:
         return found
 
     def _put(self, found: Any, configs: tuple[Mapping[str, str], Mapping[str, str]] | None) -> None:
-        before, known = self._topics.get(found.name), self._known.get(found.topic_id)
+        before = self._topics.get(found.name)
+        known = self._known.get(found.topic_id)
         own, defaults = configs or ((known.topic.configs, known.topic.defaults) if known else ({}, HIDDEN_CONFIGS))
         leaders = {each.partition_index: (each.leader_id, each.leader_epoch) for each in found.partitions}
         leaders = {**(known.leaders if known else {}), **leaders}  # a broker may not know of new partitions yet
@@ -272,10 +279,11 @@ class RemoteTopics:
         if topic := await self.find(name):
             return topic
         wanted = {
-            "name": name, "num_partitions": -1 if partitions is None else min(partitions, 2**31 - 1),
+            "name": name,
+            "num_partitions": -1 if partitions is None else min(partitions, 2**31 - 1),
             "replication_factor": -1,
             "configs": [{"name": key, "value": value} for key, value in parse_configs(configs or {}).items()],
-        }  # fmt: skip
+        }
 
         async def create() -> None:
             [result] = (await self._brokers.ask("create_topics", topics=[wanted])).topics
@@ -297,7 +305,8 @@ class RemoteTopics:
 
     async def _arrival(self, name: str, configs: Collection[str]) -> Topic | None:
         """Wait until the topic is there, with these configs. Kafka's brokers learn of a change after its response."""
-        end_s, backoff = time.monotonic() + self._settings.storage_timeout_ms / 1000, Backoff(0.02, 0.25)
+        end_s = time.monotonic() + self._settings.storage_timeout_ms / 1000
+        backoff = Backoff(0.02, 0.25)
         while True:
             topic = await self._look_up(name)
             if time.monotonic() > end_s or (topic and all(each in topic.configs for each in configs)):

@@ -36,7 +36,9 @@ class RemoteTransactions:
     """See `ClientTransactions` and `ClientWrites`. The number of a transaction is made from its producer and epoch."""
 
     def __init__(self, brokers: Brokers, appends: Appends, offsets: RemoteOffsets) -> None:
-        self._brokers, self._appends, self._offsets = brokers, appends, offsets
+        self._brokers = brokers
+        self._appends = appends
+        self._offsets = offsets
         self._unanswered: dict[ProducerEpoch, bool] = {}  # EndTxn without a result, and whether it commits
         self._ended: dict[ProducerEpoch, tuple[bool, ProducerEpoch]] = {}  # of those: committed, and the next epoch
         self._timeouts_ms: dict[str, int] = {}
@@ -64,13 +66,28 @@ class RemoteTransactions:
         return await self._appends.submit(entry, -1, timeout_ms, name)
 
     async def commit_offsets(
-        self, name: str, producer: ProducerEpoch, group: str, commits: Sequence[Commit], *, number: int = -1,
-        member_id: str = "", epoch: int = -1, instance_id: str | None = None,
-    ) -> list[KafkaError | None]:  # fmt: skip
+        self,
+        name: str,
+        producer: ProducerEpoch,
+        group: str,
+        commits: Sequence[Commit],
+        *,
+        number: int = -1,
+        member_id: str = "",
+        epoch: int = -1,
+        instance_id: str | None = None,
+    ) -> list[KafkaError | None]:
         commit = partial(
-            self._offsets.commit, group, commits, member_id=member_id, epoch=epoch, instance_id=instance_id,
-            transactional_id=name, producer_id=producer.id, producer_epoch=producer.epoch,
-        )  # fmt: skip
+            self._offsets.commit,
+            group,
+            commits,
+            member_id=member_id,
+            epoch=epoch,
+            instance_id=instance_id,
+            transactional_id=name,
+            producer_id=producer.id,
+            producer_epoch=producer.epoch,
+        )
         return await Backoff(0.005, 0.1).retry(commit, within_s=MARKERS_S)
 
     async def end(self, name: str, producer: ProducerEpoch, *, commit: bool) -> ProducerEpoch:

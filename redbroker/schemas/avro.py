@@ -52,9 +52,12 @@ class Avro(Schema):
     _declared = Declared()
 
     def __init__(
-        self, schema: str | dict[str, Any] | list[Any] | Path | None = None, *, subject: str | None = None,
+        self,
+        schema: str | dict[str, Any] | list[Any] | Path | None = None,
+        *,
+        subject: str | None = None,
         register: bool = True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         text = json_text(schema, "Avro")
         if text is not None and text[0] == '"':
             text = '{"type":' + text + "}"  # as confluent-kafka registers it
@@ -64,8 +67,10 @@ class Avro(Schema):
             try:
                 self._avro.parse_schema(json.loads(text))  # the app's own schema must be flawless
                 self._type = parse(text)
-                self._bare, writing = self._avro.parse_schema(bare(self._type)), Writing()
-                self._prepare, self._has_choices = writing.of(self._type), writing.has_choices
+                self._bare = self._avro.parse_schema(bare(self._type))
+                writing = Writing()
+                self._prepare = writing.of(self._type)
+                self._has_choices = writing.has_choices
             except Exception as error:
                 why = f"{type(error).__name__}: {error}"
                 raise ValueError(f"The Avro schema is wrong: {why}. Fix: correct it.") from None
@@ -109,7 +114,9 @@ class Avro(Schema):
         return [each.name for each in _branches(self._type)] if self._text else None
 
     def _with_bytes(self, theirs: Type, convert: Callable[[Any], Any], name: str | None) -> Reader:
-        read, schema, check = self._avro.schemaless_reader, self._avro.parse_schema(bare(theirs)), check_of(theirs)
+        read = self._avro.schemaless_reader
+        schema = self._avro.parse_schema(bare(theirs))
+        check = check_of(theirs)
 
         def reader(data: bytes) -> Any:
             try:

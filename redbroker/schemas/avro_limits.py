@@ -15,7 +15,8 @@ from redbroker.wire.record_set import read_varint
 
 EMPTY_ITEMS_MAX = 10_000
 """Items of arrays that need no bytes, in one key or value."""
-ITEMS_FREE, ITEMS_PER_BYTE = 50_000, 32
+ITEMS_FREE = 50_000
+ITEMS_PER_BYTE = 32
 SIZES = {"null": 0, "boolean": 1, "float": 4, "double": 8}
 
 
@@ -24,7 +25,8 @@ def check_of(root: Type) -> Callable[[bytes], None]:
     per_byte = 1 + _free_items(root, {})
 
     def check(data: bytes) -> None:
-        possible, most = per_byte * (len(data) + 1), ITEMS_FREE + ITEMS_PER_BYTE * len(data)
+        possible = per_byte * (len(data) + 1)
+        most = ITEMS_FREE + ITEMS_PER_BYTE * len(data)
         if min(possible, most) > ITEMS_MAX:
             most = min(most, items_max(data))
         if possible > most:
@@ -59,8 +61,11 @@ class _Scan:
     """Moves through the bytes of a value, and creates no objects. Raises IndexError if they do not match."""
 
     def __init__(self, data: bytes, most: int) -> None:
-        self._data, self._most = data, most
-        self._at = self._items = self._empty_items = 0
+        self._data = data
+        self._most = most
+        self._at = 0
+        self._items = 0
+        self._empty_items = 0
 
     def skip(self, one: Type, depth: int) -> None:
         if one.kind == "union":

@@ -18,14 +18,26 @@ Convert = Callable[[Any], Any]
 DECIMAL_BYTES_MAX = 1_024
 """The time to convert a number grows with the square of its size."""
 PROMOTIONS: dict[tuple[str, str], Convert] = {
-    ("int", "long"): int, ("int", "float"): float, ("int", "double"): float, ("long", "float"): float,
-    ("long", "double"): float, ("float", "double"): float, ("string", "bytes"): str.encode,
+    ("int", "long"): int,
+    ("int", "float"): float,
+    ("int", "double"): float,
+    ("long", "float"): float,
+    ("long", "double"): float,
+    ("float", "double"): float,
+    ("string", "bytes"): str.encode,
     ("bytes", "string"): bytes.decode,
-}  # fmt: skip
+}
 JSON_TYPES: dict[str, Any] = {
-    "null": type(None), "boolean": bool, "int": int, "long": int, "float": int | float, "double": int | float,
-    "array": list, "map": dict, "record": dict,
-}  # fmt: skip
+    "null": type(None),
+    "boolean": bool,
+    "int": int,
+    "long": int,
+    "float": int | float,
+    "double": int | float,
+    "array": list,
+    "map": dict,
+    "record": dict,
+}
 """Of defaults. All others are text."""
 
 
@@ -37,7 +49,8 @@ class Resolution:
     """
 
     def __init__(self, with_names: bool, without: str = "") -> None:
-        self._with_names, self._without = with_names, without
+        self._with_names = with_names
+        self._without = without
         self.one_sided: set[str] = set()
         self._records: dict[tuple[Type, Type, frozenset[int]], Convert] = {}
 
@@ -54,7 +67,8 @@ class Resolution:
         if not _fit(theirs, found):
             return partial(_incompatible, f"{theirs.name} cannot be read as {ours.name}")
         convert = self._of_values(theirs, found, declared)
-        others, is_span = (others | _names(ours)) - {theirs.name, found.name}, "timedelta" in declared.times
+        others = (others | _names(ours)) - {theirs.name, found.name}
+        is_span = "timedelta" in declared.times
         if (declared.times or _logical(found)) and (read := time_reader(theirs, is_span)):
             convert = read
         elif declared.times and not _logical(theirs) and (read := time_reader(found, is_span)):
@@ -76,7 +90,8 @@ class Resolution:
         if theirs.kind == "record":
             return self._records.get((theirs, ours, declared.key)) or self._of_record(theirs, ours, declared)
         if theirs.kind == "enum":
-            known, other = set(ours.given["symbols"]), ours.given.get("default")
+            known = set(ours.given["symbols"])
+            other = ours.given.get("default")
             symbols = {at: each if each in known else other for at, each in enumerate(theirs.given["symbols"])}
             return lambda at: symbols[at] or _incompatible(f"{ours.name} lacks {theirs.given['symbols'][at]}", at)
         if not theirs.parts or (item := self.of(theirs.parts[0], ours.parts[0], declared.part())) is _same:
@@ -102,7 +117,8 @@ class Resolution:
                 steps.append((name, source, self.of(written[source], each, declared.part(name))))
             elif "default" in given:
                 default: Convert = partial(_default, each, given["default"])
-                times, first = declared.part(name).times, next((one for one in each.parts if one.kind != "null"), each)
+                times = declared.part(name).times
+                first = next((one for one in each.parts if one.kind != "null"), each)
                 read = times and type(given["default"]) is int and time_reader(first, "timedelta" in times)
                 steps.append((name, None, _after(default, read) if read and not _logical(first) else default))
             else:

@@ -38,7 +38,9 @@ class Type:
     @property
     def logical(self) -> str | None:
         """Such as `int-date`. Avro ignores a logical type whose attributes are wrong."""
-        name, scale, precision = self.given.get("logicalType"), self.given.get("scale", 0), self.given.get("precision")
+        name = self.given.get("logicalType")
+        scale = self.given.get("scale", 0)
+        precision = self.given.get("precision")
         if name == "decimal" and not (type(scale) is type(precision) is int and 0 <= scale <= precision):
             return None
         return None if name is None else f"{self.kind}-{name}"

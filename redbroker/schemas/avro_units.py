@@ -12,7 +12,8 @@ from redbroker.schemas.avro_types import Type
 
 log = logging.getLogger(__name__)
 
-EPOCH, DAY = datetime(1970, 1, 1, tzinfo=UTC), 86_400 * 10**9
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+DAY = 86_400 * 10**9
 UNITS: dict[str, tuple[Any, int]] = {
     "long-timestamp-nanos": (EPOCH, 1),
     "long-local-timestamp-nanos": (EPOCH.replace(tzinfo=None), 1),
@@ -22,10 +23,15 @@ UNITS: dict[str, tuple[Any, int]] = {
     f"{package}.{name}": unit
     for package in ("io.debezium.time", "org.apache.kafka.connect.data")
     for name, unit in {
-        "Date": (date(1970, 1, 1), DAY), "Time": (time(), 10**6), "MicroTime": (time(), 1000), "NanoTime": (time(), 1),
-        "Timestamp": (EPOCH, 10**6), "MicroTimestamp": (EPOCH, 1000), "NanoTimestamp": (EPOCH, 1),
+        "Date": (date(1970, 1, 1), DAY),
+        "Time": (time(), 10**6),
+        "MicroTime": (time(), 1000),
+        "NanoTime": (time(), 1),
+        "Timestamp": (EPOCH, 10**6),
+        "MicroTimestamp": (EPOCH, 1000),
+        "NanoTimestamp": (EPOCH, 1),
     }.items()
-}  # fmt: skip
+}
 """By logical type or `connect.name`: what 0 is, and the nanoseconds of 1."""
 
 

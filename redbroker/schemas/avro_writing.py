@@ -111,7 +111,8 @@ def _branch(union: Type, branches: list[Prepare], place: str, value: Any) -> Any
     if union.is_optional:
         return None if value is None else branches[union.parts[0].kind == "null"](value)
     places = [at for at, each in enumerate(union.parts) if isinstance(value, Named) and each.name == value.name]
-    fitting, why = {}, None
+    fitting = {}
+    why = None
     for at in places or range(len(branches)):
         try:
             fitting[at] = branches[at](value)

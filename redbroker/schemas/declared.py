@@ -24,7 +24,8 @@ class Declared:
         """The same for a field, or without a name for the items."""
         found = []
         for schema in self._schemas.values():
-            items, fields = schema.get("items_schema") or schema.get("values_schema") or [], schema.get("fields", {})
+            items = schema.get("items_schema") or schema.get("values_schema") or []
+            fields = schema.get("fields", {})
             found += items if isinstance(items, list) else [items]
             for key, each in fields.items() if isinstance(fields, dict) else ((one["name"], one) for one in fields):
                 found += [each] if name and name in (key, each.get("validation_alias")) else []

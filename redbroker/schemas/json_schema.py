@@ -32,7 +32,8 @@ class JsonSchema(Schema):
         self, schema: str | dict[str, Any] | Path | None = None, *, subject: str | None = None, register: bool = True
     ) -> None:
         super().__init__(json_text(schema, "JsonSchema"), subject, register)
-        validators, referencing = library("jsonschema.validators"), library("referencing")
+        validators = library("jsonschema.validators")
+        referencing = library("referencing")
         given = json.loads(self._text or "{}")
         try:
             kind = validators.validator_for(given)

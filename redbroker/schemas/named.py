@@ -35,7 +35,8 @@ def named(value: Any, name: str, others: frozenset[str] = frozenset()) -> Any:
     if not isinstance(value, dict | str):
         return value
     found = NamedFields(value) if isinstance(value, dict) else NamedSymbol(value)
-    found.name, found.others = name, others
+    found.name = name
+    found.others = others
     return found
 
 

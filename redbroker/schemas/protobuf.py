@@ -48,7 +48,8 @@ class Protobuf(Schema):
         library("confluent_kafka.schema_registry.protobuf")  # it also loads the files that are built in
         if message is not None and not is_message(message):
             raise TypeError(f"{message!r} is no Protobuf message. Fix: pass a class that protoc has generated.")
-        self._message, self._plain_structs = message, bool(plain_structs)
+        self._message = message
+        self._plain_structs = bool(plain_structs)
         super().__init__(None if message is None else _text_of(self._message.DESCRIPTOR.file), subject, register)
 
     def _for_class(self) -> Protobuf:
@@ -68,7 +69,8 @@ class Protobuf(Schema):
         references = []
         for each in file.dependencies:
             if not each.name.startswith(BUILT_IN):
-                schema, subject = self._schema_of(client, each, context), context + each.name
+                schema = self._schema_of(client, each, context)
+                subject = context + each.name
                 self._id(client, subject, schema)
                 version = client.lookup_schema(subject, schema).version
                 references.append(self._package.SchemaReference(each.name, subject, version))
@@ -129,7 +131,8 @@ def is_message(kind: Any) -> bool:
 
 def _names_at(file: Any, place: tuple[int, ...]) -> list[str]:
     """The names of the messages around a message, and its own."""
-    names, messages = [], file.message_type
+    names = []
+    messages = file.message_type
     for index in place:
         if not 0 <= index < len(messages):
             raise ValueError("it names a message that its Protobuf schema does not have")
@@ -169,7 +172,8 @@ def _file_of(text: str, name: str) -> Any:
 def _pool_of(file: Any, imported: dict[str, Any]) -> Any:
     """The descriptors of a file and of all that it imports."""
     pools = library("google.protobuf.descriptor_pool")
-    pool, added = pools.DescriptorPool(), set()
+    pool = pools.DescriptorPool()
+    added = set()
 
     def add(one: Any) -> None:
         added.add(one.name)
@@ -184,7 +188,8 @@ def _pool_of(file: Any, imported: dict[str, Any]) -> Any:
 
 def _place_of(descriptor: Any) -> bytes:
     """Where a message is in its file: the number of indexes, and the indexes. The first message is a single 0."""
-    file, indexes = _file_of(_text_of(descriptor.file), ""), []
+    file = _file_of(_text_of(descriptor.file), "")
+    indexes = []
     messages = file.message_type
     for name in descriptor.full_name.removeprefix(file.package).lstrip(".").split("."):
         indexes.append([each.name for each in messages].index(name))

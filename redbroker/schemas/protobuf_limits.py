@@ -33,13 +33,16 @@ def check_of(descriptor: Any, unset: float = 1) -> Callable[[bytes], bytes]:
 
 
 def _count(descriptor: Any, data: bytes, unset: float, most: int) -> None:
-    items, waiting = 0.0, [(descriptor, 0, len(data))]
+    items = 0.0
+    waiting = [(descriptor, 0, len(data))]
     while waiting:
         kind, at, end = waiting.pop()
         if at >= end:
             continue
         tag, at = _unsigned(data, at)
-        field, wire_type, inner = kind and kind.fields_by_number.get(tag >> 3), tag & 7, None
+        field = kind and kind.fields_by_number.get(tag >> 3)
+        wire_type = tag & 7
+        inner = None
         size, at = _unsigned(data, at) if wire_type in (0, 2) else (0, at)
         size = {1: 8, 2: size, 5: 4}.get(wire_type, 0)
         items += 1

@@ -12,8 +12,11 @@ from redbroker.schemas.registry import library
 
 log = logging.getLogger(__name__)
 
-TIME, SPAN = "google.protobuf.Timestamp", "google.protobuf.Duration"
-STRUCT, LIST, VALUE = "google.protobuf.Struct", "google.protobuf.ListValue", "google.protobuf.Value"
+TIME = "google.protobuf.Timestamp"
+SPAN = "google.protobuf.Duration"
+STRUCT = "google.protobuf.Struct"
+LIST = "google.protobuf.ListValue"
+VALUE = "google.protobuf.Value"
 
 
 def plain_of(message: Any, structs: bool = False) -> Any:
@@ -22,7 +25,8 @@ def plain_of(message: Any, structs: bool = False) -> Any:
     structs   `Struct`, `ListValue` and `Value` are values of JSON, instead of dicts of their fields. None is
               then the null of a `Value`, so one that is not set is left out
     """
-    name, convert = message.DESCRIPTOR.full_name, _PLAIN[structs]
+    name = message.DESCRIPTOR.full_name
+    convert = _PLAIN[structs]
     if name in (TIME, SPAN):
         if message.nanos % 1000:
             _warn_once(name)
@@ -45,7 +49,8 @@ def plain_of(message: Any, structs: bool = False) -> Any:
 
 def message_of(descriptor: Any, plain: Any, structs: bool = False) -> Any:
     """The opposite of `plain_of`."""
-    name, kind = descriptor.full_name, library("google.protobuf.message_factory").GetMessageClass(descriptor)
+    name = descriptor.full_name
+    kind = library("google.protobuf.message_factory").GetMessageClass(descriptor)
     if isinstance(plain, kind):
         return plain
     if (name == TIME and isinstance(plain, datetime)) or (name == SPAN and isinstance(plain, timedelta)):
@@ -64,7 +69,9 @@ def message_of(descriptor: Any, plain: Any, structs: bool = False) -> Any:
         raise TypeError(f"a {descriptor.name} is read as a dict of its fields. Fix: Protobuf(…, plain_structs=True)")
     elif not isinstance(plain, Mapping):
         raise TypeError(f"{descriptor.name} is expected, not {type(plain).__name__}")
-    arguments, fields, convert = dict(plain), descriptor.fields_by_name, functools.partial(_message, structs)
+    arguments = dict(plain)
+    fields = descriptor.fields_by_name
+    convert = functools.partial(_message, structs)
     for key, value in plain.items():
         has_null = structs and key in fields and _is_value(fields[key])
         if (value is not None or has_null) and key in fields and fields[key].message_type is not None:

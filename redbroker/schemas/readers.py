@@ -16,7 +16,8 @@ from redbroker.wire.schema_ids import head_of
 UNKNOWN_S = 5.0
 """After this time, an id that the registry did not know is requested again."""
 UNKNOWN_MAX = 10_000
-WRONG_IDS, WRONG_S = 3, 600.0
+WRONG_IDS = 3
+WRONG_S = 600.0
 """After so many unknown ids in this time, no further one is waited for. Other data can begin with a zero, too."""
 
 
@@ -28,10 +29,17 @@ class Readers:
     """
 
     def __init__(
-        self, registry: Registry, reader_of: Callable[[Written], Reader], now_s: Callable[[], float] = time.monotonic,
-        subject: str | None = None, lag_s: float = 0,
-    ) -> None:  # fmt: skip
-        self._registry, self._reader_of, self._now_s, self._subject = registry, reader_of, now_s, subject
+        self,
+        registry: Registry,
+        reader_of: Callable[[Written], Reader],
+        now_s: Callable[[], float] = time.monotonic,
+        subject: str | None = None,
+        lag_s: float = 0,
+    ) -> None:
+        self._registry = registry
+        self._reader_of = reader_of
+        self._now_s = now_s
+        self._subject = subject
         self._known: dict[bytes, Callable[..., Any]] = {}  # by magic byte and id
         self._unknown: dict[bytes, tuple[str, float]] = {}  # why, and since when
         self._lag_s = lag_s

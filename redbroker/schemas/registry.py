@@ -95,7 +95,8 @@ class Registry:
     """
 
     def __init__(self, url: str, timeout_s: float, mock: Any = None) -> None:
-        self._timeout_s, self.mock = timeout_s, mock
+        self._timeout_s = timeout_s
+        self.mock = mock
         self._configs: list[dict[str, Any]] = []
         for each in NEXT_URL.split(url):
             config: dict[str, Any] = dict(*self._configs[:1], url=LOGIN.sub(r"\1", each))  # httpx logs the URL
@@ -170,7 +171,9 @@ class Registry:
         except (RejectedError, UnavailableError):
             raise
         except package.SchemaRegistryError as error:
-            status, code, message = error.http_status_code, error.error_code, str(error.error_message)[:CAUSE_CHARS]
+            status = error.http_status_code
+            code = error.error_code
+            message = str(error.error_message)[:CAUSE_CHARS]
             if isinstance(code, int) and (code // 100 == status == 404 or (status in (409, 422) and code > 0)):
                 raise (RefusedError if status != 404 else RejectedError)(message.rstrip(".")) from None
             raise self.unavailable(f"HTTP {status}: {message}") from None

@@ -26,7 +26,9 @@ class Schema(ABC):
         if subject is not None and not (isinstance(subject, str) and subject):
             raise ValueError(f"subject = {subject!r} is wrong. Fix: pass a name, such as 'orders-value'.")
         self._package = client_library()
-        self._text, self._subject, self._register = text, subject, register
+        self._text = text
+        self._subject = subject
+        self._register = register
 
     def _head(self, client: Any, subject: str) -> bytes:
         """Register the schema, or look it up. Returns the bytes before each encoded value."""

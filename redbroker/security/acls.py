@@ -24,7 +24,9 @@ from redbroker.security.addresses import is_address, normal_address
 
 CLUSTER_NAME = "kafka-cluster"
 """The name of the only resource of type CLUSTER."""
-ANY_NAME, ANY_HOST, ANY_USER = "*", "*", "User:*"
+ANY_NAME = "*"
+ANY_HOST = "*"
+ANY_USER = "User:*"
 
 
 class Operation(enum.IntEnum):
@@ -90,7 +92,8 @@ class AclBinding(NamedTuple):
     def __str__(self) -> str:
         """Return for example "ALLOW User:alice READ on TOPIC orders* from *"."""
         name = f"{self.name}*" if self.pattern_type is PatternType.PREFIXED else self.name
-        who, what = f"{self.permission.name} {self.principal}", f"{self.operation.name} on {self.resource_type.name}"
+        who = f"{self.permission.name} {self.principal}"
+        what = f"{self.operation.name} on {self.resource_type.name}"
         return f"{who} {what} {name} from {self.host}"
 
     def pack(self) -> str:
@@ -105,9 +108,14 @@ class AclBinding(NamedTuple):
             raise ValueError("an ACL is a list of its fields")
         resource_type, pattern_type, name, principal, host, operation, permission = fields
         return cls(
-            ResourceType(resource_type), PatternType(pattern_type), str(name), str(principal), str(host),
-            Operation(operation), Permission(permission),
-        )  # fmt: skip
+            ResourceType(resource_type),
+            PatternType(pattern_type),
+            str(name),
+            str(principal),
+            str(host),
+            Operation(operation),
+            Permission(permission),
+        )
 
     def mistake(self) -> str | None:
         """Return a sentence if the ACL is invalid. Kafka also stores ACLs for host names, which never match."""

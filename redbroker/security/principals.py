@@ -84,7 +84,8 @@ def _escaped(text: str) -> str:
 
 def _split(der: bytes) -> tuple[int, bytes, bytes]:
     """Return the tag and the content of the first value, and the bytes behind it."""
-    length, begin = der[1], 2
+    length = der[1]
+    begin = 2
     if length & 0x80:
         begin += length & 0x7F
         length = int.from_bytes(der[2:begin])
@@ -93,7 +94,8 @@ def _split(der: bytes) -> tuple[int, bytes, bytes]:
 
 def _values(der: bytes) -> list[bytes]:
     """Return the values inside a SEQUENCE or SET, each with its tag and length."""
-    values, rest = [], _split(der)[1]
+    values = []
+    rest = _split(der)[1]
     while rest:
         after = _split(rest)[2]
         values.append(rest[: len(rest) - len(after)])
@@ -103,7 +105,8 @@ def _values(der: bytes) -> list[bytes]:
 
 def _dotted(identifier: bytes) -> str:
     """Return an object identifier as numbers with dots (X.690, 8.19)."""
-    numbers, number = [], 0
+    numbers = []
+    number = 0
     for byte in identifier:
         number = number << 7 | byte & 0x7F
         if not byte & 0x80:

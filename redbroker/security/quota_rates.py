@@ -32,15 +32,27 @@ class Allowance:
     """
 
     __slots__ = (
-        "_balance", "_exchanged_s", "_updated_s", "_used", "_waited", "_waits_until_s", "burst_s", "even", "part",
+        "_balance",
+        "_exchanged_s",
+        "_updated_s",
+        "_used",
+        "_waited",
+        "_waits_until_s",
+        "burst_s",
+        "even",
+        "part",
         "rate",
-    )  # fmt: skip
+    )
 
     def __init__(self, rate: float, part: float, workers: int, burst_s: float, now_s: float) -> None:
-        self.rate, self.part, self.even, self.burst_s = rate, part, rate / workers, burst_s
+        self.rate = rate
+        self.part = part
+        self.even = rate / workers
+        self.burst_s = burst_s
         self._balance = part * burst_s
         self._used = 0.0
-        self._updated_s = self._exchanged_s = now_s
+        self._updated_s = now_s
+        self._exchanged_s = now_s
         self._waits_until_s = -math.inf  # a client keeps its pause, also if the part grows meanwhile
         self._waited = False  # at the last exchange
 
@@ -61,13 +73,15 @@ class Allowance:
         self._update(now_s)
         self._waited = self._balance < 0 or self._waits_until_s > now_s - RETURN_S
         demand = math.inf if self._waited else self._used / max(now_s - self._exchanged_s, 0.001)
-        self._used, self._exchanged_s = 0.0, now_s
+        self._used = 0.0
+        self._exchanged_s = now_s
         return demand
 
     def share(self, part: float, workers: int, now_s: float) -> None:
         """Use another part of the quota from now on."""
         self._update(now_s)
-        self.part, self.even = part, self.rate / workers
+        self.part = part
+        self.even = self.rate / workers
 
     def idle(self, now_s: float) -> bool:
         """Return True if it was not used since the last exchange, and a new one would allow the same."""
@@ -82,8 +96,10 @@ class Allowance:
         return pause_s
 
     def _update(self, now_s: float) -> None:
-        part, balance = self.part, self._balance + self.part * (now_s - self._updated_s)
-        self._balance, self._updated_s = min(balance, part * self.burst_s), now_s
+        part = self.part
+        balance = self._balance + self.part * (now_s - self._updated_s)
+        self._balance = min(balance, part * self.burst_s)
+        self._updated_s = now_s
 
 
 def fair_part(rate: float, own: float, others: Iterable[float], workers: int) -> float:
@@ -93,7 +109,8 @@ def fair_part(rate: float, own: float, others: Iterable[float], workers: int) ->
     `workers`, also those without demand.
     """
     demands = sorted((own, *others))
-    rest, part = rate, 0.0
+    rest = rate
+    part = 0.0
     for index, demand in enumerate(demands):
         part = min(demand, rest / (len(demands) - index))
         rest -= part

@@ -23,7 +23,8 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-ITERATIONS_MIN, ITERATIONS_MAX = 4_096, 16_384
+ITERATIONS_MIN = 4_096
+ITERATIONS_MAX = 16_384
 """Kafka's limits. The client does this work at every login, and with PLAIN the server."""
 ITERATIONS_NEW = ITERATIONS_MAX
 """For new passwords. Compared with the least, a login takes clients 10 to 50 ms longer, and guesses at stolen hashes
@@ -190,7 +191,8 @@ class ScramServer:
         self._server_nonce = server_nonce or secrets.token_urlsafe(24)
         self._credential: ScramCredential | None = None
         self._known = False
-        self._header = self._signed = ""
+        self._header = ""
+        self._signed = ""
         self._nonces: tuple[str, ...] = ()
 
     def first(self, message: bytes) -> bytes:
@@ -202,7 +204,8 @@ class ScramServer:
         if re.search(r"(?i),tokenauth=true(,|$)", found["extensions"]):
             raise ScramError("the client uses a delegation token, which RedBroker does not have")
         form = likely_form(self._forms, self._secret, self.name)
-        known, unknown = self._find(self.name), decoy(form, self._secret, self.name)
+        known = self._find(self.name)
+        unknown = decoy(form, self._secret, self.name)
         self._known = known is not None
         self._credential = credential = known or unknown
         nonce = found["nonce"] + self._server_nonce
@@ -214,7 +217,8 @@ class ScramServer:
 
     def final(self, message: bytes) -> bytes:
         """Return the response to the second message. Raise `ScramError` if the user has not proved the password."""
-        credential, self._credential = self._credential, None
+        credential = self._credential
+        self._credential = None
         if credential is None:
             raise ScramError("the second message came first, or twice")
         found = _parse(CLIENT_FINAL, message, "second")

@@ -64,7 +64,8 @@ class Forms:
     def of(self, users: Users, mechanism: Mechanism | None = None) -> Mapping[Form, int]:
         """Return how many users have each form. Without `mechanism`, use the first one of each user, as PLAIN does."""
         if users is not self._users:
-            self._users, self._counts = users, {each: Counter() for each in (None, *Mechanism)}
+            self._users = users
+            self._counts = {each: Counter() for each in (None, *Mechanism)}
             for field in islice(users, FORMS_OF_USERS_MAX):
                 number, _, name = field.partition(":")
                 kind = next((each for each in Mechanism if str(each.value) == number), None)

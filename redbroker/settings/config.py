@@ -111,7 +111,8 @@ def _names(value: str) -> list[str]:
 
     The names of certificates contain commas, so semicolons are between them. Then commas separate nothing.
     """
-    names, has_semicolon = [], ";" in value
+    names = []
+    has_semicolon = ";" in value
     for each in re.split(r"[;\n]+", value):
         parts = [part for part in re.split(r"(?<!\\),", each) if part.strip()]
         if len({"=" in part for part in parts}) > 1:

@@ -76,7 +76,8 @@ def fields_of(cls: type) -> dict[str, Field]:
     for part in cls.__mro__:
         for name, each in vars(part).items():
             if isinstance(each, Field):
-                each.name, each.type = name, part.__annotations__[name]
+                each.name = name
+                each.type = part.__annotations__[name]
                 each.repr = each.repr and not name.endswith(SECRET_FILES)
                 fields[name] = each
     return fields

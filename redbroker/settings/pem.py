@@ -31,7 +31,8 @@ def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
 
 def load_own(context: ssl.SSLContext, prefix: str, cert_file: Path, key_file: Path | None, password: str = "") -> None:
     """Load the certificate and the key of this process, from `PREFIXtls_cert_file` and `PREFIXtls_key_file`."""
-    cert, key = f"{prefix}tls_cert_file", f"{prefix}tls_key_file"
+    cert = f"{prefix}tls_cert_file"
+    key = f"{prefix}tls_key_file"
     try:
         context.load_cert_chain(cert_file, key_file, password=password)
     except (OSError, ssl.SSLError) as error:

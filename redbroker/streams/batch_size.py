@@ -51,7 +51,8 @@ class BatchSize:
     """
 
     def __init__(self) -> None:
-        self.most, self.nbytes = FIRST_RECORDS, 0
+        self.most = FIRST_RECORDS
+        self.nbytes = 0
         self._largest = 0  # results of one operation since `choose`
         self._results: Counter[str] = Counter()  # of this batch, by operation
         self._can_divide = False
@@ -74,4 +75,5 @@ class BatchSize:
         if count:
             excess = max(self.nbytes / COMMIT_BYTES, self._largest / RESULTS_MAX, duration_s / BATCH_S)
             self.most = max(1, min(BATCH_RECORDS, 2 * self.most, int(count / max(excess, 1 / BATCH_RECORDS))))
-        self.nbytes = self._largest = 0
+        self.nbytes = 0
+        self._largest = 0

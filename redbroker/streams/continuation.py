@@ -29,7 +29,8 @@ def adopt_topics(before: Application, now: Application) -> tuple[dict[str, str],
     )
     for each in new:
         each.stored_as = each.arguments["topic"]
-    pairs, ends = match(used, unused, new), {*ends_of(now.operations())} - {""}
+    pairs = match(used, unused, new)
+    ends = {*ends_of(now.operations())} - {""}
     _check_rivals(now.id, new)
     changed = {}
     for old in used:
@@ -80,13 +81,15 @@ def adopt(
                 "stores": old.stores | stores,
             }
         )
-    ordered, orders = sorted(parts.values(), key=lambda part: part.name), before.orders | now.orders
+    ordered = sorted(parts.values(), key=lambda part: part.name)
+    orders = before.orders | now.orders
     return names, before.model_copy(update={"parts": ordered, "unused": unused, "orders": orders})
 
 
 def _adopt_stores(before: Application, now: Application, warn: Callable[[str], None]) -> list[Holder]:
     """Give the stores of `now` the names that they have in Redis. Returns what it does not use."""
-    used, new = holders_of(before, now), holders_of(now, before)
+    used = holders_of(before, now)
+    new = holders_of(now, before)
     pairs = match(used, before.unused, [each for each in new if each.kind != "topic"])
     _check_rivals(now.id, new)
     read = {topic for part in before.parts for topic in part.topics}
@@ -122,7 +125,8 @@ def _adopt_stores(before: Application, now: Application, warn: Callable[[str], N
         for one in part.operations:
             names = [bases[one.named] + name.removeprefix(one.named) for name in one.stores]
             stores |= {stored: part.stores[name] for name, stored in zip(one.stores, names, strict=True)}
-            one.stores, one.table = names, one.table and bases[one.table]
+            one.stores = names
+            one.table = one.table and bases[one.table]
         part.stores = stores
     taken = {(each.kind, each.stored_as) for each in new}
     known = {(each.kind, each.stored_as): each for each in (*before.unused, *used)}

@@ -42,7 +42,8 @@ class Counts:
         self.total: Counter[tuple[str, str]] = Counter() if total is None else total
         self._batch: Counter[tuple[str, str]] = Counter()
         self._dropped: Counter[tuple[str, str]] = Counter()  # by all owners of the task
-        self._key, self._has_changed = b"", False
+        self._key = b""
+        self._has_changed = False
         self._warnings: dict[Hashable, tuple[str, tuple[object, ...]]] = {}  # of the batch
         self._log = FoldedLog(log)
 

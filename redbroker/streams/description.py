@@ -179,7 +179,9 @@ class Application(Described):
 
     def mermaid(self) -> str:
         """The graph for Markdown pages, as https://mermaid.js.org draws it. Operations with state are cylinders."""
-        lines, edges, ids = ["flowchart LR"], [], {}
+        lines = ["flowchart LR"]
+        edges = []
+        ids = {}
         for number, part in enumerate(self.parts):
             lines.append(f'  subgraph s{number}["{part.name}"]')
             for place, each in enumerate(part.operations):

@@ -16,7 +16,8 @@ PARTS_MAX = 1_000
 def fingerprint(make: Any) -> str:
     """`make` creates the operator, so the functions are among its variables. Their names and places do not count."""
     found: list[object] = []
-    waiting, seen = [(make, False)], set[int]()
+    waiting = [(make, False)]
+    seen = set[int]()
     for each, is_users in waiting:  # grows
         parts: list[Any] = []
         if isinstance(each, FunctionType) and id(each) not in seen:

@@ -48,19 +48,31 @@ class Flow(Generic[K, V]):
     """
 
     def __init__(self, app: App, node: Node, key: Serde = TEXT, value: Serde = JSON, rekeyed: bool = False) -> None:
-        self._app, self._node, self._key, self._value, self._rekeyed = app, node, key, value, rekeyed
+        self._app = app
+        self._node = node
+        self._key = key
+        self._value = value
+        self._rekeyed = rekeyed
 
     @property
     def _types(self) -> Types:
         return self._app.topology.types
 
     def _add(
-        self, operation: str, make: Make, *, name: str | None = None, others: tuple[Node, ...] = (),
-        ports: tuple[str, ...] = ("process",), stores: tuple[str, ...] = (), topic: str | None = None,
+        self,
+        operation: str,
+        make: Make,
+        *,
+        name: str | None = None,
+        others: tuple[Node, ...] = (),
+        ports: tuple[str, ...] = ("process",),
+        stores: tuple[str, ...] = (),
+        topic: str | None = None,
         format: StoreFormat | None = None,
-    ) -> Node:  # fmt: skip
+    ) -> Node:
         topology = self._app.topology
-        label, parents = name or topology.new_name(operation), (self._node, *others)
+        label = name or topology.new_name(operation)
+        parents = (self._node, *others)
         return topology.add(Node(label, operation, parents, make, ports, stores, topic, format))
 
     def _through(
@@ -69,18 +81,27 @@ class Flow(Generic[K, V]):
         """Send all records to an internal topic, and return its name. `partitions`: see `Topology.internal`."""
         topic = f"{self._app.application_id}-{label}"  # the start may choose another one: `Topology.move_topics`
         node: Node = self._add(
-            "sink", lambda task: sink(task, str(node.topic), key, value, internal=True), name=f"{label}-sink",
+            "sink",
+            lambda task: sink(task, str(node.topic), key, value, internal=True),
+            name=f"{label}-sink",
             topic=topic,
-        )  # fmt: skip
+        )
         node.arguments = {"topic": topic, "encodings": [encoding(key), encoding(value)]}
         self._app.topology.internal[topic] = node, partitions
         return topic
 
 
 def add_source(
-    app: App, topic: str, key: Serde, value: Serde, *, name: str,
-    timestamp: Callable[[Any], int | datetime] | None = None, internal: bool = False, is_table: bool = False,
-) -> Node:  # fmt: skip
+    app: App,
+    topic: str,
+    key: Serde,
+    value: Serde,
+    *,
+    name: str,
+    timestamp: Callable[[Any], int | datetime] | None = None,
+    internal: bool = False,
+    is_table: bool = False,
+) -> Node:
     """A node that reads a topic. `is_table`: of records with equal timestamps, those of this topic come first."""
     if timestamp is not None and not callable(timestamp):
         raise wrong(f"timestamp={timestamp!r} is not a function. Fix: timestamp=lambda value: value[…]")

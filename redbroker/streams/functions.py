@@ -46,7 +46,8 @@ def with_key(
     if takes_key(function, others):
         return function
     if not _accepts(function, 1 + others):
-        name, least = getattr(function, "__name__", repr(function)), 1 + others
+        name = getattr(function, "__name__", repr(function))
+        least = 1 + others
         raise wrong(f"{name} has the wrong number of parameters. Fix: {least}, or {least + 1} to get the key, too")
     if others == 1:  # faster than the next line
         return lambda key, value, other: function(value, other)
@@ -79,7 +80,8 @@ def is_changed(function: Callable[..., Any], key: Any, before: str, value: Any) 
     """
     if before == repr(value):
         return False
-    name, code = getattr(function, "__name__", repr(function)), getattr(function, "__code__", None)
+    name = getattr(function, "__name__", repr(function))
+    code = getattr(function, "__code__", None)
     place = name if code is None else f"{name} ({basename(code.co_filename)}:{code.co_firstlineno})"
     log.warning("%s has changed the value of %r and returned None. Fix: return the value.", place, key)
     return True
@@ -110,7 +112,8 @@ def over(function: Callable[..., Any], *, several: bool = False) -> Callable[[Re
 
 def over_values(function: Callable[..., Any]) -> Callable[[Records], list[Any]]:
     """The same for a function that returns new values. Its `return` may be missing, as in `fold`."""
-    change, is_checked = over(function), False
+    change = over(function)
+    is_checked = False
 
     def call(records: Records) -> list[Any]:
         nonlocal is_checked

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-POLL_S, WARN_S = 0.05, 10.0
+POLL_S = 0.05
+WARN_S = 10.0
 
 
 class GlobalTable(NamedTuple, Generic[K, V]):
@@ -50,8 +51,10 @@ class GlobalRows(Rows):
     def __init__(
         self, table: GlobalTable[Any, Any], task: TaskContext, topology: Topology, on: Callable[[Any, Any], Any]
     ) -> None:
-        self._on, self._complete = on, False
-        self._table, self._stores = table, Stores(task.engine, task.application_id, topology, task.reads)
+        self._on = on
+        self._complete = False
+        self._table = table
+        self._stores = Stores(task.engine, task.application_id, topology, task.reads)
         self._query = Query(lambda: self._stores, table.store)
 
     async def get_many(self, records: Records) -> list[Any]:
@@ -68,8 +71,10 @@ class GlobalRows(Rows):
             if time.monotonic() > warn_s:
                 log.warning(
                     "A join waits for the global table %s: %d of its %d partitions are not processed yet.",
-                    self._table.topic, len(behind), len(tasks),
-                )  # fmt: skip
+                    self._table.topic,
+                    len(behind),
+                    len(tasks),
+                )
                 warn_s += WARN_S
             await asyncio.sleep(POLL_S)
 

@@ -66,28 +66,38 @@ def holders_of(app: Application, other: Application) -> list[Holder]:
     found = []
     for part in app.parts:
         for each in part.operations:
-            is_topic, first = each.name in sinks.values(), every[each.parents[0]] if each.parents else each
+            is_topic = each.name in sinks.values()
+            first = every[each.parents[0]] if each.parents else each
             if not (is_topic or each.stores or each.operation in ("join", "table_lookup")):
                 continue
-            before, after = around(each.name, parents), around(each.name, children)
+            before = around(each.name, parents)
+            after = around(each.name, children)
             store = part.stores[each.stores[0]] if each.stores else None
             name = each.name.removesuffix("-sink") if is_topic else (each.named or [*each.stores, each.name][0])
             is_rows = each.operation == "join" and not each.stores
             holder = Holder(
-                kind="topic" if is_topic else "rows" if is_rows else "store", name=name, origins=origins(each.name),
-                stored_as=str(each.topic) if is_topic else [*each.stores, name][0], has_state=bool(each.stores),
-                operation=first.operation if is_topic and first.operation in ("group_by", "refer", "answer")
+                kind="topic" if is_topic else "rows" if is_rows else "store",
+                name=name,
+                origins=origins(each.name),
+                stored_as=str(each.topic) if is_topic else [*each.stores, name][0],
+                has_state=bool(each.stores),
+                operation=first.operation
+                if is_topic and first.operation in ("group_by", "refer", "answer")
                 else each.operation,
                 form=[] if is_topic else [part.name, *([store.window, store.key, store.value] if store else [])],
                 is_whole=each.operation == "answer" or (each.operation == "table" and len(before) == 2),
-                before=steps(before), after=steps(after), ends=ends_of(after), rows=rows(first),
+                before=steps(before),
+                after=steps(after),
+                ends=ends_of(after),
+                rows=rows(first),
                 keys=_digest(steps(one for one in before if one.operation in MAKE_KEYS or one is each)) * has_code,
                 sides=[(origins(one), _digest(steps(around(one, parents)))) for one in each.parents],
-                arguments=each.arguments | {
+                arguments=each.arguments
+                | {
                     "timestamp": {one.topic: one.arguments.get("timestamp") for one in before if not one.parents},
                     "feeds_windows": any("grace" in one.arguments for one in after if one is not each),
                 },
-            )  # fmt: skip
+            )
             found.append(((each.place, (len(name), name) if is_topic else ()), holder))
     return [holder for _, holder in sorted(found, key=lambda pair: pair[0])]
 
@@ -135,7 +145,8 @@ def match(used: list[Holder], unused: list[Holder], now: list[Holder]) -> list[t
     by_name(unused, lambda old, new: old.keys == new.keys or "" in (old.keys, new.keys))
     taken = {(each.kind, each.stored_as) for each in (*used, *unused)}
     for new in now:
-        wanted, number = new.stored_as, 1
+        wanted = new.stored_as
+        number = 1
         while id(new) not in was and (new.kind, new.stored_as) in taken:
             new.stored_as = f"{wanted}-{(number := number + 1)}"
         new.stored_as = was.get(id(new), new).stored_as
@@ -167,13 +178,15 @@ def _rivals(new: Holder, used: list[Holder], now: list[Holder]) -> list[str]:
     """The numbered ones with state that a holder may have been, if there are more or fewer of them now."""
     olds, news = (
         [
-            each.name for each in some
+            each.name
+            for each in some
             if (each.kind, each.operation, each.form[:1]) == (new.kind, new.operation, new.form[:1])
-            and is_numbered(each) and (each.has_state or (each.kind == "topic" and "" in each.ends))
+            and is_numbered(each)
+            and (each.has_state or (each.kind == "topic" and "" in each.ends))
             and not set(each.origins).isdisjoint(new.origins)
         ]
         for some in (used, now)
-    )  # fmt: skip
+    )
     return olds if new.name in news and len(olds) != len(news) else []
 
 

@@ -77,7 +77,9 @@ class Stores:
         self, engine: Engine, application_id: str, topology: Topology, reads: StateReads | None = None
     ) -> None:
         self.call = (reads or engine.storage).call
-        self.engine, self._id, self._topology = engine, application_id, topology
+        self.engine = engine
+        self._id = application_id
+        self._topology = topology
         self._prefix = engine.settings.key_prefix
         self._applications = Applications(engine.storage, engine.durability, self._prefix)
         self._serdes = {"text": topology.types.key, "json": topology.types.value, "bytes": BYTES}
@@ -92,7 +94,8 @@ class Stores:
             if text is None:
                 known = did_you_mean(self._id, await self._applications.all(), ". `redbroker streams list` shows all.")
                 raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._id!r} has run{known}")
-            self._application, self._read_s = read_application(self._id, text), time.monotonic()
+            self._application = read_application(self._id, text)
+            self._read_s = time.monotonic()
         stored_as = self._application.stored_as() | self._topology.stored.stored_as()
         part = self._application.part_of(stored := stored_as.get(name, name))
         if part is None or part.stores[stored].kind == PRIVATE:
@@ -127,7 +130,8 @@ class Query:
     """
 
     def __init__(self, stores: Callable[[], StoreReads], store: str) -> None:
-        self._open, self._store = stores, store
+        self._open = stores
+        self._store = store
 
     @property
     def _stores(self) -> StoreReads:
@@ -235,13 +239,15 @@ class Query:
     # --- windows -------------------------------------------------------------------------------------------------
 
     async def _windows(self, found: Found, key: Any, first_ms: int, last_ms: int) -> dict[WindowedKey[Any], Any]:
-        field, decode = found.key.encode(key) or b"", found.value.decode
+        field = found.key.encode(key) or b""
+        decode = found.value.decode
         if found.kind == "key-windows":
             stored = (await self._read(found, [field])).get(field)
             return {
                 WindowedKey(key, each.start_ms, each.end_ms): decode(each.data)
-                for each in read_windows(stored) if first_ms <= each.start_ms <= last_ms
-            }  # fmt: skip
+                for each in read_windows(stored)
+                if first_ms <= each.start_ms <= last_ms
+            }
         expected = found.tasks[partition_of(partition_key(field), len(found.tasks))]
         values = await self._values(expected, field, first_ms, last_ms)
         if not values:

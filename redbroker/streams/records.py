@@ -35,10 +35,13 @@ class Records(NamedTuple):
         """The records whose place in `wanted` is true."""
         old = None if self.old is None else list(compress(self.old, wanted))
         return Records(
-            list(compress(self.keys, wanted)), list(compress(self.values, wanted)),
-            list(compress(self.times_ms, wanted)), list(compress(self.headers, wanted)),
-            list(compress(self.now_ms, wanted)), old,
-        )  # fmt: skip
+            list(compress(self.keys, wanted)),
+            list(compress(self.values, wanted)),
+            list(compress(self.times_ms, wanted)),
+            list(compress(self.headers, wanted)),
+            list(compress(self.now_ms, wanted)),
+            old,
+        )
 
     def at(self, places: Sequence[int]) -> Records:
         """The records at these places. One can be there several times."""

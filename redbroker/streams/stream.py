@@ -105,9 +105,12 @@ class Stream(Flow[K, V]):
                 return list(chain.from_iterable(map(repeat, column, sizes)))
 
             return Records(
-                repeated(records.keys), list(chain.from_iterable(values)), repeated(records.times_ms),
-                repeated(records.headers), repeated(records.now_ms),
-            )  # fmt: skip
+                repeated(records.keys),
+                list(chain.from_iterable(values)),
+                repeated(records.times_ms),
+                repeated(records.headers),
+                repeated(records.now_ms),
+            )
 
         return self._transform("flat_map", expand, name=name, value=self._types.values_of(function))
 
@@ -172,8 +175,13 @@ class Stream(Flow[K, V]):
                     f"a stream merges only other streams, not {type(each).__name__}. Fix: use .to_stream() of a table,"
                     " or app.stream(…)"
                 )
-        node = self._add("merge", lambda task: Operator(), name=name, others=tuple(each._node for each in others),
-                         ports=("process",) * (1 + len(others)))  # fmt: skip
+        node = self._add(
+            "merge",
+            lambda task: Operator(),
+            name=name,
+            others=tuple(each._node for each in others),
+            ports=("process",) * (1 + len(others)),
+        )
         rekeyed = self._rekeyed or any(each._rekeyed for each in others)
         value = self._types.merged(self._value) if encoding(self._value) == "json" else self._value
         return Stream(self._app, node, self._key, value, rekeyed)
@@ -184,27 +192,38 @@ class Stream(Flow[K, V]):
     def select_key(self, function: Callable[[K, V], New | None], *, name: str | None = None) -> Stream[New, V]: ...
     def select_key(self, function: Callable[..., Any], *, name: str | None = None) -> Stream[Any, V]:
         """Replace each key by the result of a function."""
-        change, key = over(function), self._types.keys_of(function)
+        change = over(function)
+        key = self._types.keys_of(function)
         return self._transform(
             "select_key", lambda records: records.with_keys(change(records)), name=name, key=key, rekeyed=True
         )
 
     @overload
     def process(
-        self, function: Callable[[V, KeyContext], object], *,
-        on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
+        self,
+        function: Callable[[V, KeyContext], object],
+        *,
+        on_timer: Callable[[K, KeyContext], object] | None = None,
+        store: str | None = None,
         idle: Span | None = None,
-    ) -> Stream[K, Any]: ...  # fmt: skip
+    ) -> Stream[K, Any]: ...
     @overload
     def process(
-        self, function: Callable[[K, V, KeyContext], object], *,
-        on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
+        self,
+        function: Callable[[K, V, KeyContext], object],
+        *,
+        on_timer: Callable[[K, KeyContext], object] | None = None,
+        store: str | None = None,
         idle: Span | None = None,
-    ) -> Stream[K, Any]: ...  # fmt: skip
+    ) -> Stream[K, Any]: ...
     def process(
-        self, function: Callable[..., Any], *, on_timer: Callable[[Any, KeyContext], Any] | None = None,
-        store: str | None = None, idle: Span | None = None,
-    ) -> Stream[K, Any]:  # fmt: skip
+        self,
+        function: Callable[..., Any],
+        *,
+        on_timer: Callable[[Any, KeyContext], Any] | None = None,
+        store: str | None = None,
+        idle: Span | None = None,
+    ) -> Stream[K, Any]:
         """Call a function for each record, with the state of its key: `group_by_key().process(…)`."""
         return self.group_by_key().process(function, on_timer=on_timer, store=store, idle=idle)
 
@@ -223,7 +242,9 @@ class Stream(Flow[K, V]):
 
     def repartition(self, *, partitions: int | None = None, name: str | None = None) -> Stream[K, V]:
         """Send all records through an internal topic, so that equal keys are in the same partition."""
-        app, key, value = self._app, self._key, self._value
+        app = self._app
+        key = self._key
+        value = self._value
         label = name or app.topology.new_name("repartition")
         partitions = None if partitions is None else whole_number("partitions", partitions)
         topic = self._through(label, key, value, partitions=partitions)
@@ -231,40 +252,72 @@ class Stream(Flow[K, V]):
 
     @overload
     def join(
-        self, other: Other[Row], joiner: Callable[[V, Row], Result[New]], *, how: Literal["inner"] = "inner",
+        self,
+        other: Other[Row],
+        joiner: Callable[[V, Row], Result[New]],
+        *,
+        how: Literal["inner"] = "inner",
         **options: Unpack[JoinOptions[K, V]],
-    ) -> Stream[K, New]: ...  # fmt: skip
+    ) -> Stream[K, New]: ...
     @overload
     def join(
-        self, other: Other[Row], joiner: Callable[[K, V, Row], Result[New]], *, how: Literal["inner"] = "inner",
+        self,
+        other: Other[Row],
+        joiner: Callable[[K, V, Row], Result[New]],
+        *,
+        how: Literal["inner"] = "inner",
         **options: Unpack[JoinOptions[K, V]],
-    ) -> Stream[K, New]: ...  # fmt: skip
+    ) -> Stream[K, New]: ...
     @overload
     def join(
-        self, other: Other[Row], joiner: Callable[[V, Row | None], Result[New]], *, how: Literal["left"],
+        self,
+        other: Other[Row],
+        joiner: Callable[[V, Row | None], Result[New]],
+        *,
+        how: Literal["left"],
         **options: Unpack[JoinOptions[K, V]],
-    ) -> Stream[K, New]: ...  # fmt: skip
+    ) -> Stream[K, New]: ...
     @overload
     def join(
-        self, other: Other[Row], joiner: Callable[[K, V, Row | None], Result[New]], *, how: Literal["left"],
+        self,
+        other: Other[Row],
+        joiner: Callable[[K, V, Row | None], Result[New]],
+        *,
+        how: Literal["left"],
         **options: Unpack[JoinOptions[K, V]],
-    ) -> Stream[K, New]: ...  # fmt: skip
+    ) -> Stream[K, New]: ...
     @overload
     def join(
-        self, other: Other[Row], joiner: Callable[[V | None, Row | None], Result[New]], *, how: Literal["outer"],
+        self,
+        other: Other[Row],
+        joiner: Callable[[V | None, Row | None], Result[New]],
+        *,
+        how: Literal["outer"],
         **options: Unpack[JoinOptions[K, V]],
-    ) -> Stream[K, New]: ...  # fmt: skip
+    ) -> Stream[K, New]: ...
     @overload
     def join(
-        self, other: Other[Row], joiner: Callable[[K, V | None, Row | None], Result[New]], *, how: Literal["outer"],
+        self,
+        other: Other[Row],
+        joiner: Callable[[K, V | None, Row | None], Result[New]],
+        *,
+        how: Literal["outer"],
         **options: Unpack[JoinOptions[K, V]],
-    ) -> Stream[K, New]: ...  # fmt: skip
+    ) -> Stream[K, New]: ...
     def join(
-        self, other: Other[Any], joiner: Callable[..., Any], *, how: How = "inner",
-        within: Span | None = None, before: Span | None = None, after: Span | None = None,
-        grace: Span | None = None, idle: Span | None = None, on: Callable[..., Any] | None = None,
+        self,
+        other: Other[Any],
+        joiner: Callable[..., Any],
+        *,
+        how: How = "inner",
+        within: Span | None = None,
+        before: Span | None = None,
+        after: Span | None = None,
+        grace: Span | None = None,
+        idle: Span | None = None,
+        on: Callable[..., Any] | None = None,
         name: str | None = None,
-    ) -> Stream[K, Any]:  # fmt: skip
+    ) -> Stream[K, Any]:
         """Join each record with those of another stream, or with the row of a table, that have the same key.
 
         The new value is what `joiner(own, other)` or `joiner(key, own, other)` returns. A table is used as it is at the
@@ -325,21 +378,26 @@ class Stream(Flow[K, V]):
             lambda task: StreamJoin(
                 task, label, left._key, left._value, right._value, task.left_out.joiner(label, joiner), window, how
             ),
-            name=label, others=() if right is left else (right._node,),
+            name=label,
+            others=() if right is left else (right._node,),
             ports=("both",) if right is left else ("left", "right"),
             stores=(label, f"{label}-left", f"{label}-right"),
-        )  # fmt: skip
+        )
         node.joined_key = left._key
         node.arguments = {
-            "within": [window.before_ms, window.after_ms, window.stored_ms], "grace": window.grace_ms, "how": how,
+            "within": [window.before_ms, window.after_ms, window.stored_ms],
+            "grace": window.grace_ms,
+            "how": how,
             "types": [encoding(each) for each in (left._key, left._value, right._value)],
-        }  # fmt: skip
+        }
         return Stream(self._app, node, left._key, self._types.value)
 
     def _join_table(
         self, table: Table[Any, Any], joiner: Joiner, how: How, grace_ms: int | None, name: str | None
     ) -> Stream[K, Any]:
-        stream, rows, left = self.repartition() if self._rekeyed else self, table.readable(), how == "left"
+        stream = self.repartition() if self._rekeyed else self
+        rows = table.readable()
+        left = how == "left"
         label = name or self._app.topology.new_name("table_lookup")
         make: Callable[..., TableLookup]
         if grace_ms is None:
@@ -350,16 +408,21 @@ class Stream(Flow[K, V]):
         else:
             raise wrong('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
         node = stream._add(
-            "table_lookup", lambda task: make(task, rows=rows.view(task), joiner=task.left_out.joiner(label, joiner)),
-            name=label, others=(rows._node,), ports=("process", "ignore"), stores=() if grace_ms is None else (label,),
-        )  # fmt: skip
+            "table_lookup",
+            lambda task: make(task, rows=rows.view(task), joiner=task.left_out.joiner(label, joiner)),
+            name=label,
+            others=(rows._node,),
+            ports=("process", "ignore"),
+            stores=() if grace_ms is None else (label,),
+        )
         node.is_timed, node.arguments = grace_ms is not None, {"types": [encoding(self._key), encoding(self._value)]}
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(
         self, table: GlobalTable[Any, Any], joiner: Joiner, on: Callable[..., Any] | None, how: How, name: str | None
     ) -> Stream[K, Any]:
-        row_key, topology = with_key(on) if on else lambda key, value: key, self._app.topology
+        row_key = with_key(on) if on else lambda key, value: key
+        topology = self._app.topology
         label = name or topology.new_name("global_join")
 
         def make(task: TaskContext) -> TableLookup:
@@ -401,9 +464,15 @@ class Stream(Flow[K, V]):
             self._add("sink", sink_to(topic), name=name, topic=topic)
 
     def _transform(
-        self, operation: str, function: Callable[[Records], Records], *, name: str | None, key: Serde | None = None,
-        value: Serde | None = None, rekeyed: bool = False,
-    ) -> Stream[Any, Any]:  # fmt: skip
+        self,
+        operation: str,
+        function: Callable[[Records], Records],
+        *,
+        name: str | None,
+        key: Serde | None = None,
+        value: Serde | None = None,
+        rekeyed: bool = False,
+    ) -> Stream[Any, Any]:
         node = self._add(operation, lambda task: Transform(function), name=name)
         return Stream(self._app, node, key or self._key, value or self._value, rekeyed or self._rekeyed)
 
@@ -412,9 +481,13 @@ class Grouped(Flow[K, V]):
     """Records grouped by key."""
 
     def windowed_by(
-        self, windows: Windows, *, late: str | None = None, retention: Span | None = None,
+        self,
+        windows: Windows,
+        *,
+        late: str | None = None,
+        retention: Span | None = None,
         idle: Span | None = None,
-    ) -> Windowed[Table, K, V]:  # fmt: skip
+    ) -> Windowed[Table, K, V]:
         """Group records by key and window: `tumbling(…)`, `hopping(…)`, `sliding(…)` or `session(…)`.
 
         late        a topic for records that are too late for one of their windows. They are also counted
@@ -450,59 +523,92 @@ class Grouped(Flow[K, V]):
 
     @overload
     def process(
-        self, function: Callable[[V, KeyContext], object], *,
-        on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
+        self,
+        function: Callable[[V, KeyContext], object],
+        *,
+        on_timer: Callable[[K, KeyContext], object] | None = None,
+        store: str | None = None,
         idle: Span | None = None,
-    ) -> Stream[K, Any]: ...  # fmt: skip
+    ) -> Stream[K, Any]: ...
     @overload
     def process(
-        self, function: Callable[[K, V, KeyContext], object], *,
-        on_timer: Callable[[K, KeyContext], object] | None = None, store: str | None = None,
+        self,
+        function: Callable[[K, V, KeyContext], object],
+        *,
+        on_timer: Callable[[K, KeyContext], object] | None = None,
+        store: str | None = None,
         idle: Span | None = None,
-    ) -> Stream[K, Any]: ...  # fmt: skip
+    ) -> Stream[K, Any]: ...
     def process(
-        self, function: Callable[..., Any], *, on_timer: Callable[[Any, KeyContext], Any] | None = None,
-        store: str | None = None, idle: Span | None = None,
-    ) -> Stream[K, Any]:  # fmt: skip
+        self,
+        function: Callable[..., Any],
+        *,
+        on_timer: Callable[[Any, KeyContext], Any] | None = None,
+        store: str | None = None,
+        idle: Span | None = None,
+    ) -> Stream[K, Any]:
         """Call `function(value, ctx)` or `function(key, value, ctx)` for each record, with the state of its key.
 
         See `KeyContext`. Results are what the function passes to `ctx.forward`. `on_timer(key, ctx)` is called when the
         stream time reaches what `ctx.set_timer` has set. Without records for `idle`, it goes on with the clock.
         """
-        label, key, call = store or self._app.topology.new_name("process"), self._key, with_key(function, 1)
+        label = store or self._app.topology.new_name("process")
+        key = self._key
+        call = with_key(function, 1)
         value = self._types.values_of(function, on_timer)
         state = self._types.state if value is self._types.value else value
         node = self._add(
-            "process", lambda task: Process(task, label, key, state, call, on_timer), name=label, stores=(label,),
+            "process",
+            lambda task: Process(task, label, key, state, call, on_timer),
+            name=label,
+            stores=(label,),
             format=StoreFormat(key, value, "states"),
-        )  # fmt: skip
+        )
         node.idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
         return Stream(self._app, node, key, value)
 
     @overload
     def aggregate(
-        self, initial: Callable[[], First], update: Callable[[V, First | Any], Result[New]], *,
-        store: str | None = None, ttl: Span | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+        self,
+        initial: Callable[[], First],
+        update: Callable[[V, First | Any], Result[New]],
+        *,
+        store: str | None = None,
+        ttl: Span | None = None,
+    ) -> Table[K, New]: ...
     @overload
     def aggregate(
-        self, initial: Callable[[], First], update: Callable[[K, V, First | Any], Result[New]], *,
-        store: str | None = None, ttl: Span | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
-    def aggregate(
-        self, initial: Callable[[], Any], update: Callable[..., Any], *, store: str | None = None,
+        self,
+        initial: Callable[[], First],
+        update: Callable[[K, V, First | Any], Result[New]],
+        *,
+        store: str | None = None,
         ttl: Span | None = None,
-    ) -> Table[K, Any]:  # fmt: skip
+    ) -> Table[K, New]: ...
+    def aggregate(
+        self,
+        initial: Callable[[], Any],
+        update: Callable[..., Any],
+        *,
+        store: str | None = None,
+        ttl: Span | None = None,
+    ) -> Table[K, Any]:
         """Aggregate the records of each key: `update(value, aggregate)` or `update(key, value, aggregate)`."""
         check_initial(initial)
         self._types.values_of(initial, update)
         return self._aggregate("aggregate", initial, fold(update, with_key(update, 1)), store, ttl)
 
     def _aggregate(
-        self, operation: str, initial: Callable[[], Any], update: Callable[[Any, Any, Any], Any], store: str | None,
+        self,
+        operation: str,
+        initial: Callable[[], Any],
+        update: Callable[[Any, Any, Any], Any],
+        store: str | None,
         ttl: Span | None,
-    ) -> Table[K, Any]:  # fmt: skip
-        name, key, value = store or self._app.topology.new_name(operation), self._key, self._types.value
+    ) -> Table[K, Any]:
+        name = store or self._app.topology.new_name(operation)
+        key = self._key
+        value = self._types.value
         state = self._types.state
         return stored_table(
             self, operation, lambda task: Aggregate(task, name, key, state, initial, update), value, name, ttl

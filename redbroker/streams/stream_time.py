@@ -69,7 +69,9 @@ class StreamTime:
         self.seen_ms = int(fields.get("seen", -1))
         self.limit_ms = self.now_ms if internal else math.inf
         self.held_ms = math.inf
-        self._arrived_ms = self._seen_at_ms = 0  # the clock at the last records, and when `seen_ms` was right
+        # the clock at the last records, and when `seen_ms` was right
+        self._arrived_ms = 0
+        self._seen_at_ms = 0
         self.sent_ms = -1  # the largest stream time of a task upstream
         self._next: Limit | None = None
         self.causes = read_cause(fields.get("cause"))
@@ -80,7 +82,8 @@ class StreamTime:
         if self.seen_ms not in self.causes:
             self.causes = {self.seen_ms: self.cause(self.seen_ms)}
         now_ms = list(accumulate(times_ms, max, initial=self.seen_ms))[1:]
-        self.seen_ms, self._batch = now_ms[-1], (times_ms, records)
+        self.seen_ms = now_ms[-1]
+        self._batch = (times_ms, records)
         return now_ms
 
     def cause(self, now_ms: int) -> str:
@@ -96,7 +99,8 @@ class StreamTime:
         That task may have been at its end, and so did not hold back this one. Then what is done here counts, also
         before earlier records of the same batch: a window that has closed stays closed.
         """
-        done_ms, found = self.now_ms, []
+        done_ms = self.now_ms
+        found = []
         for time_ms, each in zip(times_ms, headers, strict=True):
             now_ms = time_ms if not each else own_ms(time_ms, each)
             if now_ms > done_ms:
@@ -113,7 +117,8 @@ class StreamTime:
 
     def arrived(self, clock_ms: int) -> None:
         """Records have arrived at this time of the clock."""
-        self._arrived_ms = self._seen_at_ms = clock_ms
+        self._arrived_ms = clock_ms
+        self._seen_at_ms = clock_ms
 
     def due_ms(self, next_ms: float, idle_ms: float) -> float:
         """When to call `go_on`, by the clock, if no records arrive: when something is due that waits for `next_ms`."""
@@ -124,7 +129,8 @@ class StreamTime:
     def go_on(self, clock_ms: int) -> None:
         """All inputs are idle: the stream time has gone on with the clock."""
         self.seen_ms += clock_ms - self._seen_at_ms
-        self._seen_at_ms, self.causes = clock_ms, {self.seen_ms: "the clock, because of idle="}
+        self._seen_at_ms = clock_ms
+        self.causes = {self.seen_ms: "the clock, because of idle="}
 
     # --- tasks upstream ------------------------------------------------------------------------------------------
 
@@ -150,7 +156,8 @@ class StreamTime:
         if self._next is None or not all(read_to(topic) >= end for topic, end in self._next.ends.items()):
             return
         self.sent_ms = max(self.sent_ms, self._next.fastest_ms)
-        self.limit_ms, self._next = max(self.limit_ms, self._after(self._next)), None
+        self.limit_ms = max(self.limit_ms, self._after(self._next))
+        self._next = None
 
     def _after(self, limit: Limit) -> float:
         """The time that the limit means for this task."""

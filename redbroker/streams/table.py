@@ -82,44 +82,80 @@ class Table(Flow[K, V]):
 
     @overload
     def join(
-        self, other: Table[Any, Row], joiner: Callable[[V, Row], Result[New]], *, how: Literal["inner"] = "inner",
-        on: Callable[[V], object] | Callable[[K, V], object] | None = None, name: str | None = None,
+        self,
+        other: Table[Any, Row],
+        joiner: Callable[[V, Row], Result[New]],
+        *,
+        how: Literal["inner"] = "inner",
+        on: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        name: str | None = None,
         store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+    ) -> Table[K, New]: ...
     @overload
     def join(
-        self, other: Table[Any, Row], joiner: Callable[[K, V, Row], Result[New]], *, how: Literal["inner"] = "inner",
-        on: Callable[[V], object] | Callable[[K, V], object] | None = None, name: str | None = None,
+        self,
+        other: Table[Any, Row],
+        joiner: Callable[[K, V, Row], Result[New]],
+        *,
+        how: Literal["inner"] = "inner",
+        on: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        name: str | None = None,
         store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+    ) -> Table[K, New]: ...
     @overload
     def join(
-        self, other: Table[Any, Row], joiner: Callable[[V, Row | None], Result[New]], *, how: Literal["left"],
-        on: Callable[[V], object] | Callable[[K, V], object] | None = None, name: str | None = None,
+        self,
+        other: Table[Any, Row],
+        joiner: Callable[[V, Row | None], Result[New]],
+        *,
+        how: Literal["left"],
+        on: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        name: str | None = None,
         store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+    ) -> Table[K, New]: ...
     @overload
     def join(
-        self, other: Table[Any, Row], joiner: Callable[[K, V, Row | None], Result[New]], *, how: Literal["left"],
-        on: Callable[[V], object] | Callable[[K, V], object] | None = None, name: str | None = None,
+        self,
+        other: Table[Any, Row],
+        joiner: Callable[[K, V, Row | None], Result[New]],
+        *,
+        how: Literal["left"],
+        on: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        name: str | None = None,
         store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+    ) -> Table[K, New]: ...
     @overload
     def join(
-        self, other: Table[Any, Row], joiner: Callable[[V | None, Row | None], Result[New]], *, how: Literal["outer"],
-        on: Callable[[V], object] | Callable[[K, V], object] | None = None, name: str | None = None,
+        self,
+        other: Table[Any, Row],
+        joiner: Callable[[V | None, Row | None], Result[New]],
+        *,
+        how: Literal["outer"],
+        on: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        name: str | None = None,
         store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+    ) -> Table[K, New]: ...
     @overload
     def join(
-        self, other: Table[Any, Row], joiner: Callable[[K, V | None, Row | None], Result[New]], *,
-        how: Literal["outer"], on: Callable[[V], object] | Callable[[K, V], object] | None = None,
-        name: str | None = None, store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+        self,
+        other: Table[Any, Row],
+        joiner: Callable[[K, V | None, Row | None], Result[New]],
+        *,
+        how: Literal["outer"],
+        on: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        name: str | None = None,
+        store: str | None = None,
+    ) -> Table[K, New]: ...
     def join(
-        self, other: Table[Any, Any], joiner: Callable[..., Any], *, on: Callable[..., Any] | None = None,
-        how: How = "inner", name: str | None = None, store: str | None = None,
-    ) -> Table[K, Any]:  # fmt: skip
+        self,
+        other: Table[Any, Any],
+        joiner: Callable[..., Any],
+        *,
+        on: Callable[..., Any] | None = None,
+        how: How = "inner",
+        name: str | None = None,
+        store: str | None = None,
+    ) -> Table[K, Any]:
         """Join the rows of two tables: `joiner(row, other)` or `joiner(key, row, other)`.
 
         on      a function of the row, or of key and row, that returns the key of the other row. Default: the same key.
@@ -135,7 +171,8 @@ class Table(Flow[K, V]):
         check_arguments("a table" if on is None else "on=", how, {}, outer=on is None)
         join = RowJoiner(with_key(joiner, 1), how != "inner", how == "outer")
         self._types.values_of(joiner)
-        left, right = self.changes(), other.changes() if on is None else other.readable()
+        left = self.changes()
+        right = other.changes() if on is None else other.readable()
         joined = left._join(right, join, name) if on is None else left._join_on(right, join, with_key(on), name)
         joined._node.arguments = {"how": how}
         return joined if store is None else to_table(joined, store)
@@ -149,7 +186,8 @@ class Table(Flow[K, V]):
 
         The changes pass through an internal topic, because the key changes.
         """
-        group, key = with_key(function), self._types.keys_of(function)
+        group = with_key(function)
+        key = self._types.keys_of(function)
         node = self.changes()._add(
             "group_by", lambda task: Transform(by_group(group, self._key if task.has_marks else None))
         )
@@ -194,26 +232,36 @@ class Table(Flow[K, V]):
         node = self._add("join", make, name=name, others=(other._node,), ports=("left", "right"))
         node.rows = self._key, self._types.value
         return Table(
-            self._app, node, self._key, self._types.value,
+            self._app,
+            node,
+            self._key,
+            self._types.value,
             lambda task: task.left_out.rows.view(node, JoinedView(self.view(task), other.view(task), join)),
-        )  # fmt: skip
+        )
 
     def _join_on(
         self, other: Table[Any, Any], join: RowJoiner, on: Callable[[Any, Any], Any], name: str | None
     ) -> Table[K, Any]:
         """Join rows with those that they refer to: see operators/foreign_key.py."""
-        app, label = self._app, name or self._app.topology.new_name("foreign-join")
-        key, other_key, other_value = self._key, other._key, other._value
+        app = self._app
+        label = name or self._app.topology.new_name("foreign-join")
+        key = self._key
+        other_key = other._key
+        other_value = other._value
         value = without_shapes(self._value)  # for the hashes of rows, which are stored
-        asks, answers = f"{label}-subscription", f"{label}-response"
+        asks = f"{label}-subscription"
+        answers = f"{label}-response"
         left_join = join.alone_left
         node = self._add("refer", lambda task: Transform(subscriber(on, key, value, task.partition, left_join)))
         topic = Flow(app, node)._through(asks, other_key, SUBSCRIPTION, partitions=other._node)
         node = add_source(app, topic, other_key, SUBSCRIPTION, name=asks, internal=True)
         node = Flow(app, node)._add(
-            "answer", lambda task: Referenced(task, label, other.view(task), other_key, other_value),
-            others=(other._node,), ports=("subscribe", "change"), stores=(label, f"{label}-waiting"),
-        )  # fmt: skip
+            "answer",
+            lambda task: Referenced(task, label, other.view(task), other_key, other_value),
+            others=(other._node,),
+            ports=("subscribe", "change"),
+            stores=(label, f"{label}-waiting"),
+        )
         response = response_serde(BYTES)
         topic = Flow(app, node)._through(answers, BYTES, response, partitions=self._node, sink=ResponseSink)
         node = add_source(app, topic, key, response_serde(other_value), name=answers, internal=True)
@@ -223,9 +271,13 @@ class Table(Flow[K, V]):
         return Table(app, node, key, self._types.value, unreadable)
 
     def _changed(
-        self, operation: str, change: Callable[[Any, Any], Any], value: Serde, name: str | None,
+        self,
+        operation: str,
+        change: Callable[[Any, Any], Any],
+        value: Serde,
+        name: str | None,
         skip_unchanged: bool = False,
-    ) -> Table[K, Any]:  # fmt: skip
+    ) -> Table[K, Any]:
         """A table whose values are computed from those of this one.
 
         `skip_unchanged`: do not forward that a row is deleted which did not exist before.
@@ -237,7 +289,8 @@ class Table(Flow[K, V]):
 
         def both(records: Records) -> Records:
             assert records.old is not None
-            new, old = call_each(one, records.keys, records.values), call_each(one, records.keys, records.old)
+            new = call_each(one, records.keys, records.values)
+            old = call_each(one, records.keys, records.old)
             changed = records._replace(values=new, old=old)
             if not skip_unchanged:
                 return changed
@@ -269,36 +322,57 @@ class GroupedTable(Flow[K, V]):
         """Combine the rows of each group: `add(combined, row)` and `subtract(combined, row)`."""
         self._types.values_of(add, subtract)
         return self._aggregate(
-            "reduce", lambda: None,
+            "reduce",
+            lambda: None,
             fold(add, lambda key, row, so_far: row if so_far is None else add(so_far, row)),
-            fold(subtract, lambda key, row, so_far: subtract(so_far, row)), store,
-        )  # fmt: skip
+            fold(subtract, lambda key, row, so_far: subtract(so_far, row)),
+            store,
+        )
 
     @overload
     def aggregate(
-        self, initial: Callable[[], First], add: Callable[[V, First | Any], Result[New]],
-        subtract: Callable[[V, First | Any], Result[New]], *, store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
+        self,
+        initial: Callable[[], First],
+        add: Callable[[V, First | Any], Result[New]],
+        subtract: Callable[[V, First | Any], Result[New]],
+        *,
+        store: str | None = None,
+    ) -> Table[K, New]: ...
     @overload
     def aggregate(
-        self, initial: Callable[[], First], add: Callable[[K, V, First | Any], Result[New]],
-        subtract: Callable[[K, V, First | Any], Result[New]], *, store: str | None = None,
-    ) -> Table[K, New]: ...  # fmt: skip
-    def aggregate(
-        self, initial: Callable[[], Any], add: Callable[..., Any], subtract: Callable[..., Any], *,
+        self,
+        initial: Callable[[], First],
+        add: Callable[[K, V, First | Any], Result[New]],
+        subtract: Callable[[K, V, First | Any], Result[New]],
+        *,
         store: str | None = None,
-    ) -> Table[K, Any]:  # fmt: skip
+    ) -> Table[K, New]: ...
+    def aggregate(
+        self,
+        initial: Callable[[], Any],
+        add: Callable[..., Any],
+        subtract: Callable[..., Any],
+        *,
+        store: str | None = None,
+    ) -> Table[K, Any]:
         """Aggregate the rows of each group: `add(row, aggregate)` or `add(key, row, aggregate)`, and so `subtract`."""
         check_initial(initial)
         self._types.values_of(initial, add, subtract)
-        adding, subtracting = fold(add, with_key(add, 1)), fold(subtract, with_key(subtract, 1))
+        adding = fold(add, with_key(add, 1))
+        subtracting = fold(subtract, with_key(subtract, 1))
         return self._aggregate("aggregate", initial, adding, subtracting, store)
 
     def _aggregate(
-        self, operation: str, initial: Callable[[], Any], add: Callable[[Any, Any, Any], Any],
-        subtract: Callable[[Any, Any, Any], Any], store: str | None,
-    ) -> Table[K, Any]:  # fmt: skip
-        name, key, value = store or self._app.topology.new_name(operation), self._key, self._types.value
+        self,
+        operation: str,
+        initial: Callable[[], Any],
+        add: Callable[[Any, Any, Any], Any],
+        subtract: Callable[[Any, Any, Any], Any],
+        store: str | None,
+    ) -> Table[K, Any]:
+        name = store or self._app.topology.new_name(operation)
+        key = self._key
+        value = self._types.value
         state = self._types.state
         table = stored_table(
             self, operation, lambda task: TableAggregate(task, name, key, state, initial, add, subtract), value, name
@@ -316,23 +390,30 @@ def stored_table(
     flow: Flow[K, Any], operation: str, make: Make, value: Serde, store: str, ttl: Span | None = None
 ) -> Table[K, Any]:
     """The table of an operator that keeps its values in `store`, after their time."""
-    key, ttl_ms = flow._key, None if ttl is None else checked_ms("ttl", ttl, least=1)
+    key = flow._key
+    ttl_ms = None if ttl is None else checked_ms("ttl", ttl, least=1)
     node = flow._add(
         operation,
         make if ttl_ms is None else lambda task: Expiring(task, make(task), store, key, value, ttl_ms),
-        name=store, stores=(store,), format=StoreFormat(key, value),
-    )  # fmt: skip
+        name=store,
+        stores=(store,),
+        format=StoreFormat(key, value),
+    )
     node.arguments = {"ttl": ttl_ms, "history": None}
     return Table(flow._app, node, key, value, lambda task: StoredView(task.store(store), key, value, ttl_ms))
 
 
 def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
     """The table of some records, which knows its rows for so long."""
-    key, value = flow._key, flow._value
+    key = flow._key
+    value = flow._value
     node = flow._add(
-        "table", lambda task: VersionedTable(task, name, key, value, kept_ms), name=name,
-        stores=(name, f"{name}-history"), format=StoreFormat(key, value),
-    )  # fmt: skip
+        "table",
+        lambda task: VersionedTable(task, name, key, value, kept_ms),
+        name=name,
+        stores=(name, f"{name}-history"),
+        format=StoreFormat(key, value),
+    )
     node.arguments = {"ttl": None, "history": kept_ms}
     table = Table(flow._app, node, key, value, lambda task: VersionedView(task, name, key, value, kept_ms))
     table.is_versioned = True
@@ -341,7 +422,9 @@ def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
 
 def to_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
     """The table of some records, whose keys are in the right partitions."""
-    key, value, name = flow._key, flow._value, store or flow._app.topology.new_name("table")
+    key = flow._key
+    value = flow._value
+    name = store or flow._app.topology.new_name("table")
     table = stored_table(
         flow, "table", lambda task: TableSource(task, name, key, value, table.with_old), value, name, ttl
     )

@@ -260,10 +260,13 @@ class Topology:
         Foreign-key joins do not depend on the order.
         """
         return [
-            source.topic for each in self.subtopologies() for source in each.sources
-            if source.internal and not source.awaited
+            source.topic
+            for each in self.subtopologies()
+            for source in each.sources
+            if source.internal
+            and not source.awaited
             and self.internal[source.topic][0].parents[0].operation not in ("refer", "answer")
-        ]  # fmt: skip
+        ]
 
     def _subtopologies(self, groups: dict[Node, list[Node]]) -> Iterator[Subtopology]:
         place = {node: number for number, node in enumerate(self.nodes)}
@@ -280,25 +283,39 @@ class Topology:
 
         `partitions`: how many its topics have, if that is known.
         """
-        origins, times = self._origins(), {each.node: each.timestamp for each in self.sources.values()}
+        origins = self._origins()
+        times = {each.node: each.timestamp for each in self.sources.values()}
         parts = []
         for each in self.subtopologies():
             topics = sorted(source.topic for source in each.sources)
-            parts.append(SubtopologyDescription(
-                name=each.name, topics=topics, internal=[topic for topic in topics if topic in self.internal],
-                partitions=max((partitions or {}).get(topic, 0) for topic in topics),
-                operations=[
-                    Operation(
-                        name=node.name, operation=node.operation, parents=[parent.name for parent in node.parents],
-                        topic=node.topic, stores=list(node.stores), table=node.table, named="".join(node.stores[:1]),
-                        place=self.nodes.index(node), code=fingerprint(times.get(node, node.make)),
-                        arguments={"timestamp": times[node] is not None} if node in times else node.arguments,
-                    )
-                    for node in each.nodes
-                ],
-                stores={name: _described(node, place, origins[node]) for node in each.nodes
-                        for place, name in enumerate(node.stores)},
-            ))  # fmt: skip
+            parts.append(
+                SubtopologyDescription(
+                    name=each.name,
+                    topics=topics,
+                    internal=[topic for topic in topics if topic in self.internal],
+                    partitions=max((partitions or {}).get(topic, 0) for topic in topics),
+                    operations=[
+                        Operation(
+                            name=node.name,
+                            operation=node.operation,
+                            parents=[parent.name for parent in node.parents],
+                            topic=node.topic,
+                            stores=list(node.stores),
+                            table=node.table,
+                            named="".join(node.stores[:1]),
+                            place=self.nodes.index(node),
+                            code=fingerprint(times.get(node, node.make)),
+                            arguments={"timestamp": times[node] is not None} if node in times else node.arguments,
+                        )
+                        for node in each.nodes
+                    ],
+                    stores={
+                        name: _described(node, place, origins[node])
+                        for node in each.nodes
+                        for place, name in enumerate(node.stores)
+                    },
+                )
+            )
         return Application(id=application_id, parts=parts, orders=self.types.orders())
 
     def _origins(self) -> dict[Node, set[str]]:
@@ -318,7 +335,8 @@ def _described(node: Node, place: int, origins: set[str]) -> StoredState:
     store = StoredState(operation=node.operation, origins=sorted(origins))
     if node.format is None or place:
         return store
-    key, value = encoding(node.format.key), encoding(node.format.value)
+    key = encoding(node.format.key)
+    value = encoding(node.format.value)
     return store.model_copy(update={"kind": node.format.kind, "key": key, "value": value, "window": node.format.window})
 
 

@@ -38,11 +38,19 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
     """Records grouped by key and window. The results have a `WindowedKey`."""
 
     def __init__(
-        self, flow: Flow[K, V], windows: Windows, late: str | None, retention_ms: int | None, idle_ms: int | None,
+        self,
+        flow: Flow[K, V],
+        windows: Windows,
+        late: str | None,
+        retention_ms: int | None,
+        idle_ms: int | None,
         final: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(flow._app, flow._node, flow._key, flow._value)
-        self._windows, self._late, self._retention_ms, self._final = windows, late, retention_ms, final
+        self._windows = windows
+        self._late = late
+        self._retention_ms = retention_ms
+        self._final = final
         self._idle_ms = idle_ms
 
     def final(self) -> Windowed[Stream[Any, Any], K, V]:
@@ -87,32 +95,48 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
 
     @overload
     def aggregate(
-        self: Windowed[Table, K, V], initial: Callable[[], First],
-        update: Callable[[V, First | Any], Result[New]], *, merge: Callable[..., object] | None = None,
+        self: Windowed[Table, K, V],
+        initial: Callable[[], First],
+        update: Callable[[V, First | Any], Result[New]],
+        *,
+        merge: Callable[..., object] | None = None,
         store: str | None = None,
-    ) -> Table[WindowedKey[K], New]: ...  # fmt: skip
+    ) -> Table[WindowedKey[K], New]: ...
     @overload
     def aggregate(
-        self: Windowed[Table, K, V], initial: Callable[[], First],
-        update: Callable[[K, V, First | Any], Result[New]], *, merge: Callable[..., object] | None = None,
+        self: Windowed[Table, K, V],
+        initial: Callable[[], First],
+        update: Callable[[K, V, First | Any], Result[New]],
+        *,
+        merge: Callable[..., object] | None = None,
         store: str | None = None,
-    ) -> Table[WindowedKey[K], New]: ...  # fmt: skip
+    ) -> Table[WindowedKey[K], New]: ...
     @overload
     def aggregate(
-        self: Windowed[Stream, K, V], initial: Callable[[], First],
-        update: Callable[[V, First | Any], Result[New]], *, merge: Callable[..., object] | None = None,
+        self: Windowed[Stream, K, V],
+        initial: Callable[[], First],
+        update: Callable[[V, First | Any], Result[New]],
+        *,
+        merge: Callable[..., object] | None = None,
         store: str | None = None,
-    ) -> Stream[WindowedKey[K], New]: ...  # fmt: skip
+    ) -> Stream[WindowedKey[K], New]: ...
     @overload
     def aggregate(
-        self: Windowed[Stream, K, V], initial: Callable[[], First],
-        update: Callable[[K, V, First | Any], Result[New]], *, merge: Callable[..., object] | None = None,
+        self: Windowed[Stream, K, V],
+        initial: Callable[[], First],
+        update: Callable[[K, V, First | Any], Result[New]],
+        *,
+        merge: Callable[..., object] | None = None,
         store: str | None = None,
-    ) -> Stream[WindowedKey[K], New]: ...  # fmt: skip
+    ) -> Stream[WindowedKey[K], New]: ...
     def aggregate(
-        self, initial: Callable[[], Any], update: Callable[..., Any], *, merge: Callable[..., Any] | None = None,
+        self,
+        initial: Callable[[], Any],
+        update: Callable[..., Any],
+        *,
+        merge: Callable[..., Any] | None = None,
         store: str | None = None,
-    ) -> Flow[Any, Any]:  # fmt: skip
+    ) -> Flow[Any, Any]:
         """Aggregate the records of each key and window: `update(value, aggregate)` or `update(key, value, aggregate)`.
 
         The first aggregate of a window is `initial()`. Only sessions need `merge(one, other)`, or
@@ -127,22 +151,36 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         )
 
     def _aggregate(
-        self, operation: str, initial: Callable[[], Any], update: Callable[[Any, Any, Any], Any],
-        merge: Callable[[Any, Any, Any], Any], store: str | None,
-    ) -> Flow[Any, Any]:  # fmt: skip
-        windows, key, name = self._windows, self._key, store or self._app.topology.new_name(operation)
-        value, state = self._types.value, self._types.state
+        self,
+        operation: str,
+        initial: Callable[[], Any],
+        update: Callable[[Any, Any, Any], Any],
+        merge: Callable[[Any, Any, Any], Any],
+        store: str | None,
+    ) -> Flow[Any, Any]:
+        windows = self._windows
+        key = self._key
+        name = store or self._app.topology.new_name(operation)
+        value = self._types.value
+        state = self._types.state
         of = Aggregation(
             name, key, self._value, state, initial, update, merge, self._final, self._retention_ms or 0, self._late
-        )  # fmt: skip
+        )
         node = self._add(
-            operation, lambda task: _operator(task, of, windows), name=name, stores=(name,), topic=self._late,
+            operation,
+            lambda task: _operator(task, of, windows),
+            name=name,
+            stores=(name,),
+            topic=self._late,
             format=_format(key, value, windows),
-        )  # fmt: skip
+        )
         node.idle_ms = self._idle_ms
         node.arguments = {
-            "grace": windows.grace_ms, "open": windows.open_ms, "final": of.final, "retention": of.retention_ms,
-        }  # fmt: skip
+            "grace": windows.grace_ms,
+            "open": windows.open_ms,
+            "final": of.final,
+            "retention": of.retention_ms,
+        }
         if self._final:
             return Table.stream_type(self._app, node, windowed(key), value)
         return Table(self._app, node, windowed(key), value, lambda task: _view(task, name, key, value, windows))

@@ -68,7 +68,8 @@ class TimeWindows:
 
     def starts(self, times_ms: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
         """The start of each window that has one of these times, and the place of this time."""
-        size, advance = self.size_ms, self.advance_ms
+        size = self.size_ms
+        advance = self.advance_ms
         if size == advance:
             return [time_ms - time_ms % size for time_ms in times_ms], range(len(times_ms))
         starts: list[int] = []
@@ -102,7 +103,8 @@ class CalendarWindows(TimeWindows):
 
     def starts(self, times_ms: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
         starts = []
-        start = end = 0
+        start = 0
+        end = 0
         for time_ms in times_ms:
             if not start <= time_ms < end:
                 start, end = self._around(time_ms)
@@ -117,7 +119,8 @@ class CalendarWindows(TimeWindows):
 
     def _around(self, time_ms: int) -> tuple[int, int]:
         """The start and the end of the window at a time. No window begins before 1970."""
-        here, (_, number_of, first_day) = zone(self.tz), PERIODS[self.period]
+        here = zone(self.tz)
+        _, number_of, first_day = PERIODS[self.period]
 
         def start_ms(number: int) -> int:
             day = first_day(number)
@@ -202,7 +205,8 @@ def hopping(size: Span, advance: Span, *, grace: Span = NONE) -> TimeWindows:
 
     orders.group_by_key().windowed_by(hopping("1h", "5m")).count()
     """
-    size_ms, advance_ms = checked_ms("size", size, least=1), checked_ms("advance", advance, least=1)
+    size_ms = checked_ms("size", size, least=1)
+    advance_ms = checked_ms("advance", advance, least=1)
     if advance_ms > size_ms:
         raise wrong(f"advance={advance} is longer than size={size}, so records between windows would be lost")
     return TimeWindows(size_ms, advance_ms, checked_ms("grace", grace))

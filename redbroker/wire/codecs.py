@@ -71,7 +71,8 @@ def too_large(bytes_max: int) -> KafkaError:
 
 def _from_gzip(data: Buffer, bytes_max: int) -> bytes:
     parts: list[bytes] = []
-    left, rest = bytes_max, bytes(data)
+    left = bytes_max
+    rest = bytes(data)
     while rest or not parts:
         member = fast_zlib.decompressobj(GZIP_WINDOW)
         try:
@@ -103,7 +104,9 @@ def _from_snappy(data: Buffer, bytes_max: int) -> bytes:
     if view[: len(XERIAL_MAGIC)] != XERIAL_MAGIC:
         return _from_bare_snappy(view, bytes_max)
     parts: list[bytes] = []
-    left, pos, end = bytes_max, len(XERIAL_HEAD), len(view)
+    left = bytes_max
+    pos = len(XERIAL_HEAD)
+    end = len(view)
     while pos < end:
         if pos + SIZE.size > end:
             raise _corrupt("a snappy block has no size")
@@ -144,8 +147,11 @@ def _into_buffer(decompress_into: Callable[[Any, Any], int], data: Buffer, bytes
 
 
 COMPRESS: Mapping[str, Callable[[bytes, int | None], bytes]] = {
-    "gzip": _to_gzip, "snappy": _to_xerial, "lz4": _to_lz4, "zstd": _to_zstd,
-}  # fmt: skip
+    "gzip": _to_gzip,
+    "snappy": _to_xerial,
+    "lz4": _to_lz4,
+    "zstd": _to_zstd,
+}
 """Functions that compress data with a level. None: the default of the codec."""
 DECOMPRESS: Mapping[str, Callable[[Buffer, int], bytes]] = {
     "gzip": _from_gzip,

@@ -21,7 +21,8 @@ from typing import Any
 from redbroker.wire import primitives
 from redbroker.wire.tables import FIXED, SIZED, Field, Struct, maker, starts_as_struct
 
-I16, I32 = struct.Struct(">h"), struct.Struct(">i")
+I16 = struct.Struct(">h")
+I32 = struct.Struct(">i")
 ITEMS_MAX = 200_000
 """Structs and strings in all arrays of one message. A Fetch of all partitions in a large cluster needs a quarter."""
 
@@ -32,7 +33,8 @@ class Encoded:
     __slots__ = ("count", "data")
 
     def __init__(self, count: int, data: bytes) -> None:
-        self.count, self.data = count, data
+        self.count = count
+        self.data = data
 
     def __len__(self) -> int:
         return self.count
@@ -45,7 +47,8 @@ class Source:
     """Lines of Python, and the values of their global names."""
 
     def __init__(self, version: int, flexible: bool) -> None:
-        self.version, self.flexible = version, flexible
+        self.version = version
+        self.flexible = flexible
         self.lines: list[str] = []
         self.names: dict[str, Any] = {}
         self.count = 0
@@ -90,12 +93,16 @@ class Decoder(Source):
 
     def write(self, root: Struct) -> None:
         self.names |= {
-            "uvarint": primitives.read_uvarint, "skip_tags": primitives.skip_tags, "reject": primitives.reject,
-            "tag_count": primitives.read_tag_count, "to_uuid": primitives.to_uuid,
+            "uvarint": primitives.read_uvarint,
+            "skip_tags": primitives.skip_tags,
+            "reject": primitives.reject,
+            "tag_count": primitives.read_tag_count,
+            "to_uuid": primitives.to_uuid,
             "Malformed": primitives.MalformedMessage,
             "decode_errors": (struct.error, IndexError, UnicodeDecodeError),
-            "i16": I16.unpack_from, "i32": I32.unpack_from,
-        }  # fmt: skip
+            "i16": I16.unpack_from,
+            "i32": I32.unpack_from,
+        }
         self.put(0, "def run(buf, pos=0):")
         self.put(1, "end = len(buf)", f"items_left = {ITEMS_MAX}")
         head = len(self.lines)
@@ -138,7 +145,8 @@ class Decoder(Source):
         if not fields:
             self.put(depth, "else: pos = skip_tags(buf, pos)")
             return
-        tag, stop = self.fresh("tag"), self.fresh("stop")
+        tag = self.fresh("tag")
+        stop = self.fresh("stop")
         self.put(depth, "else:")
         self.put(depth + 1, "count, pos = tag_count(buf, pos)", "for _ in range(count):")
         self.put(depth + 2, f"{tag}, pos = uvarint(buf, pos)", f"{stop}, pos = uvarint(buf, pos)", f"{stop} += pos")
@@ -199,7 +207,8 @@ class Decoder(Source):
         nbytes_min = max(1, item.nbytes_min(self.version, self.flexible))
         self.put(depth, f"if {count} * {nbytes_min} > end - pos: reject('{line.name} has more items than bytes')")
         if item.type in FIXED:
-            packer, stop = packer_of([item]), self.fresh("stop")
+            packer = packer_of([item])
+            stop = self.fresh("stop")
             self.put(depth, f"{stop} = pos + {count} * {packer.size}")
             self.put(depth, f"{out} = [x for x, in {self.constant(packer.iter_unpack)}(buf[pos:{stop}])]")
             self.put(depth, f"pos = {stop}")
@@ -224,9 +233,13 @@ class Encoder(Source):
 
     def write(self, root: Struct) -> None:
         self.names |= {
-            "uvarint": primitives.to_uvarint, "short": primitives.SHORT_UVARINTS, "pack": struct.pack,
-            "i16": I16.pack, "i32": I32.pack, "Encoded": Encoded,
-        }  # fmt: skip
+            "uvarint": primitives.to_uvarint,
+            "short": primitives.SHORT_UVARINTS,
+            "pack": struct.pack,
+            "i16": I16.pack,
+            "i32": I32.pack,
+            "Encoded": Encoded,
+        }
         self.put(0, "def run(obj, write):")
         self.struct(1, root, "obj", "write")
         self.put(1, "return")
@@ -249,7 +262,8 @@ class Encoder(Source):
         bag = self.fresh("bag")
         self.put(depth, f"{bag} = []")
         for f in fields:
-            value, parts = self.fresh(f.name), self.fresh("parts")
+            value = self.fresh(f.name)
+            parts = self.fresh("parts")
             self.put(depth, f"{value} = {src}.{f.name}", f"if {self.differs(f, value)}:")
             self.put(depth + 1, f"{parts} = []")
             self.value(depth + 1, f, value, f"{parts}.append")
@@ -315,7 +329,8 @@ class Encoder(Source):
 
     def records(self, depth: int, line: Field, value: str, write: str) -> None:
         """Write a record set, which is one buffer or a list of segments. Segments are not joined."""
-        segment, nbytes = self.fresh("segment"), self.fresh("nbytes")
+        segment = self.fresh("segment")
+        nbytes = self.fresh("nbytes")
         self.put(depth, f"if isinstance({value}, (list, tuple)):")
         self.put(depth + 1, f"{nbytes} = sum(map(len, {value}))", f"{write}({self.size(line, nbytes)})")
         self.put(depth + 1, f"for {segment} in {value}: {write}({segment})")
@@ -323,7 +338,8 @@ class Encoder(Source):
         self.put(depth + 1, f"{write}({self.size(line, f'len({value})')})", f"{write}({value})")
 
     def array(self, depth: int, line: Field, value: str, write: str) -> None:
-        item, element = line.item, self.fresh(line.name)
+        item = line.item
+        element = self.fresh(line.name)
         self.put(depth, f"{write}({self.size(line, f'len({value})')})")
         if item.type in FIXED:
             self.put(depth, f"{write}(pack(f'>{{len({value})}}{FIXED[item.type]}', *{value}))")

@@ -92,11 +92,15 @@ class ObjectWriter:
     """
 
     def __init__(self, topic_id: UUID, partition: int, leader_epoch: int, buffer: bytearray | None = None) -> None:
-        self._topic_id, self._partition, self._leader_epoch = topic_id, partition, leader_epoch
+        self._topic_id = topic_id
+        self._partition = partition
+        self._leader_epoch = leader_epoch
         self._buffer = bytearray(HEAD_BYTES) if buffer is None else buffer
         self._end = HEAD_BYTES
         self._blocks: list[Block] = []
-        self._first_offset = self._next_offset = -1  # of the block that is being filled, and after the last batch
+        # of the block that is being filled, and after the last batch
+        self._first_offset = -1
+        self._next_offset = -1
         self._start = HEAD_BYTES
         self._max_timestamp = -1
 
@@ -109,7 +113,8 @@ class ObjectWriter:
         """Add a batch as Redis has it."""
         if self._end - self._start + len(batch) > BLOCK_BYTES:
             self._end_block()
-        buffer, at = self._buffer, self._end
+        buffer = self._buffer
+        at = self._end
         self._end = end = at + len(batch)
         if end > len(buffer):
             buffer += bytes(max(end - len(buffer), len(buffer) // 4))
@@ -121,12 +126,15 @@ class ObjectWriter:
         self._next_offset = next_offset
 
     def _end_block(self) -> None:
-        start, end = self._start, self._end
+        start = self._start
+        end = self._end
         if end == start:
             return
         crc = crc32c(memoryview(self._buffer)[start:end])
         self._blocks.append(Block(self._first_offset, start, end - start, self._max_timestamp, crc))
-        self._start, self._first_offset, self._max_timestamp = end, -1, -1
+        self._start = end
+        self._first_offset = -1
+        self._max_timestamp = -1
 
     def finish(self, aborted: Sequence[AbortedRange] = ()) -> tuple[memoryview, Head]:
         """The whole object, and its head. `aborted`: the aborted transactions that have records in it."""
@@ -140,13 +148,19 @@ class ObjectWriter:
         packed = b"".join(
             (
                 FIXED.pack(
-                    MAGIC, HEAD_BYTES + moved, len(self._blocks), len(aborted), self._topic_id.bytes, self._partition,
-                    self._leader_epoch, self._next_offset,
+                    MAGIC,
+                    HEAD_BYTES + moved,
+                    len(self._blocks),
+                    len(aborted),
+                    self._topic_id.bytes,
+                    self._partition,
+                    self._leader_epoch,
+                    self._next_offset,
                 ),
                 *(BLOCK.pack(*block) for block in self._blocks),
                 *(ABORTED.pack(*each) for each in aborted),
             )
-        )  # fmt: skip
+        )
         data = memoryview(self._buffer)[: self._end + moved]
         data[:size] = packed + CRC.pack(crc32c(packed))
         data[size : HEAD_BYTES + moved] = bytes(HEAD_BYTES + moved - size)
@@ -171,15 +185,19 @@ def read_head(data: Buffer) -> Head | int:
         raise DamagedObject("the checksum of its head is wrong")
     start = FIXED.size + BLOCK.size * blocks
     return Head(
-        UUID(bytes=topic_id), partition, leader_epoch, next_offset,
+        UUID(bytes=topic_id),
+        partition,
+        leader_epoch,
+        next_offset,
         [Block(*each) for each in BLOCK.iter_unpack(view[FIXED.size : start])],
         [AbortedRange(*each) for each in ABORTED.iter_unpack(view[start:size])],
-    )  # fmt: skip
+    )
 
 
 def check_blocks(blocks: Sequence[Block], data: Buffer) -> None:
     """Raise KAFKA_STORAGE_ERROR if these are not the bytes of these neighbouring blocks."""
-    start, view = blocks[0].position, memoryview(data)
+    start = blocks[0].position
+    view = memoryview(data)
     if len(data) < blocks[-1].end - start:
         raise DamagedObject(f"it ends after {len(data)} of {blocks[-1].end - start} bytes")
     for block in blocks:

@@ -13,16 +13,23 @@ from redbroker.wire.records import CONTROL, TRANSACTIONAL, batch_of_payload
 
 __all__ = ["filler_batch", "marker_batch"]
 
-KEY, VALUE = struct.Struct(">hh"), struct.Struct(">hi")
+KEY = struct.Struct(">hh")
+VALUE = struct.Struct(">hi")
 ABORT, COMMIT = (bytes(join_records([Record(0, 0, KEY.pack(0, kind), VALUE.pack(0, 0))], 0)[0]) for kind in (0, 1))
 
 
 def marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms: int) -> bytes:
     """The control batch that commits or aborts the open transaction of a producer."""
     return batch_of_payload(
-        COMMIT if commits else ABORT, 1, 0, now_ms, now_ms, producer_id=producer_id, producer_epoch=producer_epoch,
+        COMMIT if commits else ABORT,
+        1,
+        0,
+        now_ms,
+        now_ms,
+        producer_id=producer_id,
+        producer_epoch=producer_epoch,
         flags=TRANSACTIONAL | CONTROL,
-    )  # fmt: skip
+    )
 
 
 def filler_batch(time_ms: int) -> bytes:

@@ -29,7 +29,9 @@ if not hasattr(compiled, "newest_time"):  # built from an older source
 RECORD_BYTES_MIN = 7  # one each: length, attributes, two deltas, no key, no value, no headers
 VARLONG_BYTES_MAX = 10
 VARINTS_MAX = 1 << 12
-INT64_MIN, INT64_MAX, UINT64_MAX = -(1 << 63), (1 << 63) - 1, (1 << 64) - 1
+INT64_MIN = -(1 << 63)
+INT64_MAX = (1 << 63) - 1
+UINT64_MAX = (1 << 64) - 1
 new_tuple = tuple.__new__  # faster than the constructor of a named tuple
 Buffer = bytes | bytearray | memoryview
 Shape = tuple[type[Any], tuple[Any, ...], tuple[Any, ...]]
@@ -91,11 +93,14 @@ def malformed(why: str) -> KafkaError:
 def join_records(records: Iterable[Record], base_offset: int) -> tuple[bytearray, int, int, int, int]:
     """Encode records. Returns their bytes and count, and for the batch: last offset delta, first and max timestamp."""
     joined = bytearray()
-    first_ms = max_ms = last_delta = -1
+    first_ms = -1
+    max_ms = -1
+    last_delta = -1
     count = 0
     for offset, timestamp, key, value, headers in records:
         if count == 0:
-            first_ms = max_ms = timestamp
+            first_ms = timestamp
+            max_ms = timestamp
         elif timestamp > max_ms:
             max_ms = timestamp
         count += 1
@@ -118,7 +123,8 @@ def add_record(
     head += NULL if key is None else to_varint(len(key)) + key
     if value is None:
         head += NULL
-        value, nbytes = b"", 0
+        value = b""
+        nbytes = 0
     else:
         nbytes = len(value)
         head += VARINTS[nbytes] if nbytes < VARINTS_MAX else _long_varint(nbytes)
@@ -176,7 +182,8 @@ def split_records(
     """
     kind, before, behind = shape
     data = bytes(data)
-    pos, end = 0, len(data)
+    pos = 0
+    end = len(data)
     if count > end // RECORD_BYTES_MIN:  # before anything is allocated for them
         raise malformed("there are fewer bytes than records take")
     try:
@@ -243,7 +250,9 @@ def count_headers(data: Buffer) -> int:
     """How many headers the records state, up to the first malformed one. It creates no objects."""
     if hasattr(compiled, "count_headers"):
         return compiled.count_headers(data)
-    data, total, stop = bytes(data), 0, 0
+    data = bytes(data)
+    total = 0
+    stop = 0
     with contextlib.suppress(IndexError, KafkaError):
         while True:
             size, pos = read_varint(data, stop)

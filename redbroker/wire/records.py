@@ -45,7 +45,8 @@ new_tuple = tuple.__new__  # makes a named tuple from a tuple, twice as fast as 
 
 LENGTH_END = 12  # bytes not counted by batchLength
 EPOCH_END = 16
-CRC_AT, CRC_END = 17, 21
+CRC_AT = 17
+CRC_END = 21
 RECORDS_BYTES_MAX = 128 * 1024 * 1024
 ITEM_BYTES = 128
 """About what a record or a header needs in memory. In a batch, a header can have two bytes."""
@@ -54,7 +55,9 @@ HEADER = struct.Struct(">qiibIhiqqqhii")
 OFFSET_AND_EPOCH = struct.Struct(">qii")  # baseOffset, batchLength, partitionLeaderEpoch
 BEFORE_CRC = struct.Struct(">qiibI")
 AFTER_CRC = struct.Struct(">hiqqqhii")
-ATTRIBUTES_AT, MAX_TIMESTAMP_AT, PRODUCER_AT = 21, 35, 43
+ATTRIBUTES_AT = 21
+MAX_TIMESTAMP_AT = 35
+PRODUCER_AT = 43
 
 CODEC_BITS = 0x07
 LOG_APPEND_TIME = 0x08
@@ -225,10 +228,18 @@ def has_null_keys(batch: Buffer) -> bool:
 
 
 def build_batch(
-    records: Iterable[Record], codec: str = "none", *, base_offset: int = 0, leader_epoch: int = -1,
-    last_offset_delta: int | None = None, producer_id: int = -1, producer_epoch: int = -1, base_sequence: int = -1,
-    transactional: bool = False, control: bool = False,
-) -> bytes:  # fmt: skip
+    records: Iterable[Record],
+    codec: str = "none",
+    *,
+    base_offset: int = 0,
+    leader_epoch: int = -1,
+    last_offset_delta: int | None = None,
+    producer_id: int = -1,
+    producer_epoch: int = -1,
+    base_sequence: int = -1,
+    transactional: bool = False,
+    control: bool = False,
+) -> bytes:
     """Build a batch of records, or of tuples with the same five fields. Their offsets grow and begin at `base_offset`.
 
     Producers number records from zero. Compaction can leave gaps, so it passes the `last_offset_delta` of the old
@@ -238,24 +249,44 @@ def build_batch(
     if last_offset_delta is not None:
         last_delta = last_offset_delta
     return batch_of_payload(
-        payload, count, last_delta, first_ms, max_ms, codec, base_offset=base_offset, leader_epoch=leader_epoch,
-        producer_id=producer_id, producer_epoch=producer_epoch, base_sequence=base_sequence,
+        payload,
+        count,
+        last_delta,
+        first_ms,
+        max_ms,
+        codec,
+        base_offset=base_offset,
+        leader_epoch=leader_epoch,
+        producer_id=producer_id,
+        producer_epoch=producer_epoch,
+        base_sequence=base_sequence,
         flags=TRANSACTIONAL * transactional | CONTROL * control,
-    )  # fmt: skip
+    )
 
 
 def batch_of_payload(
-    payload: Buffer, count: int, last_delta: int, first_ms: int, max_ms: int, codec: str = "none", *,
-    base_offset: int = 0, leader_epoch: int = -1, producer_id: int = -1, producer_epoch: int = -1,
-    base_sequence: int = -1, flags: int = 0, level: int | None = None,
-) -> bytes:  # fmt: skip
+    payload: Buffer,
+    count: int,
+    last_delta: int,
+    first_ms: int,
+    max_ms: int,
+    codec: str = "none",
+    *,
+    base_offset: int = 0,
+    leader_epoch: int = -1,
+    producer_id: int = -1,
+    producer_epoch: int = -1,
+    base_sequence: int = -1,
+    flags: int = 0,
+    level: int | None = None,
+) -> bytes:
     """Build a batch of records that are already encoded and not compressed (`record_set.add_record`)."""
     number = CODECS[codec]
     if number:
         payload = compress(number, bytes(payload), level)
     head = AFTER_CRC.pack(
         number | flags, last_delta, first_ms, max_ms, producer_id, producer_epoch, base_sequence, count
-    )  # fmt: skip
+    )
     crc = crc32c(payload, crc32c(head))
     length = HEADER_BYTES - LENGTH_END + len(payload)
     return b"".join((BEFORE_CRC.pack(base_offset, length, leader_epoch, 2, crc), head, payload))

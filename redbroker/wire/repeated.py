@@ -24,12 +24,17 @@ def place_in_python(
 
     Returns one number per batch: the position after it, the offset after it, and the records up to there.
     """
-    ends, next_offsets, counts = [], [], []
+    ends = []
+    next_offsets = []
+    counts = []
     for batch in batches:
-        size, header = len(batch), read_header(batch)
+        size = len(batch)
+        header = read_header(batch)
         buffer[at : at + size] = batch
         OFFSET_AND_EPOCH.pack_into(buffer, at, offset, size - LENGTH_END, leader_epoch)
-        at, offset, records = at + size, offset + header.last_offset_delta + 1, records + header.count
+        at = at + size
+        offset = offset + header.last_offset_delta + 1
+        records = records + header.count
         ends.append(at)
         next_offsets.append(offset)
         counts.append(records)

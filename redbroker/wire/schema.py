@@ -24,9 +24,18 @@ from redbroker.wire.primitives import NULL_UUID, MalformedMessage
 from redbroker.wire.tables import Field, Struct, Versions, parse
 
 __all__ = [
-    "NULL_UUID", "Decode", "Encode", "Encoded", "Field", "MalformedMessage", "Struct", "Versions", "decoder", "encoder",
+    "NULL_UUID",
+    "Decode",
+    "Encode",
+    "Encoded",
+    "Field",
+    "MalformedMessage",
+    "Struct",
+    "Versions",
+    "decoder",
+    "encoder",
     "parse",
-]  # fmt: skip
+]
 
 Buffer = bytes | bytearray | memoryview
 Write = Callable[[Any], None]

@@ -29,7 +29,8 @@ class Slice(NamedTuple):
 
 def slices(payload: bytes, count: int) -> Iterator[Slice]:
     """The `count` records of a payload. Raises CORRUPT_MESSAGE if they do not fill it."""
-    pos, end = 0, len(payload)
+    pos = 0
+    end = len(payload)
     try:
         for _ in range(count):
             start = pos
@@ -60,8 +61,16 @@ def keep_slices(header: BatchHeader, payload: bytes, kept: Iterable[Slice]) -> b
         parts.append(payload[start:stop])
         youngest = max(youngest, header.first_timestamp + delta_ms)
     return batch_of_payload(
-        b"".join(parts), len(parts), header.last_offset_delta, header.first_timestamp,
-        header.max_timestamp if header.log_append_time else youngest, NAMES[header.codec],
-        base_offset=header.base_offset, leader_epoch=header.partition_leader_epoch, producer_id=header.producer_id,
-        producer_epoch=header.producer_epoch, base_sequence=header.base_sequence, flags=header.attributes,
-    )  # fmt: skip
+        b"".join(parts),
+        len(parts),
+        header.last_offset_delta,
+        header.first_timestamp,
+        header.max_timestamp if header.log_append_time else youngest,
+        NAMES[header.codec],
+        base_offset=header.base_offset,
+        leader_epoch=header.partition_leader_epoch,
+        producer_id=header.producer_id,
+        producer_epoch=header.producer_epoch,
+        base_sequence=header.base_sequence,
+        flags=header.attributes,
+    )

@@ -154,7 +154,8 @@ class Message:
 
 def _constructor(struct: Struct) -> Callable[..., None]:
     """Compile `__init__(self, a=…, b=…)`, which sets all fields."""
-    parameters, lines = ["self"], ["pass"]
+    parameters = ["self"]
+    lines = ["pass"]
     names: dict[str, Any] = {"MISSING": object()}
     for line in struct.fields:
         name = line.name

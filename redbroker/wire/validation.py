@@ -34,13 +34,14 @@ from redbroker.wire.records import (
     corrupt,
     crc32c,
     new_tuple,
-)  # fmt: skip
+)
 
 FRESH_MS = 60_000
 """Records are not from the future, so a maxTimestamp of the last minute is wrong by less than a minute."""
 BYTES_MAX = (1 << 31) - 1
 """The largest value of max.message.bytes."""
-COUNT_READ, RATIO_READ = 10_000, 50
+COUNT_READ = 10_000
+RATIO_READ = 50
 """A batch with more records, or with smaller ones after compression, is read. With a false count, it would take offsets
 that share groups must acquire, although there are no records."""
 
@@ -127,7 +128,8 @@ def is_plausible(header: BatchHeader, now_ms: int) -> bool:
     payload_bytes = header.length + LENGTH_END - HEADER_BYTES
     if header.codec and header.count > min(COUNT_READ, payload_bytes * RATIO_READ // RECORD_BYTES_MIN):
         return False
-    first_ms, stated_ms = header.first_timestamp, header.max_timestamp
+    first_ms = header.first_timestamp
+    stated_ms = header.max_timestamp
     if stated_ms < max(0, first_ms):
         return False
     if header.count == 1:
@@ -152,10 +154,18 @@ def recompress(
     payload = _payload(batch, header)
     max_ms = header.max_timestamp if header.log_append_time else _newest_time(payload, header)
     recompressed = batch_of_payload(
-        payload, header.count, header.last_offset_delta, header.first_timestamp, max_ms, NAMES[codec], level=level,
-        producer_id=header.producer_id, producer_epoch=header.producer_epoch, base_sequence=header.base_sequence,
+        payload,
+        header.count,
+        header.last_offset_delta,
+        header.first_timestamp,
+        max_ms,
+        NAMES[codec],
+        level=level,
+        producer_id=header.producer_id,
+        producer_epoch=header.producer_epoch,
+        base_sequence=header.base_sequence,
         flags=header.attributes & ~CODEC_BITS,
-    )  # fmt: skip
+    )
     if len(recompressed) > bytes_max:
         what = f"With the topic's compression.type, {NAMES[codec]}, a record batch"
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large(what, len(recompressed), bytes_max, topic))

@@ -46,69 +46,108 @@ CALLS = [
         lambda admin: admin.create_topic("new", 2, {"retention.ms": "1h"}),
         "topic create new -p 2 -c retention.ms=1h",
         ("/topics", {"name": "new", "partitions": "2", "configs": "retention.ms=1h"}),
-        {"topic new": ([0, 0], {"retention.ms": "3600000"})}, "create topic new",
+        {"topic new": ([0, 0], {"retention.ms": "3600000"})},
+        "create topic new",
     ),
     Call(
-        lambda admin: admin.create_topic("new", 2), "topic create new -p 2",
-        ("/topics", {"name": "new", "partitions": "2"}), {}, refusal="exists",
+        lambda admin: admin.create_topic("new", 2),
+        "topic create new -p 2",
+        ("/topics", {"name": "new", "partitions": "2"}),
+        {},
+        refusal="exists",
     ),
     Call(
-        lambda admin: admin.add_partitions("new", 3), "topic add-partitions new --to 3",
+        lambda admin: admin.add_partitions("new", 3),
+        "topic add-partitions new --to 3",
         ("/topics/new/partitions", {"count": "3"}),
-        {"topic new": ([0, 0, 0], {"retention.ms": "3600000"})}, "add partitions new",
+        {"topic new": ([0, 0, 0], {"retention.ms": "3600000"})},
+        "add partitions new",
     ),
     Call(
-        lambda admin: admin.add_partitions("lines", 4), "topic add-partitions lines --to 4",
-        ("/topics/lines/partitions", {"count": "4"}), {}, refusal="words has state for the partitions of lines",
+        lambda admin: admin.add_partitions("lines", 4),
+        "topic add-partitions lines --to 4",
+        ("/topics/lines/partitions", {"count": "4"}),
+        {},
+        refusal="words has state for the partitions of lines",
     ),
     Call(
-        lambda admin: admin.alter_configs("new", {"retention.ms": "2h"}), "topic config new --set retention.ms=2h",
+        lambda admin: admin.alter_configs("new", {"retention.ms": "2h"}),
+        "topic config new --set retention.ms=2h",
         ("/topics/new/configs", {"config": "retention.ms", "value": "2h"}),
-        {"topic new": ([0, 0, 0], {"retention.ms": "7200000"})}, "change configs new",
+        {"topic new": ([0, 0, 0], {"retention.ms": "7200000"})},
+        "change configs new",
     ),
     Call(
-        lambda admin: admin.alter_configs("new", {"retention.mss": None}), "topic config new --unset retention.mss",
-        ("/topics/new/configs", {"config": "retention.mss", "default": "1"}), {}, refusal="retention.mss",
+        lambda admin: admin.alter_configs("new", {"retention.mss": None}),
+        "topic config new --unset retention.mss",
+        ("/topics/new/configs", {"config": "retention.mss", "default": "1"}),
+        {},
+        refusal="retention.mss",
     ),
     Call(
-        lambda admin: admin.delete_topic("new"), "topic delete new --yes",
-        ("/topics/new/delete", {"name": "new", "id": "{new}"}), {"topic new": None}, "delete topic new",
+        lambda admin: admin.delete_topic("new"),
+        "topic delete new --yes",
+        ("/topics/new/delete", {"name": "new", "id": "{new}"}),
+        {"topic new": None},
+        "delete topic new",
     ),
     Call(
-        lambda admin: admin.trim({ORDERS: 1}), "topic trim orders --before 1 --yes",
+        lambda admin: admin.trim({ORDERS: 1}),
+        "topic trim orders --before 1 --yes",
         ("/topics/orders/delete-messages", {"targets": "0:1", "id": "{orders}"}),
-        {"topic orders": ([1], {})}, "delete messages orders",
+        {"topic orders": ([1], {})},
+        "delete messages orders",
     ),
     Call(
-        lambda admin: admin.trim({USERS: "end"}), "topic trim users --before end --yes",
-        ("/topics/users/delete-messages", {"targets": "0:1", "id": "{users}"}), {}, refusal="users is compacted",
+        lambda admin: admin.trim({USERS: "end"}),
+        "topic trim users --before end --yes",
+        ("/topics/users/delete-messages", {"targets": "0:1", "id": "{users}"}),
+        {},
+        refusal="users is compacted",
     ),
     Call(
-        lambda admin: admin.seek("billing", {ORDERS: "start"}), "group seek billing --to start --yes",
-        moving("billing", ORDERS, 3, 1), {"group billing": {ORDERS: 1}}, "move offsets billing",
+        lambda admin: admin.seek("billing", {ORDERS: "start"}),
+        "group seek billing --to start --yes",
+        moving("billing", ORDERS, 3, 1),
+        {"group billing": {ORDERS: 1}},
+        "move offsets billing",
     ),
     Call(
-        lambda admin: admin.seek("mails", {MAILS: "start"}), "group seek mails --to start --yes",
-        moving("mails", MAILS, 1, 0), {"group mails": {MAILS: 0}}, "move offsets mails",
+        lambda admin: admin.seek("mails", {MAILS: "start"}),
+        "group seek mails --to start --yes",
+        moving("mails", MAILS, 1, 0),
+        {"group mails": {MAILS: 0}},
+        "move offsets mails",
     ),
     Call(
-        lambda admin: admin.seek("words", {LINES: "start"}), "group seek words --to start --yes",
-        moving("words", LINES, 1, 0), {}, refusal="words is a stream application",
+        lambda admin: admin.seek("words", {LINES: "start"}),
+        "group seek words --to start --yes",
+        moving("words", LINES, 1, 0),
+        {},
+        refusal="words is a stream application",
     ),
     Call(
-        lambda admin: admin.delete_group("words"), "group delete words --yes",
-        ("/group/delete?name=words", {}), {}, refusal="words is a stream application",
+        lambda admin: admin.delete_group("words"),
+        "group delete words --yes",
+        ("/group/delete?name=words", {}),
+        {},
+        refusal="words is a stream application",
     ),
     Call(
-        lambda admin: admin.delete_group("billing"), "group delete billing --yes",
-        ("/group/delete?name=billing", {}), {"group billing": None}, "delete group billing",
+        lambda admin: admin.delete_group("billing"),
+        "group delete billing --yes",
+        ("/group/delete?name=billing", {}),
+        {"group billing": None},
+        "delete group billing",
     ),
-]  # fmt: skip
+]
 
 
 async def fill(connection: Connection) -> None:
     """A consumer group, a compacted topic, a queue with a finished job, and a stream application with state."""
-    engine, app, done = connection.engine, RedBroker(connection, application_id="words"), asyncio.Event()
+    engine = connection.engine
+    app = RedBroker(connection, application_id="words")
+    done = asyncio.Event()
     await engine.topics.create("orders", 1)
     await engine.topics.create("users", 1, {"cleanup.policy": "compact"})
     async with Producer(connection) as producer:
@@ -132,7 +171,8 @@ async def fill(connection: Connection) -> None:
 
 async def state(connection: Connection) -> dict[str, Any]:
     """The log start offsets and configs of each topic, and the offsets of each group."""
-    engine, found = connection.engine, {}
+    engine = connection.engine
+    found = {}
     for name, topic in engine.topics.all().items():
         bounds = await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
         found[f"topic {name}"] = [each.log_start_offset for each in bounds], dict(topic.configs)
@@ -169,7 +209,8 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
                 return error.message
             return ""
         if way == "console":
-            (path, fields), ids = call.form, site.run(topic_ids)
+            path, fields = call.form
+            ids = site.run(topic_ids)
             response = site.post(path, **{name: text.format(**ids) for name, text in fields.items()})
             return "" if response.status_code == 303 else response.text
         words = call.words.split()
@@ -180,14 +221,16 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
 
     with ExitStack() as stack:
         port = f"127.0.0.1:{stack.enter_context(WorkerProcess(site.storage)).wait_ready()}"
-        admin, expected = stack.enter_context(Admin(site.storage)), site.run(state)
+        admin = stack.enter_context(Admin(site.storage))
+        expected = site.run(state)
         created = [each.replace("topic", "create topic", 1) for each in expected if each.startswith("topic")]
         for call in CALLS:
             refusal = refusal_of(call)
             assert call.refusal in refusal and bool(refusal) == bool(call.refusal), call.words
             expected = {name: value for name, value in (expected | call.effect).items() if value is not None}
             assert site.run(state) == expected, call.words
-        lines, deadline_s = sorted(created + [call.line for call in CALLS if call.line]), time.monotonic() + 30
+        lines = sorted(created + [call.line for call in CALLS if call.line])
+        deadline_s = time.monotonic() + 30
         while len(site.run(audit_log)) < len(lines) and time.monotonic() < deadline_s:
             time.sleep(0.1)
         assert site.run(audit_log) == lines
@@ -200,9 +243,11 @@ def test_the_sdk_names_the_argument_that_makes_a_refused_change(site: Site, capl
         assert same.value.code is ErrorCode.INVALID_PARTITIONS
         before = site.run(state)
         changes = [
-            (admin.trim, {ORDERS: "end", USERS: "end"}), (admin.seek, "words", {LINES: "start"}),
-            (admin.delete_group, "words"), (admin.add_partitions, "lines", 2),
-        ]  # fmt: skip
+            (admin.trim, {ORDERS: "end", USERS: "end"}),
+            (admin.seek, "words", {LINES: "start"}),
+            (admin.delete_group, "words"),
+            (admin.add_partitions, "lines", 2),
+        ]
         for change, *arguments in changes:
             with pytest.raises(KafkaError, match=r"POLICY_VIOLATION: .*; fix: .* pass force=True"):
                 change(*arguments)
@@ -218,7 +263,8 @@ def test_the_sdk_names_the_argument_that_makes_a_refused_change(site: Site, capl
 
 
 def test_a_time_in_the_future_means_the_end_except_for_trim(site: Site) -> None:
-    storage, note = f"--storage={site.storage}", "is in the future, so it means the end"
+    storage = f"--storage={site.storage}"
+    note = "is in the future, so it means the end"
     assert command("group", "seek", "billing", "--to=start", "--yes", storage).code == 0
     moved = command("group", "seek", "billing", "--to=@2099-01-01", "--yes", storage)
     assert note in moved.err and site.run(state)["group billing"] == {ORDERS: 3}

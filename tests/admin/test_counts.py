@@ -36,9 +36,12 @@ async def fill(storage: Server, name: str, **headers: str) -> None:
                 words = [(PREFIX + key.replace("_", "-"), value.encode()) for key, value in headers.items()]
                 writer.number = 2 * number + commit + 1
                 batch = build_batch(
-                    [Record(0, 1000, None, b"v%d" % number, words)], producer_id=7, producer_epoch=0,
-                    base_sequence=2 * number + commit, transactional=True,
-                )  # fmt: skip
+                    [Record(0, 1000, None, b"v%d" % number, words)],
+                    producer_id=7,
+                    producer_epoch=0,
+                    base_sequence=2 * number + commit,
+                    transactional=True,
+                )
                 await writer.append(batch, b"write")
                 await writer.end(commit=commit)
 

@@ -29,7 +29,9 @@ from tests.support.worker_process import WorkerProcess
 
 FIRST = ["done 0", "done 1", "retry", "done 3", "cancelled"]
 """The jobs by offset. Then come those of `LATER`."""
-DONE, LATER, OUTSIDE = {"done 0", "done 1", "done 3"}, ["waits 5", "young"], ["delayed", "unique"]
+DONE = {"done 0", "done 1", "done 3"}
+LATER = ["waits 5", "young"]
+OUTSIDE = ["delayed", "unique"]
 OPEN = {"retry", *LATER, *OUTSIDE}
 
 
@@ -46,30 +48,41 @@ class Case(NamedTuple):
 def seek(to: Any) -> Case:
     chosen = f"to=offset&value={to}" if isinstance(to, int) else f"to={to}"
     return Case(
-        f"group seek Q --to {to} --yes", lambda admin, name: admin.seek(name, {(name, 0): to}),
-        f"/group/seek?name=Q&{chosen}", "/group/seek",
-    )  # fmt: skip
+        f"group seek Q --to {to} --yes",
+        lambda admin, name: admin.seek(name, {(name, 0): to}),
+        f"/group/seek?name=Q&{chosen}",
+        "/group/seek",
+    )
 
 
 def trim(before: Any) -> Case:
     return Case(
-        f"topic trim Q --before {before} --yes", lambda admin, name: admin.trim({(name, 0): before}),
-        f"/topics/Q/change?before={before}", "/topics/Q/delete-messages",
-    )  # fmt: skip
+        f"topic trim Q --before {before} --yes",
+        lambda admin, name: admin.trim({(name, 0): before}),
+        f"/topics/Q/change?before={before}",
+        "/topics/Q/delete-messages",
+    )
 
 
 CASES = {
-    "trim-some": trim(6), "trim-all": trim("end"),
-    "back": seek(1), "past-the-retry": seek(3), "forward": seek(6), "to-end": seek("end"),
+    "trim-some": trim(6),
+    "trim-all": trim("end"),
+    "back": seek(1),
+    "past-the-retry": seek(3),
+    "forward": seek(6),
+    "to-end": seek("end"),
     "no-group": Case("group delete Q --yes", Admin.delete_group, "/group/delete?name=Q", "/group/delete"),
     "no-topic": Case("topic delete Q --yes", Admin.delete_topic, "/topics/Q/change", "/topics/Q/delete", {"name": "Q"}),
     "retention": Case(
-        "topic config Q --set retention.ms=1", lambda admin, name: admin.alter_configs(name, {"retention.ms": 1}),
-        "/topics/Q/configs?edit=retention.ms", "/topics/Q/configs", {"value": "1"},
+        "topic config Q --set retention.ms=1",
+        lambda admin, name: admin.alter_configs(name, {"retention.ms": 1}),
+        "/topics/Q/configs?edit=retention.ms",
+        "/topics/Q/configs",
+        {"value": "1"},
     ),
     "emptied": Case("queue empty Q --yes"),
     "deleted": Case("queue delete Q --yes"),
-}  # fmt: skip
+}
 
 
 async def idle(connection: Connection, names: list[str], *states: str) -> None:
@@ -108,13 +121,16 @@ async def fill(connection: Connection, names: list[str]) -> None:
 
 async def drain(connection: Connection, names: list[str]) -> tuple[dict[str, list[str]], set[str]]:
     """The jobs that each queue still runs, and the queues that still have their schedule."""
-    engine, app, ran = connection.engine, RedBroker(connection), defaultdict[str, list[str]](list)
+    engine = connection.engine
+    app = RedBroker(connection)
+    ran = defaultdict[str, list[str]](list)
     await engine.janitor.trim()
     for name in names:
         app.queue(name, value=str).worker(recorder(ran[name]))
     async with app:
         for name in names:
-            changes, topic = QueueChanges(engine, name), engine.topics.all()[name]
+            changes = QueueChanges(engine, name)
+            topic = engine.topics.all()[name]
             for job in (f"{name}:0:2", *(each.id for each in await engine.delayed.next(topic, 0, 10))):
                 await changes.run_now(job)
         await idle(connection, names, "waiting", "running", "retrying", "delayed")
@@ -156,13 +172,17 @@ def site(valkey: Server) -> Iterator[Site]:
 
 @pytest.mark.parametrize("way", ["sdk", "command", "console", pytest.param("port", marks=pytest.mark.long)])
 def test_the_announced_numbers_come_true(site: Site, way: str, caplog: pytest.LogCaptureFixture) -> None:
-    names, said = [name for name, case in CASES.items() if case.sdk or way in ("command", "port")], {}
+    names = [name for name, case in CASES.items() if case.sdk or way in ("command", "port")]
+    said = {}
     site.run(lambda connection: fill(connection, names))
     with contextlib.ExitStack() as stack:
-        admin, first, last = stack.enter_context(Admin(site.storage)), [], ["--storage", site.storage]
+        admin = stack.enter_context(Admin(site.storage))
+        first = []
+        last = ["--storage", site.storage]
         if way == "port":
             port = stack.enter_context(WorkerProcess(site.storage)).wait_ready()
-            first, last = ["--bootstrap-server", f"127.0.0.1:{port}"], []
+            first = ["--bootstrap-server", f"127.0.0.1:{port}"]
+            last = []
         for name in names:
             case = CASES[name]
             if way == "sdk" and case.sdk:
@@ -173,14 +193,16 @@ def test_the_announced_numbers_come_true(site: Site, way: str, caplog: pytest.Lo
                 said[name] = by_form(site, case, name)
             else:
                 words = [*first, *case.words.replace("Q", name).split(), *last]
-                dry, done = command(*words, "--dry-run"), command(*words)
+                dry = command(*words, "--dry-run")
+                done = command(*words)
                 assert (dry.code, dry.err) == (done.code, done.err) == (0, done.err), name
                 said[name] = done.err
     with redis.Redis.from_url(site.storage) as client:  # through the port, these were DeleteTopics and DeleteGroups
         assert not [field for field in client.hkeys("rb:{meta}:group_configs") if field.endswith(b":deleted")]
     ran, scheduled = site.run(lambda connection: drain(connection, names))
     for name, text in said.items():
-        jobs, lost = ran[name], OPEN - {*ran[name]}
+        jobs = ran[name]
+        lost = OPEN - {*ran[name]}
         assert len(jobs) == len({*jobs}) and lost | {*jobs} & DONE, name
         assert number(r"(?:loses|skips|deletes) (\d+) (?:unfinished job|of them now)", text) == len(lost), text
         assert number(r"(?:runs|topic:) (\d+) finished job", text) == len({*jobs} & DONE), text
@@ -193,7 +215,8 @@ def test_the_announced_numbers_come_true(site: Site, way: str, caplog: pytest.Lo
 
 def test_retries_dead_letters_and_streams_are_counted(site: Site) -> None:
     async def prepare(connection: Connection) -> None:
-        app, engine = RedBroker(connection, application_id="words"), connection.engine
+        app = RedBroker(connection, application_id="words")
+        engine = connection.engine
         app.stream("lines", value=str, partitions=1).to("loud")
         app.queue("mails", value=str, priorities=True)
         app.queue("bills", value=str, dlq="unpaid")
@@ -229,10 +252,13 @@ def test_retries_dead_letters_and_streams_are_counted(site: Site) -> None:
 @pytest.mark.parametrize(
     "lines",
     [
-        ["queue delete Q"], ["group delete Q", "topic delete Q Q.dlq"], ["topic delete Q.dlq Q", "group delete Q"],
-        ["group delete Q", "queue delete Q"], ["topic delete Q Q.dlq", "queue delete Q"],
+        ["queue delete Q"],
+        ["group delete Q", "topic delete Q Q.dlq"],
+        ["topic delete Q.dlq Q", "group delete Q"],
+        ["group delete Q", "queue delete Q"],
+        ["topic delete Q Q.dlq", "queue delete Q"],
     ],
-)  # fmt: skip
+)
 def test_a_deleted_queue_leaves_nothing(valkey: Server, lines: list[str]) -> None:
     async def prepare() -> None:
         async with Connection(valkey.url) as connection:
@@ -254,7 +280,9 @@ def test_a_deleted_queue_leaves_nothing(valkey: Server, lines: list[str]) -> Non
 
 
 async def test_emptying_beside_workers_runs_or_counts_each_job(valkey: Server) -> None:
-    app, ran, go = RedBroker(valkey.url), list[int](), asyncio.Event()
+    app = RedBroker(valkey.url)
+    ran = list[int]()
+    go = asyncio.Event()
     queue = app.queue("mails", value=int, partitions=2)
 
     @queue.worker(concurrency=4)

@@ -85,7 +85,8 @@ def work_off(teams: Teams, name: str, count: int) -> list[str]:
     """Run so many jobs, and return them."""
 
     async def whole() -> list[str]:
-        app, done = RedBroker(teams.storage.url), list[str]()
+        app = RedBroker(teams.storage.url)
+        done = list[str]()
 
         @app.queue(name, value=str, priorities=True).worker
         async def work(value: str) -> None:
@@ -111,8 +112,10 @@ def test_each_way_has_the_same_rules(teams: Teams, way: str) -> None:
         seen = teams.redis.json("queue describe", queue)
         return {key: seen[key] for key in ("waiting", "running", "delayed", "paused")}
 
-    queue, person = f"a.{way}", teams.user("alice") if way == "port" else teams.redis
-    names, expected = fill(teams, queue), {"waiting": 3, "running": 1, "delayed": 3, "paused": 0}
+    queue = f"a.{way}"
+    person = teams.user("alice") if way == "port" else teams.redis
+    names = fill(teams, queue)
+    expected = {"waiting": 3, "running": 1, "delayed": 3, "paused": 0}
     for call in CALLS:
         result = person(f"queue {call.words.format(**names)}")
         assert call.refusal.format(**names) in result.err and bool(result.code) == bool(call.refusal), call.words
@@ -149,7 +152,9 @@ def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str) -> None:
 
 
 def test_the_pages_of_jobs_have_each_job_once(shop: Teams) -> None:
-    bob, line, seen = shop.user("bob"), "queue jobs b.mails --state waiting --limit 1", list[str]()
+    bob = shop.user("bob")
+    line = "queue jobs b.mails --state waiting --limit 1"
+    seen = list[str]()
     while line:
         _, _, row, *more = bob.out(line).splitlines()
         seen.append(row.split()[0])
@@ -157,9 +162,12 @@ def test_the_pages_of_jobs_have_each_job_once(shop: Teams) -> None:
     assert seen == ["b.mails.high:0:0", "b.mails:0:1", "b.mails:0:2"]
     found = bob.json("queue jobs b.mails --limit 2")
     assert [(each["state"], each["arguments"]) for each in found["jobs"]] == [
-        ("running", "runs"), ("waiting", "secret 2"), ("waiting", "secret 1"), ("delayed", "secret 3"),
+        ("running", "runs"),
+        ("waiting", "secret 2"),
+        ("waiting", "secret 1"),
+        ("delayed", "secret 3"),
         ("delayed", "secret 4"),
-    ]  # fmt: skip
+    ]
     assert found["next"].keys() == {"waiting", "delayed"}
     assert "redbroker dlq list b.mails.dlq" in bob.error("queue jobs b.mails --state dead")
     assert "add --state" in bob.error("queue jobs b.mails --after 1-a")
@@ -181,7 +189,8 @@ def test_each_right_opens_only_its_part(shop: Teams) -> None:
         found = {line.split()[0]: re.search(r"have the right (\w+ \w+)", carol(f"queue {line}").err) for line in lines}
         return {command: right[1] for command, right in found.items() if right}
 
-    admin, carol = shop.user("admin"), shop.user("carol", password="carol-secret")
+    admin = shop.user("admin")
+    carol = shop.user("carol", password="carol-secret")
     admin.out("user create carol --password-file", shop.file("carol", "carol-secret"))
     admin.out("acl add carol -o describe --topic b.mails --group b.mails")
     [row] = carol.json("queue list")

@@ -164,8 +164,10 @@ async def test_deleted_topics_are_created_again_as_declared(valkey: Server) -> N
         assert instance_of(app).failure is None
         made = topics.get("work"), topics.get("work.g.retry-1"), topics.get("dead")
         assert [each and (each.partitions, each.max_message_bytes) for each in made] == [
-            (3, 1_048_588), (3, 134_225_920), (3, 134_225_920),
-        ]  # fmt: skip
+            (3, 1_048_588),
+            (3, 134_225_920),
+            (3, 134_225_920),
+        ]
         assert made[0] is not None
         assert made[0].configs == {"retention.ms": "1000000"}
 
@@ -348,8 +350,10 @@ async def test_an_app_shows_only_the_names_that_are_promised() -> None:
 
 
 async def test_a_restart_keeps_nothing_of_the_run_before_it() -> None:
-    app, numbers = RedBroker(), [0, 1]
-    orders, own = app.topic("orders", value=int), app.connection
+    app = RedBroker()
+    numbers = [0, 1]
+    orders = app.topic("orders", value=int)
+    own = app.connection
     orders.subscribe(group="billing")(lambda order: order / numbers.pop(0))
     async with app.test() as t:
         with pytest.raises(ZeroDivisionError):
@@ -378,8 +382,10 @@ async def test_a_second_start_leaves_the_app_as_it_runs() -> None:
 
 
 async def test_topics_and_contexts_have_their_app() -> None:
-    app, seen = RedBroker(), []
-    orders, mails = app.topic("orders", value=int), app.queue("mails")
+    app = RedBroker()
+    seen = []
+    orders = app.topic("orders", value=int)
+    mails = app.queue("mails")
     orders.subscribe(group="billing")(lambda order, ctx: seen.append(ctx.app))
     async with app.test() as t:
         await t.send("orders", 1)

@@ -39,25 +39,42 @@ def test_listed_exceptions_are_retried_until_the_last_attempt() -> None:
 
 @pytest.mark.parametrize(
     ("wrong", "name"),
-    [({"attempts": 0}, "attempts"), ({"attempts": 99}, "attempts"), ({"backoff": "linear"}, "backoff"),
-     ({"backoff_s": 301}, "backoff_s"), ({"factor": 0.5}, "factor"), ({"on": [OSError]}, "on"),
-     ({"on": ("OSError",)}, "on")],
-)  # fmt: skip
+    [
+        ({"attempts": 0}, "attempts"),
+        ({"attempts": 99}, "attempts"),
+        ({"backoff": "linear"}, "backoff"),
+        ({"backoff_s": 301}, "backoff_s"),
+        ({"factor": 0.5}, "factor"),
+        ({"on": [OSError]}, "on"),
+        ({"on": ("OSError",)}, "on"),
+    ],
+)
 def test_an_invalid_retry_is_rejected_with_the_name_of_its_argument(wrong: dict[str, float], name: str) -> None:
     with pytest.raises(ValueError, match=f"^{name} = "):
         Retry(**wrong)  # type: ignore[arg-type]
 
 
 def test_a_record_keeps_its_origin_and_headers_over_all_attempts() -> None:
-    once = ConsumerRecord("orders.billing.retry-1", 0, 7, 2_000, b"k", b"v", headers_after(
-        FIRST, ValueError("no such customer"), "billing", 5_000))  # fmt: skip
+    once = ConsumerRecord(
+        "orders.billing.retry-1",
+        0,
+        7,
+        2_000,
+        b"k",
+        b"v",
+        headers_after(FIRST, ValueError("no such customer"), "billing", 5_000),
+    )
     assert history_of(FIRST) == History(0, 0, "orders", 3, 41, 1_000)
     assert history_of(once) == History(1, 5_000, "orders", 3, 41, 1_000, "billing")
     dead = headers_after(once, TimeoutError("bank"), "billing")
     assert dead == [
-        ("trace", b"7f"), ("nothing", None), ("redbroker-attempt", b"2"), ("redbroker-group", b"billing"),
-        ("redbroker-origin", b"orders/3/41/1000"), ("redbroker-cause", b"TimeoutError: bank"),
-    ]  # fmt: skip
+        ("trace", b"7f"),
+        ("nothing", None),
+        ("redbroker-attempt", b"2"),
+        ("redbroker-group", b"billing"),
+        ("redbroker-origin", b"orders/3/41/1000"),
+        ("redbroker-cause", b"TimeoutError: bank"),
+    ]
 
 
 def test_a_cause_is_truncated_and_may_contain_any_text() -> None:

@@ -16,7 +16,8 @@ async def slow_to_stop(ended: list[str]) -> None:
 
 
 async def test_only_stop_ends_the_tasks_and_it_waits_for_them() -> None:
-    tasks, ended = Tasks(), list[str]()
+    tasks = Tasks()
+    ended = list[str]()
     await tasks.wait()
     task = tasks.start(slow_to_stop(ended))
     await tasks.wait(0.001)
@@ -41,7 +42,8 @@ async def test_first_of_raises_after_the_others_have_ended() -> None:
 async def test_a_shielded_task_outlives_a_cancelled_caller_and_its_error_is_not_logged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    loop, logged = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    logged = []
     monkeypatch.setattr(loop, "call_exception_handler", logged.append)
     task = loop.create_future()
     cancelled, waiting = (asyncio.create_task(shielded(task)) for _ in range(2))

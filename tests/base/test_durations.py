@@ -97,8 +97,10 @@ def relay(**options: Any) -> Any:
 
 def job(way: str, name: str, duration: Any) -> float:
     """The delay of a job, the time between two of a schedule, or how long its result is kept."""
-    app, times_ms = RedBroker(), []
-    queue, options = app.queue("q"), {name: duration}
+    app = RedBroker()
+    times_ms = []
+    queue = app.queue("q")
+    options = {name: duration}
 
     async def work() -> None:
         times_ms.append(host_of(app).declared.sender.clock.now_ms())
@@ -290,16 +292,24 @@ TOPOLOGIES: dict[str, Callable[[Any, Any], object]] = {
     "Grouped.windowed_by(idle)": lambda app, d: grouped(app).windowed_by(tumbling("1s"), idle=d).count(),
 }
 CLIENT_WAITS = {
-    "Consumer.getmany": "timeout_ms", "Consumer.getchunk": "timeout_ms", "Consumer.commit": "timeout_ms",
-    "Producer.flush": "timeout_s", "Producer.close": "timeout_s", "blocking.Consumer.getmany": "timeout_ms",
-    "blocking.Consumer.getchunk": "timeout_ms", "blocking.Consumer.commit": "timeout_ms",
+    "Consumer.getmany": "timeout_ms",
+    "Consumer.getchunk": "timeout_ms",
+    "Consumer.commit": "timeout_ms",
+    "Producer.flush": "timeout_s",
+    "Producer.close": "timeout_s",
+    "blocking.Consumer.getmany": "timeout_ms",
+    "blocking.Consumer.getchunk": "timeout_ms",
+    "blocking.Consumer.commit": "timeout_ms",
     "blocking.Producer.flush": "timeout_s",
-}  # fmt: skip
+}
 JOBS = {
-    "Queue.send": "delay result every", "BlockingQueue.send": "delay result every", "Queue.every": "every",
-    "JobFunction.options": "delay result every", "FunctionSender.options": "delay result every",
+    "Queue.send": "delay result every",
+    "BlockingQueue.send": "delay result every",
+    "Queue.every": "every",
+    "JobFunction.options": "delay result every",
+    "FunctionSender.options": "delay result every",
     "FunctionDeclaration.__call__": "result every",
-}  # fmt: skip
+}
 ARGUMENTS: dict[str, Effect] = {
     "Retry(backoff_s)": lambda d: Retry(backoff_s=d).backoff_s,
     "Retry(backoff_max_s)": lambda d: Retry(backoff_max_s=d).pause_s(19),
@@ -406,7 +416,8 @@ async def test_a_topic_config_has_the_same_value_however_it_is_written(valkey: S
     stored = dict.fromkeys(names, "42000")
     async with redbroker.Admin(valkey.url) as admin:
         for number, duration in enumerate((*SPANS, 42_000)):
-            configs, app = dict.fromkeys(names, duration), RedBroker(valkey.url)
+            configs = dict.fromkeys(names, duration)
+            app = RedBroker(valkey.url)
             await admin.create_topic(f"created-{number}", 1, configs)
             await admin.create_topic(f"changed-{number}", 1)
             await admin.alter_configs(f"changed-{number}", configs)

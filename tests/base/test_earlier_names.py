@@ -51,10 +51,15 @@ def test_the_present_name_of_a_setting_overrides_the_earlier_one(
 @pytest.mark.parametrize(
     ("module", "name"),
     [
-        ("app", "RedBroker"), ("consumer", "Consumer"), ("consumer_config", "RebalanceListener"),
-        ("context", "Context"), ("delivery", "Delivery"), ("producer", "Producer"), ("retries", "Retry"),
+        ("app", "RedBroker"),
+        ("consumer", "Consumer"),
+        ("consumer_config", "RebalanceListener"),
+        ("context", "Context"),
+        ("delivery", "Delivery"),
+        ("producer", "Producer"),
+        ("retries", "Retry"),
     ],
-)  # fmt: skip
+)
 def test_public_names_can_be_imported_from_where_they_were(module: str, name: str) -> None:
     assert getattr(importlib.import_module(f"redbroker.client.{module}"), name) is getattr(redbroker, name)
     assert getattr(getattr(redbroker.client, module), name) is getattr(redbroker, name)
@@ -63,10 +68,14 @@ def test_public_names_can_be_imported_from_where_they_were(module: str, name: st
 @pytest.mark.parametrize(
     ("module", "name"),
     [
-        ("errors", "KafkaError"), ("types", "TopicPartition"), ("config", "SettingsError"),
-        ("client.app.app", "RedBroker"), ("client.app.queues.job", "Job"), ("streams.windowed_key", "WindowedKey"),
+        ("errors", "KafkaError"),
+        ("types", "TopicPartition"),
+        ("config", "SettingsError"),
+        ("client.app.app", "RedBroker"),
+        ("client.app.queues.job", "Job"),
+        ("streams.windowed_key", "WindowedKey"),
     ],
-)  # fmt: skip
+)
 def test_the_import_paths_of_0_7_0_work_as_the_first_import_of_a_program(module: str, name: str) -> None:
     program = (
         f"import redbroker.{module}; from redbroker.{module} import *;"

@@ -8,7 +8,8 @@ from redbroker.base.files import FileChanges
 
 
 def test_each_change_is_found_once(tmp_path: Path) -> None:
-    file, other = tmp_path / "file", tmp_path / "other"
+    file = tmp_path / "file"
+    other = tmp_path / "other"
     changes = FileChanges(None, file)
     assert not changes.found()
     file.write_text("a")

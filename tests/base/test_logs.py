@@ -19,7 +19,8 @@ from tests.support.servers import Server
 @pytest.fixture(autouse=True)
 def _root_logger_as_it_was() -> Iterator[None]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     yield
     root.handlers[:] = handlers
     root.setLevel(level)

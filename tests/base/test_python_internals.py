@@ -30,7 +30,8 @@ class Imitation(LikeFuture):
 
 
 async def test_asyncio_accepts_an_imitation_of_a_future() -> None:
-    done, cancelled = Imitation(), Imitation()
+    done = Imitation()
+    cancelled = Imitation()
     done.set_result(1)
     cancelled.cancel("why")
     result, error = await asyncio.gather(done, cancelled, return_exceptions=True)

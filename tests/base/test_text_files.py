@@ -44,9 +44,22 @@ def test_quotes_around_a_value_do_not_belong_to_it() -> None:
 SIZE = 100_000
 VALUES = [
     first + each * (SIZE // len(each)) + "@x"[len(each) % 2 :]
-    for first, each in [("a", " "), ("a", "\n"), ("a", " # "), ("a", " #  "), ("1.", "0"), ("[", "["), ("[", "-"),
-                        ("[", "1" + " " * 20 + "+"), ("http", "://"), ("a", ", "), ("", "/* "), ("", '\\"'), ("", "a.")]
-]  # fmt: skip
+    for first, each in [
+        ("a", " "),
+        ("a", "\n"),
+        ("a", " # "),
+        ("a", " #  "),
+        ("1.", "0"),
+        ("[", "["),
+        ("[", "-"),
+        ("[", "1" + " " * 20 + "+"),
+        ("http", "://"),
+        ("a", ", "),
+        ("", "/* "),
+        ("", '\\"'),
+        ("", "a."),
+    ]
+]
 FILES = {
     "spaces": "num.partitions=3\nx.y=a" + " " * SIZE + "b",
     "dots": "a" + ".a" * (SIZE // 5) + "=1",

@@ -59,10 +59,17 @@ async def test_a_line_has_the_client_and_the_details(lines: Any) -> None:
     [line] = lines()
     assert line.pop("timestamp").endswith("Z")
     assert line == {
-        "logger": "redbroker.audit", "event": "denied", "principal": "User:alice", "host": "10.0.0.7",
-        "listener": "external", "api": "Produce", "operation": "Write", "resource": "Topic:a\nb",
-        "rule": "no ACL allows it", "count": 1,
-    }  # fmt: skip
+        "logger": "redbroker.audit",
+        "event": "denied",
+        "principal": "User:alice",
+        "host": "10.0.0.7",
+        "listener": "external",
+        "api": "Produce",
+        "operation": "Write",
+        "resource": "Topic:a\nb",
+        "rule": "no ACL allows it",
+        "count": 1,
+    }
 
 
 async def test_equal_events_are_counted_and_changes_are_not(lines: Any) -> None:
@@ -166,7 +173,8 @@ async def test_a_worker_that_cannot_store_its_lines_continues_and_stores_them_la
     found: list[dict[str, Any]] = []
     try:
         async with Engine.open(settings) as engine, serving(engine, settings) as server:
-            stored, engine.changes.author = engine.stored_audit, "root@ops-1"
+            stored = engine.stored_audit
+            engine.changes.author = "root@ops-1"
             await engine.changes.record("delete topic", topic="orders")
             await until(lambda: found.extend(lines()) or len(found) == 1)
             await engine.changes.record("delete topic", topic="returns")
@@ -227,7 +235,8 @@ async def test_a_change_succeeds_although_a_replica_is_missing(valkey: Any, line
 async def test_a_change_whose_reply_is_lost_has_a_line(
     worker: DirectWorker, lines: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    engine, topic = worker.engine, await worker.topic()
+    engine = worker.engine
+    topic = await worker.topic()
     for group in ("billing", "shipping"):
         await engine.offsets.commit(group, [Commit("orders", 0, 5)])
 
@@ -257,6 +266,9 @@ async def test_a_change_whose_reply_is_lost_has_a_line(
         await worker.send(api, 0, topics=[of_topic(topic.name, [partition(0)])], **fields)
     await worker.send(delete_groups.API, 2, groups_names=["shipping"])
     assert [(line["change"], line.get("error")) for line in lines()] == [
-        ("create topic", "no reply"), ("change configs", "no reply"), ("delete messages", "no reply"),
-        ("delete offsets", "no reply"), ("delete group", "no reply"),
-    ]  # fmt: skip
+        ("create topic", "no reply"),
+        ("change configs", "no reply"),
+        ("delete messages", "no reply"),
+        ("delete offsets", "no reply"),
+        ("delete group", "no reply"),
+    ]

@@ -90,9 +90,14 @@ async def values(worker: DirectWorker) -> dict[str, Any]:
     """An existing topic, a consumer group that reads it, a share group `jobs` and a streams group `counts`."""
     topic = await worker.topic("orders")
     joined = await worker.send(
-        heartbeat.API, 1, group_id="readers", member_id="m", subscribed_topic_names=["orders"],
-        rebalance_timeout_ms=1_000, topic_partitions=[],
-    )  # fmt: skip
+        heartbeat.API,
+        1,
+        group_id="readers",
+        member_id="m",
+        subscribed_topic_names=["orders"],
+        rebalance_timeout_ms=1_000,
+        topic_partitions=[],
+    )
     assert joined.error_code == ErrorCode.NONE
     await worker.engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", 0, topics=("orders",)))
     topology = Topology(0, (Subtopology("0", ("orders",)),))
@@ -297,7 +302,8 @@ async def test_a_fetch_that_waits_loses_its_right(secured: DirectWorker) -> None
     topic = await secured.topic("orders")
     right = an_acl(ResourceType.TOPIC, "orders", Operation.READ)
     await secured.engine.security.change(acls={right: ""})
-    Topic, Partition = fetch.API.request.struct("topics"), fetch.API.request.struct("topics.partitions")
+    Topic = fetch.API.request.struct("topics")
+    Partition = fetch.API.request.struct("topics.partitions")
     wanted = Topic(topic="orders", partitions=[Partition(partition=0, partition_max_bytes=1_000)])
     secured.session = Session("127.0.0.1", "User:alice")
     waiting = asyncio.create_task(secured.send(fetch.API, 4, max_wait_ms=10_000, min_bytes=1, topics=[wanted]))
@@ -317,9 +323,11 @@ async def test_a_client_without_a_right_cannot_repeat_its_requests_at_once(secur
     secured.session = Session("127.0.0.1", "User:alice")
     began_s = time.monotonic()
     for api, version, fields in (
-        (fetch.API, 4, {"min_bytes": 1}), (share_fetch.API, 2, {"group_id": "g", "member_id": "m", "max_records": 9}),
-    ):  # fmt: skip
-        Topic, Partition = api.request.struct("topics"), api.request.struct("topics.partitions")
+        (fetch.API, 4, {"min_bytes": 1}),
+        (share_fetch.API, 2, {"group_id": "g", "member_id": "m", "max_records": 9}),
+    ):
+        Topic = api.request.struct("topics")
+        Partition = api.request.struct("topics.partitions")
         name = {"topic_id": topic.id} if api is share_fetch.API else {"topic": "orders"}
         wanted = [Topic(**name, partitions=[Partition(0)])]
         response = await secured.send(api, version, max_wait_ms=200, max_bytes=1_000, topics=wanted, **fields)
@@ -344,7 +352,8 @@ async def test_a_member_of_a_share_group_loses_its_right_and_its_records(
     await secured.engine.security.change(acls=dict.fromkeys(reads, ""))
     await secured.engine.topics.configs.change_group("g", {"share.auto.offset.reset": "earliest"})
     await secured.engine.groups.share_heartbeat("g", ShareHeartbeat("m", 0, topics=("jobs",)))
-    Topic, Partition = share_fetch.API.request.struct("topics"), share_fetch.API.request.struct("topics.partitions")
+    Topic = share_fetch.API.request.struct("topics")
+    Partition = share_fetch.API.request.struct("topics.partitions")
 
     async def put() -> None:
         await secured.engine.log.append([Append.of(topic, 0, memoryview(a_batch()))], acks=1, timeout_ms=5_000)
@@ -352,9 +361,16 @@ async def test_a_member_of_a_share_group_loses_its_right_and_its_records(
     async def fetched(user: str, epoch: int, max_wait_ms: int) -> Any:
         secured.session = Session("127.0.0.1", f"User:{user}")
         return await secured.send(
-            share_fetch.API, 2, group_id="g", member_id=user, share_session_epoch=epoch, max_wait_ms=max_wait_ms,
-            max_records=9, max_bytes=1_000, topics=[] if epoch else [Topic(topic.id, [Partition(0, [])])],
-        )  # fmt: skip
+            share_fetch.API,
+            2,
+            group_id="g",
+            member_id=user,
+            share_session_epoch=epoch,
+            max_wait_ms=max_wait_ms,
+            max_records=9,
+            max_bytes=1_000,
+            topics=[] if epoch else [Topic(topic.id, [Partition(0, [])])],
+        )
 
     await put()
     assert len(only(await fetched("alice", 0, 10_000), "responses", "partitions").acquired_records) == 1
@@ -384,7 +400,8 @@ async def test_a_member_that_waits_loses_its_right_and_leaves_the_group(
     right = an_acl(ResourceType.GROUP, "group", Operation.READ)
     await secured.engine.security.change(acls={right: ""})
     secured.session = Session("127.0.0.1", "User:alice")
-    other, alice = await joined(worker), Membership(secured, "group")
+    other = await joined(worker)
+    alice = Membership(secured, "group")
     waiting = asyncio.create_task(alice.join())
     await other.receives(ErrorCode.REBALANCE_IN_PROGRESS)
     if request_name == "SyncGroup":
@@ -470,9 +487,12 @@ async def test_questions_about_operations_and_lists_are_not_in_the_audit_log(
     await secured.engine.security.change(acls={an_acl(ResourceType.TOPIC, "orders", Operation.DESCRIBE): ""})
     secured.session = Session("127.0.0.1", "User:alice")
     described = await secured.send(
-        metadata.API, 10, topics=None, include_topic_authorized_operations=True,
+        metadata.API,
+        10,
+        topics=None,
+        include_topic_authorized_operations=True,
         include_cluster_authorized_operations=True,
-    )  # fmt: skip
+    )
     assert described.cluster_authorized_operations == 0
     assert only(described, "topics").topic_authorized_operations == 1 << Operation.DESCRIBE
     await secured.send(list_groups.API, 4)
@@ -517,10 +537,18 @@ def test_super_users_are_names_or_principals() -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "AlterConfigs", "ConsumerGroupDescribe", "DeleteGroups", "DescribeGroups", "DescribeTopicPartitions",
-        "DescribeTransactions", "ElectLeaders", "FindCoordinator", "IncrementalAlterConfigs", "ShareGroupDescribe",
+        "AlterConfigs",
+        "ConsumerGroupDescribe",
+        "DeleteGroups",
+        "DescribeGroups",
+        "DescribeTopicPartitions",
+        "DescribeTransactions",
+        "ElectLeaders",
+        "FindCoordinator",
+        "IncrementalAlterConfigs",
+        "ShareGroupDescribe",
     ],
-)  # fmt: skip
+)
 async def test_others_continue_during_a_request_with_many_denied_names(
     name: str, secured: DirectWorker, values: dict[str, Any]
 ) -> None:

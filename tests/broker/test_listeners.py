@@ -53,11 +53,14 @@ def test_listeners_replace_the_address_that_the_image_sets(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     "settings",
     [
-        {"host": "0.0.0.0"}, {"host": ""}, {"host": "10.0.0.1"}, {"listeners": "a=ssl://kafka.example.com:1"},
+        {"host": "0.0.0.0"},
+        {"host": ""},
+        {"host": "10.0.0.1"},
+        {"listeners": "a=ssl://kafka.example.com:1"},
         {"listeners": "a=ssl://[::]:1,client_auth=requested"},
         {"listeners": "a=plaintext://127.0.0.1:1 b=plaintext://h:2"},
     ],
-)  # fmt: skip
+)
 def test_other_machines_need_a_login_unless_the_settings_allow_them(settings: dict[str, Any]) -> None:
     with pytest.raises(SettingsError, match=r"sasl_ssl://HOST:PORT\), or set allow_anonymous = true"):
         listeners_of(Settings(**settings))
@@ -67,9 +70,13 @@ def test_other_machines_need_a_login_unless_the_settings_allow_them(settings: di
 @pytest.mark.parametrize(
     "settings",
     [
-        {}, {"host": "localhost"}, {"host": "127.1.2.3"}, {"host": "::1"},
-        {"listeners": "a=sasl_plaintext://h:1"}, {"listeners": "a=ssl://h:1,client_auth=required"},
+        {},
+        {"host": "localhost"},
+        {"host": "127.1.2.3"},
+        {"host": "::1"},
+        {"listeners": "a=sasl_plaintext://h:1"},
+        {"listeners": "a=ssl://h:1,client_auth=required"},
     ],
-)  # fmt: skip
+)
 def test_other_listeners_need_no_permission(settings: dict[str, Any]) -> None:
     assert listeners_of(Settings(**settings))

@@ -176,10 +176,19 @@ async def test_request_time_is_the_time_of_the_event_loop(worker: DirectWorker) 
     await worker.topic()
     await limit(worker, request_percentage=50)
     waited = await worker.send(
-        fetch.API, 12, max_wait_ms=700, min_bytes=1,
-        topics=[fetch.API.request.struct("topics")(topic="orders", partitions=[
-            fetch.API.request.struct("topics.partitions")(0, fetch_offset=0, partition_max_bytes=1_000)])],
-    )  # fmt: skip
+        fetch.API,
+        12,
+        max_wait_ms=700,
+        min_bytes=1,
+        topics=[
+            fetch.API.request.struct("topics")(
+                topic="orders",
+                partitions=[
+                    fetch.API.request.struct("topics.partitions")(0, fetch_offset=0, partition_max_bytes=1_000)
+                ],
+            )
+        ],
+    )
     assert waited.throttle_time_ms == 0, "waiting is free"
     await limit(worker, request_percentage=0.001)
     pauses = [(await worker.send(metadata.API, 9, topics=None)).throttle_time_ms for _ in range(3)]

@@ -20,18 +20,32 @@ from tests.support.worker import DirectWorker
 
 CHANGING = {Operation.CREATE, Operation.DELETE, Operation.ALTER, Operation.ALTER_CONFIGS, Operation.CLUSTER_ACTION}
 CHANGE_NOTHING = {
-    "AddPartitionsToTxn", "AlterPartitionReassignments", "AlterReplicaLogDirs", "ElectLeaders", "UpdateFeatures",
-}  # fmt: skip
+    "AddPartitionsToTxn",
+    "AlterPartitionReassignments",
+    "AlterReplicaLogDirs",
+    "ElectLeaders",
+    "UpdateFeatures",
+}
 CONFIG = {"name": "retention.ms", "value": "5", "config_operation": 0}
 CONFIGS = {"resources": [{"resource_type": 2, "resource_name": "orders", "configs": [CONFIG]}], "validate_only": False}
 ACL = {
-    "resource_type": 2, "resource_name": "orders", "resource_pattern_type": 3, "principal": "User:bob", "host": "*",
-    "operation": 3, "permission_type": 3,
-}  # fmt: skip
+    "resource_type": 2,
+    "resource_name": "orders",
+    "resource_pattern_type": 3,
+    "principal": "User:bob",
+    "host": "*",
+    "operation": 3,
+    "permission_type": 3,
+}
 ACL_FILTER = {
-    "resource_type_filter": 2, "resource_name_filter": "orders", "pattern_type_filter": 3, "principal_filter": None,
-    "host_filter": None, "operation": 3, "permission_type": 3,
-}  # fmt: skip
+    "resource_type_filter": 2,
+    "resource_name_filter": "orders",
+    "pattern_type_filter": 3,
+    "principal_filter": None,
+    "host_filter": None,
+    "operation": 3,
+    "permission_type": 3,
+}
 QUOTA = {
     "entity": [{"entity_type": "user", "entity_name": "bob"}],
     "ops": [{"key": "producer_byte_rate", "value": 5.0, "remove": False}],
@@ -55,7 +69,8 @@ class Alice:
 
     def __init__(self, worker: DirectWorker, caplog: pytest.LogCaptureFixture) -> None:
         settings = worker.settings.model_copy(update={"acls": True, "super_users": ("User:alice",)})
-        self.worker, self._caplog = DirectWorker(worker.engine, settings), caplog
+        self.worker = DirectWorker(worker.engine, settings)
+        self._caplog = caplog
         self._apis = {api.name: api for api in APIS.values()}
         self.logged: set[str] = set()
         self.worker.session = Session("10.0.0.7", "User:alice", "external")
@@ -107,14 +122,18 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     assert "set quota to 5" in await alice("AlterClientQuotas", entries=[QUOTA], validate_only=False)
     assert "set password bob" in await alice("AlterUserScramCredentials", deletions=[], upsertions=[PASSWORD])
 
-    shop, orders = TransactionalProducer(engine), engine.topics.get("orders")
+    shop = TransactionalProducer(engine)
+    orders = engine.topics.get("orders")
     assert orders
     await shop.begin()
     await shop.write(orders)
     marker = {
-        "producer_id": shop.producer.id, "producer_epoch": shop.producer.epoch, "transaction_result": False,
-        "topics": [{"name": "orders", "partition_indexes": [0]}], "coordinator_epoch": 0,
-    }  # fmt: skip
+        "producer_id": shop.producer.id,
+        "producer_epoch": shop.producer.epoch,
+        "transaction_result": False,
+        "topics": [{"name": "orders", "partition_indexes": [0]}],
+        "coordinator_epoch": 0,
+    }
     assert await alice("WriteTxnMarkers", markers=[marker]) == f"abort transaction {shop.producer.id} orders:0"
     number = (await shop.state()).number
     assert await alice("AbortTransaction", transactional_id="shop", transaction=number) == "abort transaction shop"

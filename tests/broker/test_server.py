@@ -200,7 +200,10 @@ async def test_the_lag_of_the_event_loop_is_measured(stage: Stage) -> None:
 
 
 async def test_a_worker_answers_only_after_it_has_registered() -> None:
-    engine, port, waiting, stored = cast("Any", RawEngine()), free_port(), asyncio.Event(), asyncio.Event()
+    engine = cast("Any", RawEngine())
+    port = free_port()
+    waiting = asyncio.Event()
+    stored = asyncio.Event()
 
     async def register(*_: Any) -> None:
         waiting.set()

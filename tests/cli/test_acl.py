@@ -55,7 +55,8 @@ def test_the_error_for_a_missing_right_contains_the_command_that_adds_it(right: 
     name = {ResourceType.CLUSTER: CLUSTER_NAME, ResourceType.TOPIC: "orders"}.get(right.resource_type, "it's mine, too")
     message = right.missing("User:CN=a b,O=Acme", name)
     added = add(*shlex.split(message.partition("redbroker acl add ")[2]))
-    kind, operation = right.resource_type.name, right.operation.name
+    kind = right.resource_type.name
+    operation = right.operation.name
     assert added == {f"ALLOW User:CN=a b,O=Acme {operation} {kind} LITERAL {name} *"}
 
 

@@ -108,9 +108,12 @@ def test_a_copy_is_added_promoted_and_removed(quorum: Quorum) -> None:
         assert new.address.encode() not in old.command("HGET", "rb-copies", "required")
     cluster(quorum, "copies-min", "2")
     assert noted(old) == [
-        f"add copy 0 {new.address}", f"select master 0 {new.address}", f"select master 0 {old.address}",
-        f"remove copy 0 {new.address}", "set copies-min 2",
-    ]  # fmt: skip
+        f"add copy 0 {new.address}",
+        f"select master 0 {new.address}",
+        f"select master 0 {old.address}",
+        f"remove copy 0 {new.address}",
+        "set copies-min 2",
+    ]
     assert not [each for each in quorum.state().events if f"{old.address} does not respond" in each.text]
     assert not [voter for voter in quorum.voters if "does not reach this process" in voter.log()]
 
@@ -203,7 +206,8 @@ def test_a_voter_in_place_of_a_redis_server_is_named(quorum: Quorum) -> None:
 
 def test_a_copy_that_is_not_in_sync_becomes_the_master_only_on_request() -> None:
     with a_quorum(copies=2, voters=1, copies_min=1) as quorum:
-        master, (replica,) = quorum.master(), quorum.replicas()
+        master = quorum.master()
+        (replica,) = quorum.replicas()
         assert master.commands(("SET", "old", "1"), ("WAIT", 1, 5_000))[-1] == 1
         replica.kill()
         wait_until(lambda: len(quorum.state().shards[0].in_sync) == 1)

@@ -81,10 +81,17 @@ def test_reading_stops_after_a_count_or_before_a_position() -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        "numbers --key", "--key numbers", "numbers --key -p 0", "--key -p 0 numbers", "numbers -p 0 --key",
-        "numbers --key --grep=7", "numbers --key -p0", "numbers --key -kn100", "numbers --key -ostart",
+        "numbers --key",
+        "--key numbers",
+        "numbers --key -p 0",
+        "--key -p 0 numbers",
+        "numbers -p 0 --key",
+        "numbers --key --grep=7",
+        "numbers --key -p0",
+        "numbers --key -kn100",
+        "numbers --key -ostart",
     ],
-)  # fmt: skip
+)
 def test_a_key_option_without_a_value_prints_the_keys(words: str) -> None:
     assert "NULL\t7" in command("consume", *words.split()).lines
     assert "Usage: " in command("consume", "numbers", "--key", "--help").out
@@ -143,7 +150,8 @@ async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
         topic = await engine.topics.create("numbers", 2)
         batch = build_batch([Record(0, 1_000, b"k", b"v")])
         await engine.log.append([Append.of(topic, 1, batch)], acks=1, timeout_ms=1_000)
-        read, rejections = engine.log.read, 2
+        read = engine.log.read
+        rejections = 2
 
         async def rejected(reads: Any, **how: Any) -> list[Any]:
             nonlocal rejections
@@ -160,7 +168,8 @@ async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
         assert await reader.more() == await reader.more() == []
         [(partition, record)] = await reader.more()
         assert (partition, record.value) == (1, b"v")
-        rejections, began_s = 1_000, time.monotonic()
+        rejections = 1_000
+        began_s = time.monotonic()
         with pytest.raises(KafkaError, match="Redis is silent"):
             while True:
                 await reader.more()

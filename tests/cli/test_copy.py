@@ -36,7 +36,8 @@ def test_records_and_configs_are_the_same_in_another_storage(storage: Server, re
     assert "at most 20,000 records" in command("topic", "copy", "orders", "new", "--dry-run").out
     result = command("topic", "copy", "orders", "new", "--to-storage", redis7.unix_url, "--format", "json")
     assert result.json == {"topic": "orders", "copy": "new", "partitions": 3, "records": 20_000}
-    before, after = records("orders"), records("new", *there)
+    before = records("orders")
+    after = records("new", *there)
     assert len(after) == 20_000
     assert [each | {"topic": "new"} for each in before] == after
     old, new = (as_json("topic", "describe", *words) for words in (["orders"], ["new", *there]))
@@ -70,7 +71,8 @@ def test_only_committed_records_are_printed_and_copied(storage: Server) -> None:
     async def fill() -> None:
         async with engine_on(storage) as engine:
             topic = await engine.topics.create("orders", 1)
-            producer, other = TransactionalProducer(engine), TransactionalProducer(engine, "other")
+            producer = TransactionalProducer(engine)
+            other = TransactionalProducer(engine, "other")
             await producer.begin()
             await other.begin()
             for value, commit in ((b"tea", True), (b"aborted", False), (b"milk", True)):
@@ -119,7 +121,8 @@ async def test_a_batch_without_a_reply_is_stored_once_and_in_order(
 ) -> None:
     async with engine_on(valkey) as engine:
         topic = await engine.topics.create("orders", 1)
-        append, calls = engine.log.append, 0
+        append = engine.log.append
+        calls = 0
 
         async def unsure(entries: list[Append], **how: Any) -> list[Any]:
             nonlocal calls

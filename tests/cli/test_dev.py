@@ -39,7 +39,8 @@ def test_a_copy_may_be_killed_and_nothing_is_left_at_the_end(tmp_path: Path) -> 
 
     def replies() -> list[bytes]:
         """What the servers and voters reply to a program that does not know the password."""
-        found, ports = [], orjson.loads((folder / "cluster.json").read_bytes())
+        found = []
+        ports = orjson.loads((folder / "cluster.json").read_bytes())
         for port in (*ports["copies"], *ports["voters"]):
             with socket.create_connection(("127.0.0.1", port)) as client:
                 client.sendall(b"*1\r\n$4\r\nPING\r\n")

@@ -194,7 +194,8 @@ def test_letters_in_a_transaction_are_found(bury: Any, storage: Server) -> None:
 
     async def fill() -> None:
         async with Connection(storage.unix_url) as connection:
-            log, topic = connection.engine.log, connection.engine.topics.get("dead")
+            log = connection.engine.log
+            topic = connection.engine.topics.get("dead")
             assert topic
             [found] = await log.read([Read(topic, 0, 0, 1)], max_bytes=1)
             assert isinstance(found, ReadResult)
@@ -214,7 +215,8 @@ def test_letters_in_a_transaction_are_found(bury: Any, storage: Server) -> None:
 
 def test_a_killed_process_repeats_at_most_one_portion(bury: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     bury(250)
-    save, saved = senders.save_resent, 0
+    save = senders.save_resent
+    saved = 0
 
     async def killed(*args: Any) -> None:
         nonlocal saved

@@ -217,7 +217,8 @@ def test_a_group_is_moved_by_a_number_of_records(storage: Server, by: str, offse
 
 def test_retry_topics_are_only_moved_if_they_are_named(storage: Server) -> None:
     """Otherwise a retried record would be handled once more per retry topic."""
-    retry, other = "orders.app.retry-1", "orders.other.retry-1"
+    retry = "orders.app.retry-1"
+    other = "orders.other.retry-1"
     command("topic", "create", retry, other, "-p", "1")
     at(storage, lambda worker: worker.engine.offsets.commit("app", [Commit(n, 0, 0) for n in ("orders", retry, other)]))
     moved = command("group", "seek", "app", "--to", "end", "--yes", "--format", "json")
@@ -310,10 +311,18 @@ def test_watch_refreshes_until_ctrl_c(storage: Server) -> None:
 def snapshot(**changed: Any) -> dict[str, Any]:
     row = {"topic": "t", "partition": 0, "member": "a"}
     return {
-        "group": "app", "type": "classic", "state": "Stable", "epoch": 1, "protocol": "range", "coordinator": "h:1",
-        "lag": 1_500, "lag_s": 3_725.0, "partitions": [row], "members": [{"member": "a", "host": "h", "partitions": 1}],
+        "group": "app",
+        "type": "classic",
+        "state": "Stable",
+        "epoch": 1,
+        "protocol": "range",
+        "coordinator": "h:1",
+        "lag": 1_500,
+        "lag_s": 3_725.0,
+        "partitions": [row],
+        "members": [{"member": "a", "host": "h", "partitions": 1}],
         **changed,
-    }  # fmt: skip
+    }
 
 
 def test_changes_between_two_snapshots_are_listed() -> None:
@@ -324,8 +333,12 @@ def test_changes_between_two_snapshots_are_listed() -> None:
     assert changes(None, snapshot()) == []
     assert changes(snapshot(), snapshot()) == []
     assert changes(snapshot(), later) == [
-        "b joined from x", "a left", "coordinator h:1 -> h:2", "Stable 1 -> Stable 2", "1 partition moved",
-    ]  # fmt: skip
+        "b joined from x",
+        "a left",
+        "coordinator h:1 -> h:2",
+        "Stable 1 -> Stable 2",
+        "1 partition moved",
+    ]
 
 
 def test_the_headline_shows_the_lag() -> None:

@@ -29,27 +29,70 @@ BUFFER = {"type": "Buffer", "data": [118]}
 @pytest.mark.parametrize(
     "exported",
     [
-        {"topic": "t", "partition": 1, "offset": 7, "tstype": "create", "ts": NOON, "broker": 0,
-         "headers": ["ab", "1", "ab", None], "key": "k", "payload": "v"},
-        {"topic": "t", "partition": 1, "offset": 7, "ts": NOON, "headers": {"ab": ["1", None]}, "key": "k",
-         "payload": "v"},
-        {"topic": "t", "key": "k", "value": "v", "headers": [{"key": "ab", "value": "1"}, {"key": "ab"}],
-         "timestamp": "2026-01-31T12:00:00.000Z", "partition": 1, "offset": 7},
-        {"Value": "v", "Offset": 7, "Key": "k", "Partition": 1, "Headers": [["ab", "1"], ["ab", None]],
-         "Timestamp": "2026-01-31T13:00:00+01:00"},
-        {"partition": 1, "timestamp": str(NOON), "offset": "7", "key": "k", "value": BUFFER,
-         "headers": [["ab", {"type": "Buffer", "data": [49]}], ["ab", None]]},
+        {
+            "topic": "t",
+            "partition": 1,
+            "offset": 7,
+            "tstype": "create",
+            "ts": NOON,
+            "broker": 0,
+            "headers": ["ab", "1", "ab", None],
+            "key": "k",
+            "payload": "v",
+        },
+        {
+            "topic": "t",
+            "partition": 1,
+            "offset": 7,
+            "ts": NOON,
+            "headers": {"ab": ["1", None]},
+            "key": "k",
+            "payload": "v",
+        },
+        {
+            "topic": "t",
+            "key": "k",
+            "value": "v",
+            "headers": [{"key": "ab", "value": "1"}, {"key": "ab"}],
+            "timestamp": "2026-01-31T12:00:00.000Z",
+            "partition": 1,
+            "offset": 7,
+        },
+        {
+            "Value": "v",
+            "Offset": 7,
+            "Key": "k",
+            "Partition": 1,
+            "Headers": [["ab", "1"], ["ab", None]],
+            "Timestamp": "2026-01-31T13:00:00+01:00",
+        },
+        {
+            "partition": 1,
+            "timestamp": str(NOON),
+            "offset": "7",
+            "key": "k",
+            "value": BUFFER,
+            "headers": [["ab", {"type": "Buffer", "data": [49]}], ["ab", None]],
+        },
     ],
-)  # fmt: skip
+)
 def test_exports_of_other_tools(exported: dict[str, Any]) -> None:
     assert read(exported) == (1, Record(0, NOON, b"k", b"v", [("ab", b"1"), ("ab", None)]))
 
 
 @pytest.mark.parametrize(
     ("given", "timestamp"),
-    [(NOON, NOON), (NOON // 1000, NOON), (NOON / 1000 + 0.25, NOON + 250), (NOON * 1000, NOON), (5, 5), (5.0, 5),
-     (None, NO_TIMESTAMP), (-1, NO_TIMESTAMP)],
-)  # fmt: skip
+    [
+        (NOON, NOON),
+        (NOON // 1000, NOON),
+        (NOON / 1000 + 0.25, NOON + 250),
+        (NOON * 1000, NOON),
+        (5, 5),
+        (5.0, 5),
+        (None, NO_TIMESTAMP),
+        (-1, NO_TIMESTAMP),
+    ],
+)
 def test_timestamps_in_other_units(given: Any, timestamp: int) -> None:
     assert read({"value": 1, "timestamp": given})[1].timestamp == timestamp
 

@@ -47,8 +47,10 @@ def storage(storage: Server) -> Server:
 def test_every_group_and_topic_has_a_row(storage: Server) -> None:
     rows = as_json("lag")
     assert [(row["group"], row["topic"], row["lag"]) for row in rows] == [
-        ("stats", "orders", 13), ("stats", "visits", 11), ("billing[eu]", "orders", 0),
-    ]  # fmt: skip
+        ("stats", "orders", 13),
+        ("stats", "visits", 11),
+        ("billing[eu]", "orders", 0),
+    ]
     assert 3_600 <= rows[0]["lag_s"] < 3_700
     assert rows[2] == {
         "group": "billing[eu]",

@@ -15,7 +15,8 @@ from tests.support.worker_process import WorkerProcess
 
 
 def test_it_follows_until_ctrl_c_and_finishes_later(valkey: Server, redis7: Server, tmp_path: Path) -> None:
-    there, here = ("--storage", redis7.unix_url), ("--storage", valkey.unix_url)
+    there = ("--storage", redis7.unix_url)
+    here = ("--storage", valkey.unix_url)
     command("topic", "create", "orders", "-p", "2", *there)
     lines = tmp_path / "lines"
     lines.write_text("".join(f"{number}\n" for number in range(1_000)))
@@ -63,7 +64,8 @@ def test_wrong_input_is_explained_in_one_line(
 
 
 def test_a_group_can_return_to_kafka(valkey: Server, redis7: Server, tmp_path: Path) -> None:
-    there, here = ("--storage", redis7.unix_url), ("--storage", valkey.unix_url)
+    there = ("--storage", redis7.unix_url)
+    here = ("--storage", valkey.unix_url)
     lines = tmp_path / "lines"
     lines.write_text("".join(f"{number}\n" for number in range(100)))
     for topic in ("orders", "other"):

@@ -86,9 +86,12 @@ def test_texts_are_utf_8_in_every_locale(monkeypatch: pytest.MonkeyPatch) -> Non
         monkeypatch.setenv(name, value)
     for words in (("produce", "orders", "-k", "é"), ("consume", "orders", "--key", "Zoë", "-f", "%s ñ")):
         done = subprocess.run(
-            [*REDBROKER, *(word.encode() for word in words)], input="Zoëé1\n".encode(),
-            capture_output=True, check=True, timeout=30,
-        )  # fmt: skip
+            [*REDBROKER, *(word.encode() for word in words)],
+            input="Zoëé1\n".encode(),
+            capture_output=True,
+            check=True,
+            timeout=30,
+        )
     assert done.stdout.decode() == "1 ñ"
 
 
@@ -163,7 +166,8 @@ def test_a_new_topic_is_reported_once(tmp_path: Path) -> None:
 
 
 def test_records_that_retention_deletes_soon_cause_one_warning(tmp_path: Path) -> None:
-    old, new = '{"value": "a", "timestamp": "2013-01-01T10:00:00Z"}\n', '{"value": "b"}\n'
+    old = '{"value": "a", "timestamp": "2013-01-01T10:00:00Z"}\n'
+    new = '{"value": "b"}\n'
     (file := tmp_path / "lines").write_text(old + new + old)
     result = command("produce", "flights", "--json", "--file", str(file))
     assert result.err.count("flights keeps records for 7 d 0 h, and some are from 2013-01-01") == 1

@@ -20,7 +20,9 @@ WAIT_S = 20
 @contextlib.contextmanager
 def running(app: RedBroker, *jobs: str, **later: Any) -> Iterator[None]:
     """Run an app in a thread, because commands need the main thread. It sends jobs to its queue first."""
-    loop, stop, started = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
+    loop = asyncio.new_event_loop()
+    stop = asyncio.Event()
+    started = threading.Event()
 
     async def whole() -> None:
         async with app:

@@ -92,7 +92,8 @@ class OnceItWaits:
     """Does something when the worker prints that it waits for its storage; keeps that line."""
 
     def __init__(self, act: Callable[[], object]) -> None:
-        self.act, self.line = act, ""
+        self.act = act
+        self.line = ""
 
     def __call__(self, line: str) -> None:
         if "Waiting up to" in line and not self.line:

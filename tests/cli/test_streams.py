@@ -45,8 +45,11 @@ def test_an_application_is_shown_and_reset(storage: Server) -> None:
     assert as_json("streams", "list") == [{"application": "shop", "members": 0, "tasks": 4, "lag": 0, "stores": 1}]
     seen = as_json("streams", "describe", "shop")
     assert [(row["subtopology"], row["partition"], row["lag"]) for row in seen["tasks"]] == [
-        ("orders", 0, 0), ("orders", 1, 0), ("shop-repartition-1", 0, 0), ("shop-repartition-1", 1, 0),
-    ]  # fmt: skip
+        ("orders", 0, 0),
+        ("orders", 1, 0),
+        ("shop-repartition-1", 0, 0),
+        ("shop-repartition-1", 1, 0),
+    ]
     assert not any(row["owner"] for row in seen["tasks"])
     assert {row["subtopology"] for row in seen["tasks"] if row["stream_time"]} == {"orders", "shop-repartition-1"}
     [store] = seen["stores"]
@@ -85,8 +88,10 @@ def test_an_application_is_shown_and_reset(storage: Server) -> None:
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_reset_reads_tables_from_their_start(storage: Server, is_known: bool) -> None:
     async def joined(rows: list[tuple[str, str]]) -> list[str]:
-        app, found = RedBroker(storage.unix_url, application_id="shop"), []
-        users, cities = app.table("users", partitions=1), app.global_table("cities", partitions=1)
+        app = RedBroker(storage.unix_url, application_id="shop")
+        found = []
+        users = app.table("users", partitions=1)
+        cities = app.global_table("cities", partitions=1)
         app.stream("orders", partitions=1).join(users, lambda order, _: order).join(
             cities, lambda order, _: order
         ).peek(found.append)

@@ -23,7 +23,8 @@ def producer(storage: Server) -> TransactionalProducer:
     async def prepare() -> TransactionalProducer:
         async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
             topic = await engine.topics.create("orders", 2)
-            idle, producer = TransactionalProducer(engine, "idle"), TransactionalProducer(engine, "shop")
+            idle = TransactionalProducer(engine, "idle")
+            producer = TransactionalProducer(engine, "shop")
             await idle.begin()
             await idle.write(topic, 1)
             await idle.end()
@@ -38,8 +39,11 @@ def producer(storage: Server) -> TransactionalProducer:
 def test_open_transactions_are_listed_first(producer: TransactionalProducer) -> None:
     first, second = as_json("transaction", "list")
     assert (first["transactional_id"], first["state"], first["topics"], first["groups"]) == (
-        "shop", "Ongoing", ["orders"], ["billing"],
-    )  # fmt: skip
+        "shop",
+        "Ongoing",
+        ["orders"],
+        ["billing"],
+    )
     assert 0 <= first["open_s"] < 60 == first["timeout_s"]
     assert (second["transactional_id"], second["state"], second["open_s"]) == ("idle", "CompleteCommit", None)
     assert len(as_json("transaction", "list", "--state", "ongoing")) == 1

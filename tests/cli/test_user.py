@@ -114,9 +114,12 @@ def typed(password: str) -> tuple[bytes, int]:
     """Create the user alice with a password from a terminal. Returns what the terminal shows, and the exit code."""
     terminal, its_end = pty.openpty()
     process = subprocess.Popen(
-        [*REDBROKER, "user", "create", "alice"], stdin=its_end, stdout=its_end, stderr=its_end,
+        [*REDBROKER, "user", "create", "alice"],
+        stdin=its_end,
+        stdout=its_end,
+        stderr=its_end,
         start_new_session=True,
-    )  # fmt: skip
+    )
     os.close(its_end)
     shown = b""
     try:

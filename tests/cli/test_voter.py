@@ -31,9 +31,17 @@ class SecureCopy(Server):
     def __init__(self, *options: str, authority: Authority, binary: str | None) -> None:
         super().__init__(binary=binary, password="of-an-administrator")
         server = authority.issue("redis", "127.0.0.1")
-        tls = {"port": "0", "tls-port": str(self.port), "tls-replication": "yes", "tls-auth-clients": "no",
-               "tls-cert-file": str(server.cert), "tls-key-file": str(server.key),
-               "tls-ca-cert-file": str(authority.ca), "masteruser": "replica", "masterauth": PASSWORD}  # fmt: skip
+        tls = {
+            "port": "0",
+            "tls-port": str(self.port),
+            "tls-replication": "yes",
+            "tls-auth-clients": "no",
+            "tls-cert-file": str(server.cert),
+            "tls-key-file": str(server.key),
+            "tls-ca-cert-file": str(authority.ca),
+            "masteruser": "replica",
+            "masterauth": PASSWORD,
+        }
         users = [f"replica on >{PASSWORD} +psync +replconf +ping"]
         for kind in ("voter", "worker"):
             _, _, user, *rules = command("doctor", "--redis-acl", kind).out.split()
@@ -87,7 +95,8 @@ def test_workers_report_the_rights_that_voters_make_necessary(quorum: Quorum, co
         async with Engine.open(as_worker(quorum)) as engine:
             return [finding.sentence for finding in engine.findings]
 
-    master, replica = quorum.master(), quorum.replicas()[0]
+    master = quorum.master()
+    replica = quorum.replicas()[0]
     for server, wrong, right in ((master, "-role", "+role"), (master, "resetkeys ~rb:*", "%R~rb-copies*")):
         server.command("ACL", "SETUSER", "redbroker", *wrong.split())
         with pytest.raises(StorageError, match=f"lacks rights on {server.address}: {re.escape(right)}"):

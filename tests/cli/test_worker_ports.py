@@ -13,7 +13,9 @@ from redbroker.settings.config import Settings, SettingsError
 
 
 def test_each_worker_has_the_next_ports_and_addresses_of_all_listeners() -> None:
-    inside, outside, http = 20_100, 20_200, 20_300
+    inside = 20_100
+    outside = 20_200
+    http = 20_300
     listeners = (
         f"inside=plaintext://[::1]:{inside}",
         f"outside=ssl://127.0.0.1:{outside},advertise=kafka.example.com:9094,client_auth=required",

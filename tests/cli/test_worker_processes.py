@@ -45,7 +45,8 @@ def test_clients_use_all_workers_while_one_is_killed(tmp_path: Path) -> None:
     command = three_workers(tmp_path, "--port", "0", "--http-port", "0")
     try:
         parts = dict(re.findall(r"  (kafka|http) ((?:127\.0\.0\.1:\d+(?:, )?){3})", command.ready_line))
-        addresses, http = parts["kafka"].split(", "), parts["http"].split(", ")
+        addresses = parts["kafka"].split(", ")
+        http = parts["http"].split(", ")
         assert "(3 workers, " in command.ready_line
         create_topic(addresses[0], "orders", 12)
         assert set(leaders(addresses[1], "orders").values()) == set(addresses)

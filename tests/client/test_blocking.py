@@ -84,7 +84,8 @@ def test_send_nowait_blocks_while_buffer_bytes_are_in_use(valkey: Server) -> Non
     with Producer(valkey.unix_url, buffer_bytes=1_000_000) as producer:
         producer.send("t", b"v")
         valkey.command("CLIENT", "PAUSE", 300, "WRITE")
-        futures, most = [], 0
+        futures = []
+        most = 0
         for _ in range(30):
             futures.append(producer.send_nowait("t", bytes(300_000)))
             most = max(most, sum(not future.done() for future in futures))
@@ -173,7 +174,9 @@ def test_after_an_error_in_the_block_the_last_record_is_read_again(valkey: Serve
 def test_close_from_another_thread_ends_a_waiting_read(valkey: Server, call: str) -> None:
     send_numbers(valkey, 1)
     consumer = reader(valkey, group_id="g").open()
-    waiting, seen, errors = threading.Event(), [], []
+    waiting = threading.Event()
+    seen = []
+    errors = []
 
     def read() -> None:
         try:

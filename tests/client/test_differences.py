@@ -60,11 +60,16 @@ HOUR_THAT_REPEATS = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin
 @pytest.mark.parametrize(
     ("sent", "read"),
     [
-        (1, 1.0), ({"a": [1]}, {"a": [1]}), (math.nan, math.nan), ([Point(1)], [Point(1.0)]), (Plain(1), Plain(1)),
-        (Array(), Array()), (account(7, local=1), account(8)),
+        (1, 1.0),
+        ({"a": [1]}, {"a": [1]}),
+        (math.nan, math.nan),
+        ([Point(1)], [Point(1.0)]),
+        (Plain(1), Plain(1)),
+        (Array(), Array()),
+        (account(7, local=1), account(8)),
         (HOUR_THAT_REPEATS, HOUR_THAT_REPEATS.replace(tzinfo=timezone(timedelta(hours=2)))),
     ],
-)  # fmt: skip
+)
 def test_values_with_the_same_data_do_not_differ(sent: Any, read: Any) -> None:
     assert difference(sent, read) is None
 
@@ -79,14 +84,16 @@ def test_values_with_the_same_data_do_not_differ(sent: Any, read: Any) -> None:
         ([Point(1)], [Point(2)], "0.x is of type int and would be read as another value"),
         (Plain(1), Plain(2), "x is of type int and would be read as another value"),
         (
-            account(0, password="x"), account(0, password="*"),
+            account(0, password="x"),
+            account(0, password="*"),
             "password is of type SecretStr and would be read as another value",
         ),
         (
-            HOUR_THAT_REPEATS, HOUR_THAT_REPEATS.replace(tzinfo=UTC),
+            HOUR_THAT_REPEATS,
+            HOUR_THAT_REPEATS.replace(tzinfo=UTC),
             "it is of type datetime and would be read as another value",
         ),
     ],
-)  # fmt: skip
+)
 def test_a_difference_names_the_part_but_not_its_value(sent: Any, read: Any, message: str) -> None:
     assert difference(sent, read) == message

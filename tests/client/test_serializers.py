@@ -117,20 +117,48 @@ WEI = 64855325985663894930836489220226401318767699022689309206020046035013068781
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
-        (bytes, b"\xff"), (str, "é"), (dict, {"a": [1, None]}), (list, [1]), (Any, 1.5), (int, 7),
-        (Order, Order(1, ["tea"])), (Refund, Refund(order=1)), (list[int], [1, 2]),
-        (Parcel, Parcel(3, "é")), (dict, {"wei": WEI, "less": [-WEI]}), (int, WEI), (Parcel, Parcel(WEI)),
-        (list[Parcel], [Parcel(3)]), (Parcel | int, Parcel(3)), (dict[str, Parcel], {"a": Parcel(3, "b")}),
-        (Visit, Visit(userId=7, perDay={date(2026, 1, 2): 1.5})), (Uneven, Uneven(out=1, read=2, packed="[3]")),
-        (Row, {"at": datetime(2026, 1, 2, 3, 4, 5, 678)}), (Place, Place(1, 2)), (Colour, Colour.RED),
-        (Colour, Colour.NONE), (set[int], {1, 2}), (tuple[int, str], (1, "a")), (Order | Refund, Refund(order=1)),
+        (bytes, b"\xff"),
+        (str, "é"),
+        (dict, {"a": [1, None]}),
+        (list, [1]),
+        (Any, 1.5),
+        (int, 7),
+        (Order, Order(1, ["tea"])),
+        (Refund, Refund(order=1)),
+        (list[int], [1, 2]),
+        (Parcel, Parcel(3, "é")),
+        (dict, {"wei": WEI, "less": [-WEI]}),
+        (int, WEI),
+        (Parcel, Parcel(WEI)),
+        (list[Parcel], [Parcel(3)]),
+        (Parcel | int, Parcel(3)),
+        (dict[str, Parcel], {"a": Parcel(3, "b")}),
+        (Visit, Visit(userId=7, perDay={date(2026, 1, 2): 1.5})),
+        (Uneven, Uneven(out=1, read=2, packed="[3]")),
+        (Row, {"at": datetime(2026, 1, 2, 3, 4, 5, 678)}),
+        (Place, Place(1, 2)),
+        (Colour, Colour.RED),
+        (Colour, Colour.NONE),
+        (set[int], {1, 2}),
+        (tuple[int, str], (1, "a")),
+        (Order | Refund, Refund(order=1)),
         (
             Reading,
-            Reading(1.5, datetime(2026, 1, 2, tzinfo=UTC), {"a", "b"}, b"raw", (1, "b"), Colour.NONE, "c",
-                    Decimal("1.10"), UUID(int=7), {"wei": WEI}),
+            Reading(
+                1.5,
+                datetime(2026, 1, 2, tzinfo=UTC),
+                {"a", "b"},
+                b"raw",
+                (1, "b"),
+                Colour.NONE,
+                "c",
+                Decimal("1.10"),
+                UUID(int=7),
+                {"wei": WEI},
+            ),
         ),
     ],
-)  # fmt: skip
+)
 def test_a_value_is_decoded_to_an_equal_one(kind: Any, value: Any) -> None:
     encode, decode = serializer_for(kind)
     data = encode(value)
@@ -196,10 +224,24 @@ RECORDS = {
 } | {
     kind: st.from_type(kind)
     for kind in (
-        int, float, str, bytes, bool, Decimal, Row, Place, Colour, Order, Refund, list[float], set[int],
-        tuple[str, float], dict[int, bytes], int | str | None,
+        int,
+        float,
+        str,
+        bytes,
+        bool,
+        Decimal,
+        Row,
+        Place,
+        Colour,
+        Order,
+        Refund,
+        list[float],
+        set[int],
+        tuple[str, float],
+        dict[int, bytes],
+        int | str | None,
     )
-}  # fmt: skip
+}
 
 
 @given(st.data())

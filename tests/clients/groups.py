@@ -66,7 +66,10 @@ class Scene:
     """A topic and a group with its members."""
 
     def __init__(self, cluster: Cluster, client: str, topic: str, **config: Any) -> None:
-        self.cluster, self.client, self.topic, self.config = cluster, client, topic, config
+        self.cluster = cluster
+        self.client = client
+        self.topic = topic
+        self.config = config
         self.group = f"group of {topic}"
         self.members: list[Member] = []
         self.load: Load | None = None
@@ -74,10 +77,15 @@ class Scene:
     def join(self, **config: Any) -> Member:
         """Start another member."""
         given = {
-            "bootstrap": self.cluster.bootstrap, "group": self.group, "topic": self.topic,
+            "bootstrap": self.cluster.bootstrap,
+            "group": self.group,
+            "topic": self.topic,
             "storage": self.cluster.storage_url,
-            "session_timeout_ms": SESSION_MS, "heartbeat_ms": HEARTBEAT_MS, **self.config, **config,
-        }  # fmt: skip
+            "session_timeout_ms": SESSION_MS,
+            "heartbeat_ms": HEARTBEAT_MS,
+            **self.config,
+            **config,
+        }
         client = given.pop("client", self.client)
         self.members.append(Member(client, **given))
         return self.members[-1]
@@ -191,12 +199,14 @@ def members_come_and_go(cluster: Cluster, client: str, topic: str, **config: Any
     with a_scene(cluster, client, topic, **config) as scene:
         first = scene.join()
         scene.settled(first)
-        second, third = scene.join(session_timeout_ms=SESSION_MS, will_crash=True), scene.join()
+        second = scene.join(session_timeout_ms=SESSION_MS, will_crash=True)
+        third = scene.join()
         scene.settled(first, second, third)
         third.leave()
         scene.settled(first, second)
         second.kill()
         scene.settled(first)
-        fourth, fifth = scene.join(), scene.join()
+        fourth = scene.join()
+        fifth = scene.join()
         scene.settled(first, fourth, fifth)
         scene.finish(first, fourth, fifth)

@@ -106,7 +106,8 @@ async def test_without_acls_data_can_be_open_but_not_the_cluster(valkey: Server)
     """With `allow_everyone_if_no_acl_found`, a user could give himself all rights, and take over other users."""
     async with login_required(valkey.url, allow_everyone_if_no_acl_found=True, num_partitions=1) as worker:
         await set_password(worker.engine, "bob", PASSWORD)
-        admin, before = AdminClient(as_user(worker, "bob")), dict(worker.engine.security.users)
+        admin = AdminClient(as_user(worker, "bob"))
+        before = dict(worker.engine.security.users)
         with pytest.raises(KafkaException, match="CLUSTER_AUTHORIZATION_FAILED"):
             await allow(worker, "*", AclOperation.ALL, admin="bob")
         stolen = UserScramCredentialUpsertion(
@@ -156,10 +157,14 @@ async def test_a_producer_needs_only_the_right_to_write(worker: Worker, idempote
 async def test_a_consumer_reports_which_right_is_missing(worker: Worker) -> None:
     await worker.engine.topics.create("orders", 1, {})
     options = {
-        "bootstrap_servers": f"127.0.0.1:{worker.port}", "security_protocol": "SASL_PLAINTEXT",
-        "sasl_mechanism": "SCRAM-SHA-256", "sasl_plain_username": "bob", "sasl_plain_password": PASSWORD,
-        "auto_offset_reset": "earliest", "group_id": "billing",
-    }  # fmt: skip
+        "bootstrap_servers": f"127.0.0.1:{worker.port}",
+        "security_protocol": "SASL_PLAINTEXT",
+        "sasl_mechanism": "SCRAM-SHA-256",
+        "sasl_plain_username": "bob",
+        "sasl_plain_password": PASSWORD,
+        "auto_offset_reset": "earliest",
+        "group_id": "billing",
+    }
 
     async def read() -> Any:
         async with AIOKafkaConsumer("orders", **options) as consumer:

@@ -41,7 +41,8 @@ def test_kafka_reassign_partitions(run: Run, topic: str, tmp_path: Path) -> None
     run("TopicCommand", "--create", "--topic", topic, "--partitions", "1")
     brokers = json.loads(run("LogDirsCommand", "--describe", "--topic-list", topic).splitlines()[-1])["brokers"]
     other, leader = sorted(brokers, key=lambda each: len(each["logDirs"][0]["partitions"]))
-    node, directory = leader["broker"], leader["logDirs"][0]["logDir"]
+    node = leader["broker"]
+    directory = leader["logDirs"][0]["logDir"]
 
     assert "Successfully started moving log directory" in reassign(node, directory, "--execute")
     assert reassign(node, directory, "--verify").count("completed") == 2

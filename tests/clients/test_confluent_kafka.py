@@ -27,10 +27,15 @@ def consuming(cluster: Cluster, *wanted: TopicPartition, **config: Any) -> Itera
     """Return a consumer with a manual assignment."""
     consumer = Consumer(
         {
-            "bootstrap.servers": cluster.bootstrap, "group.id": "unused", "enable.auto.commit": False,
-            "enable.partition.eof": True, "auto.offset.reset": "error", "allow.auto.create.topics": True,
-        } | config
-    )  # fmt: skip
+            "bootstrap.servers": cluster.bootstrap,
+            "group.id": "unused",
+            "enable.auto.commit": False,
+            "enable.partition.eof": True,
+            "auto.offset.reset": "error",
+            "allow.auto.create.topics": True,
+        }
+        | config
+    )
     try:
         consumer.assign(list(wanted))
         yield consumer
@@ -55,7 +60,8 @@ def send(producer: Producer, topic: str, messages: Sequence[dict[str, Any]]) -> 
 
 def read_to_end(cluster: Cluster, *wanted: TopicPartition, **config: Any) -> list[Any]:
     """Return every message from the assigned offsets to the end of each partition."""
-    messages, open_partitions = [], {one.partition for one in wanted}
+    messages = []
+    open_partitions = {one.partition for one in wanted}
     deadline = time.monotonic() + 30
     with consuming(cluster, *wanted, **config) as consumer:
         while open_partitions:
@@ -85,7 +91,7 @@ def test_keys_headers_null_values_and_large_records_are_read_back_with_every_cod
         {"key": b"tombstone", "value": None},
         {"key": b"", "value": b""},
         {"key": b"large", "value": bytes(range(256)) * 3600},
-    ]  # fmt: skip
+    ]
     send(producer_of(cluster, **{"compression.type": codec}), topic, [{**one, "partition": 0} for one in sent])
     received = read_to_end(cluster, *all_partitions(topic))  # the others are empty
     assert [(one.key(), one.value()) for one in received] == [(one["key"], one["value"]) for one in sent]
@@ -173,7 +179,9 @@ def test_a_record_above_max_message_bytes_does_not_affect_the_next_one(cluster: 
 
 def test_a_consumer_with_a_small_receive_limit_reads_all_partitions(cluster: Cluster, topic: str) -> None:
     """librdkafka disconnects if a response exceeds receive.message.max.bytes."""
-    topic, count = f"{topic}-wide", 8  # each worker leads several partitions
+    # each worker leads several partitions
+    topic = f"{topic}-wide"
+    count = 8
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
     admin.create_topics([NewTopic(topic, count)])[topic].result(10)
     sent = [{"value": bytes(900_000), "partition": number % count} for number in range(2 * count)]

@@ -43,7 +43,8 @@ def test_other_members_keep_their_partitions_and_rebalance_fast(consumer_cluster
         scene.settled(first)
         second = scene.join()
         scene.settled(first, second)
-        kept, others = set(first.assigned), set(second.assigned)
+        kept = set(first.assigned)
+        others = set(second.assigned)
         third = scene.join()
         trio = (first, second, third)
         scene.wait(lambda: all(len(each.assigned) == 2 for each in trio), "each member has two partitions")
@@ -65,9 +66,11 @@ def test_a_static_member_that_restarts_in_time_gets_its_partitions_back(consumer
     with a_scene(consumer_cluster, "confluent-kafka", topic, protocol="consumer") as scene:
         longer = ("--group", scene.group, "--set", "consumer.session.timeout.ms=45s")  # a process starts meanwhile
         assert command("config", *longer, "--storage", consumer_cluster.storage_url).code == 0
-        first, second = scene.join(instance="pod-1"), scene.join(instance="pod-2")
+        first = scene.join(instance="pod-1")
+        second = scene.join(instance="pod-2")
         scene.settled(first, second)
-        held, assignments = second.assigned, first.assignments
+        held = second.assigned
+        assignments = first.assignments
         second.leave()
         back = scene.join(instance="pod-2")
         scene.settled(first, back)
@@ -81,7 +84,8 @@ def test_a_running_group_changes_to_the_consumer_protocol_and_back(
     consumer_cluster: Cluster, topic: str, strategy: str
 ) -> None:
     with a_scene(consumer_cluster, "confluent-kafka", topic, strategy=strategy) as scene:
-        old, older = scene.join(), scene.join()
+        old = scene.join()
+        older = scene.join()
         scene.settled(old, older)
         new = scene.join(protocol="consumer")
         scene.settled(old, older, new)

@@ -13,7 +13,8 @@ from tests.support.tools import need
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
 
-PACKAGE, VERSION = "github.com/twmb/franz-go", "v1.22.4"
+PACKAGE = "github.com/twmb/franz-go"
+VERSION = "v1.22.4"
 
 
 @pytest.mark.parametrize("tests", ["TestTxnEtl", "TestShareGroup"])
@@ -23,8 +24,11 @@ def test_consumers_come_and_go_while_they_copy_topics(cluster: Cluster, tmp_path
 
     def go(*words: str) -> str:
         settings = {
-            "KGO_SEEDS": cluster.bootstrap, "KGO_TEST_RF": "1", "KGO_TEST_RECORDS": "20000", "KGO_LOG_LEVEL": "none"
-        }  # fmt: skip
+            "KGO_SEEDS": cluster.bootstrap,
+            "KGO_TEST_RF": "1",
+            "KGO_TEST_RECORDS": "20000",
+            "KGO_LOG_LEVEL": "none",
+        }
         done = subprocess.run(
             ["go", *words], cwd=tmp_path, env=os.environ | settings, capture_output=True, text=True, check=False
         )

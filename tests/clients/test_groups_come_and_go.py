@@ -53,9 +53,11 @@ def test_cooperative_members_keep_their_partitions_during_a_rebalance(cluster: C
 
 def test_no_partition_moves_if_a_static_member_restarts_in_time(cluster: Cluster, topic: str) -> None:
     with a_scene(cluster, "confluent-kafka", topic, session_timeout_ms=45_000) as scene:
-        first, second = scene.join(instance="pod-1"), scene.join(instance="pod-2")
+        first = scene.join(instance="pod-1")
+        second = scene.join(instance="pod-2")
         scene.settled(first, second)
-        held, assignments = second.assigned, first.assignments
+        held = second.assigned
+        assignments = first.assignments
         second.kill()
         back = scene.join(instance="pod-2")
         scene.settled(first, back)

@@ -48,9 +48,12 @@ def by_aiokafka(bootstrap: str, topic: str, group: str | None) -> float:
 def by_kafka_python(bootstrap: str, topic: str, group: str | None) -> float:
     began = time.monotonic()
     consumer = KafkaConsumer(
-        topic, bootstrap_servers=bootstrap.split(","), group_id=group, auto_offset_reset="earliest",
+        topic,
+        bootstrap_servers=bootstrap.split(","),
+        group_id=group,
+        auto_offset_reset="earliest",
         consumer_timeout_ms=20_000,
-    )  # fmt: skip
+    )
     with closing(consumer):
         consumer.partitions_for_topic(topic)  # or it may join without them, and get no partition
         assert next(consumer).value == b"first"

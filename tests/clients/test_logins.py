@@ -83,7 +83,8 @@ async def test_clients_renew_their_logins_under_load(valkey: Any) -> None:
         producer = confluent_kafka.Producer(settings)
         consumer = confluent_kafka.Consumer(settings | {"group.id": "readers"})
         consumer.assign([confluent_kafka.TopicPartition("orders", 0, 0)])
-        sent, received = 0, []
+        sent = 0
+        received = []
         end_s = time.monotonic() + 4.5
         while time.monotonic() < end_s or len(received) < sent:
             if time.monotonic() < end_s:

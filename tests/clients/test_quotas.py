@@ -49,10 +49,14 @@ class Load:
         self.partitions: list[int] = []
         self.sent: list[tuple[float, int]] = []
         self._stopped = False
-        self._producer = Producer({
-            "bootstrap.servers": cluster.bootstrap, "client.id": client_id, "linger.ms": 5,
-            "queue.buffering.max.messages": 20,
-        })  # fmt: skip
+        self._producer = Producer(
+            {
+                "bootstrap.servers": cluster.bootstrap,
+                "client.id": client_id,
+                "linger.ms": 5,
+                "queue.buffering.max.messages": 20,
+            }
+        )
         self._thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:
@@ -108,7 +112,8 @@ def test_the_quota_holds_on_three_workers_and_moves_with_the_load(three: Cluster
             time.sleep(3.5)
             load.partitions = second
             time.sleep(3.5)
-            on_one_worker, while_it_moves = load.share(2.5), load.share(7)
+            on_one_worker = load.share(2.5)
+            while_it_moves = load.share(7)
             if 0.8 < on_one_worker < 1.15 and 0.85 < while_it_moves < 1.1:
                 return
             load.partitions = list(range(12))
@@ -130,10 +135,15 @@ def test_a_consumer_gets_its_quota(three: Cluster) -> None:
 
 def quotas_in_three_seconds(cluster: Cluster) -> float:
     """Consume for 5 s. Return the bytes of the last 3 s, in quotas of a second."""
-    consumer = Consumer({
-        "bootstrap.servers": cluster.bootstrap, "client.id": "limited", "group.id": "g",
-        "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50,
-    })  # fmt: skip
+    consumer = Consumer(
+        {
+            "bootstrap.servers": cluster.bootstrap,
+            "client.id": "limited",
+            "group.id": "g",
+            "auto.offset.reset": "earliest",
+            "fetch.wait.max.ms": 50,
+        }
+    )
     consumer.assign([TopicPartition("load", partition, 0) for partition in range(12)])
     sizes: list[tuple[float, int]] = []
     end_s = time.monotonic() + 5

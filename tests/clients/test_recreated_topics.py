@@ -12,7 +12,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from tests.clients.conftest import Cluster
 from tests.support.servers import wait_until
 
-OLD, NEW = 20, 100
+OLD = 20
+NEW = 100
 """The new log is longer, so that an old position exists in it."""
 
 
@@ -28,7 +29,8 @@ def produce(producer: Producer, topic: str, label: str, count: int) -> set[bytes
 
 def read(consumer: Consumer, wanted: set[bytes]) -> None:
     """Wait until every wanted value was read."""
-    missing, deadline = set(wanted), time.monotonic() + 30
+    missing = set(wanted)
+    deadline = time.monotonic() + 30
     while missing:
         assert time.monotonic() < deadline, f"{len(missing)} records were passed over, as {min(missing)!r}"
         message = consumer.poll(0.2)
@@ -38,7 +40,8 @@ def read(consumer: Consumer, wanted: set[bytes]) -> None:
 
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
 def test_a_running_consumer_reads_all_of_the_new_topic(cluster: Cluster, reset: str) -> None:
-    address, name = {"bootstrap.servers": cluster.bootstrap}, f"again-{uuid.uuid4().hex[:8]}"
+    address = {"bootstrap.servers": cluster.bootstrap}
+    name = f"again-{uuid.uuid4().hex[:8]}"
     admin = AdminClient(address)
     admin.create_topics([NewTopic(name, 1)])[name].result()
     producer = Producer({**address, "linger.ms": 0, "enable.idempotence": True, "message.timeout.ms": 20_000})

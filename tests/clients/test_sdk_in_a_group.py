@@ -11,7 +11,8 @@ from tests.clients.groups import a_scene, members_come_and_go
 from tests.system.test_coordinator import impatient_workers
 
 pytestmark = pytest.mark.system
-CLASSIC, CONSUMER = "classic", "consumer"
+CLASSIC = "classic"
+CONSUMER = "consumer"
 
 
 def also_long(value: str) -> Any:
@@ -31,7 +32,8 @@ def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(
     with a_scene(consumer_cluster, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene:
         theirs = scene.join()
         scene.settled(theirs)
-        ours, killed = scene.join(client="sdk"), scene.join(client="sdk")
+        ours = scene.join(client="sdk")
+        killed = scene.join(client="sdk")
         scene.settled(theirs, ours, killed)
         killed.kill()
         scene.settled(theirs, ours)
@@ -47,7 +49,9 @@ def test_confluent_kafka_members_process_the_records_of_a_killed_app(
     consumer_cluster: Cluster, topic: str, protocol: str
 ) -> None:
     with a_scene(consumer_cluster, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene:
-        theirs, app = scene.join(), scene.join(client="sdk-app", handler_s=0.2)  # so slow that many records are open
+        # so slow that many records are open
+        theirs = scene.join()
+        app = scene.join(client="sdk-app", handler_s=0.2)
         scene.settled(theirs, app)
         scene.wait(lambda: len(app.records) > 50, "the app handles records")
         app.kill()
@@ -67,7 +71,8 @@ def test_a_mixed_group_survives_the_kill_of_a_worker(
         impatient_workers(monkeypatch) as (cluster, workers),
         a_scene(cluster, "confluent-kafka", topic, protocol=protocol, session_timeout_ms=6_000) as scene,
     ):
-        theirs, ours = scene.join(), scene.join(client="sdk")
+        theirs = scene.join()
+        ours = scene.join(client="sdk")
         scene.settled(theirs, ours)
         scene.wait_for_commits()
         workers[0].kill()

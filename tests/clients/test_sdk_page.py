@@ -26,9 +26,16 @@ ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guides" / "sdk.md"
 EXAMPLES = [
     "avro_orders",
-    "enrichment", "hello", "job_queue", "replay", "shop_sessions", "sync_script", "web_service",
-    "word_count", "worker_pool",
-]  # fmt: skip
+    "enrichment",
+    "hello",
+    "job_queue",
+    "replay",
+    "shop_sessions",
+    "sync_script",
+    "web_service",
+    "word_count",
+    "worker_pool",
+]
 
 
 async def run(source: str, place: str, names: dict[str, Any]) -> None:

@@ -48,9 +48,14 @@ def test_a_client_without_further_packages_reads_batches_with_the_default_compre
             producer.send_nowait(topic, b"%02000d" % number, partition=0)
         producer.flush(30)
     member = Member(
-        "kafkajs", node_modules=found, bootstrap=cluster.bootstrap, group=topic, topic=topic,
-        session_timeout_ms=10_000, heartbeat_ms=1_000,
-    )  # fmt: skip
+        "kafkajs",
+        node_modules=found,
+        bootstrap=cluster.bootstrap,
+        group=topic,
+        topic=topic,
+        session_timeout_ms=10_000,
+        heartbeat_ms=1_000,
+    )
     with closing(member):
         end_s = time.monotonic() + 30
         while len(member.records) < RECORDS and member.process.poll() is None and time.monotonic() < end_s:

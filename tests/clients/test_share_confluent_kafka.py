@@ -30,7 +30,8 @@ def group(cluster: Cluster, topic: str) -> str:
     """A group that starts at the first record of the topic."""
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
     admin.create_topics([NewTopic(topic, 1)])[topic].result(10)
-    name, start = f"g-{topic}", "share.auto.offset.reset"
+    name = f"g-{topic}"
+    start = "share.auto.offset.reset"
     change = ConfigEntry(start, "earliest", incremental_operation=AlterConfigOpType.SET)
     resource = ConfigResource(ResourceType.GROUP, name, incremental_configs=[change])
     admin.incremental_alter_configs([resource])[resource].result(10)
@@ -112,7 +113,8 @@ def test_jobs_that_it_cannot_handle_become_dead_letters(
 ) -> None:
     """A member of a job queue of the SDK uses the dead-letter topic of the queue."""
     monkeypatch.setenv("REDBROKER_STORAGE_URL", cluster.storage_url)
-    app, handled = RedBroker(cluster.storage_url), list[str]()
+    app = RedBroker(cluster.storage_url)
+    handled = list[str]()
     jobs = app.queue(topic, value=str, retry=Retry(attempts=2))
 
     @jobs.worker

@@ -252,9 +252,11 @@ def test_transactions(cluster: Cluster, client: ShareClient, topic: str, group: 
 def test_rejected_records_go_to_the_dead_letters(cluster: Cluster, client: ShareClient, topic: str, group: str) -> None:
     dead = Topic(cluster, f"dlq.{topic}", **{"errors.deadletterqueue.group.enable": "true"})
     client.ask(
-        "set", group,
-        f"errors.deadletterqueue.topic.name={dead.name}", "errors.deadletterqueue.copy.record.enable=true",
-    )  # fmt: skip
+        "set",
+        group,
+        f"errors.deadletterqueue.topic.name={dead.name}",
+        "errors.deadletterqueue.copy.record.enable=true",
+    )
     Topic(cluster, topic).send("good", "bad")
     consumer = client.consumer("rejects", group, topic, **EXPLICIT)
     good, bad = consumer.take(2)

@@ -23,14 +23,25 @@ FOLDER = os.environ.get("LIBRDKAFKA_TESTS", "")
 TESTS = {
     **dict.fromkeys(("0170", "0171", "0172", "0174", "0175", "0176", "0177", "0178", "0180", "0181"), ("",)),
     "0173": (
-        "second_consumer", "topic_partition", "produce", "pending_acks", "per_record", "multiple_commit",
-        "async_callback", "partial_batch", "implicit_callback", "safe_api", "side_effects", "change_callback",
-        "reentrancy", "lock_",
+        "second_consumer",
+        "topic_partition",
+        "produce",
+        "pending_acks",
+        "per_record",
+        "multiple_commit",
+        "async_callback",
+        "partial_batch",
+        "implicit_callback",
+        "safe_api",
+        "side_effects",
+        "change_callback",
+        "reentrancy",
+        "lock_",
     ),
     "0179": ("subscribe_unsubscribe", "mixed_acks"),
     "0184": ("",),
     "0185": ("",),
-}  # fmt: skip
+}
 """The parts of each test. An empty name stands for all of them."""
 
 
@@ -43,12 +54,20 @@ def test_share_groups(cluster: Cluster, tmp_path: Path, test: str, part: str) ->
     config = tmp_path / "test.conf"
     config.write_text(f"bootstrap.servers={cluster.bootstrap}\ntest.timeout.multiplier=3\n")
     settings = {
-        "RDKAFKA_TEST_CONF": str(config), "TESTS": test, "TEST_KAFKA_VERSION": "4.4.0",
+        "RDKAFKA_TEST_CONF": str(config),
+        "TESTS": test,
+        "TEST_KAFKA_VERSION": "4.4.0",
         "LD_LIBRARY_PATH": "../src:../src-cpp",
-    } | ({"SUBTESTS": part} if part else {})  # fmt: skip
+    } | ({"SUBTESTS": part} if part else {})
     done = subprocess.run(
-        ["./test-runner", "-p1", "-L"], cwd=FOLDER, env=os.environ | settings, stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT, text=True, errors="replace", check=False,
-    )  # fmt: skip
+        ["./test-runner", "-p1", "-L"],
+        cwd=FOLDER,
+        env=os.environ | settings,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+        check=False,
+    )
     assert done.returncode == 0, done.stdout[-3000:]
     assert ": PASS (" in done.stdout

@@ -40,12 +40,14 @@ from tests.support.tokens import Issuer
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(600)]
 
 WAIT_S = 120
-GROUPS, RESETTER = "org.apache.kafka.tools.streams.StreamsGroupCommand", "org.apache.kafka.tools.StreamsResetter"
+GROUPS = "org.apache.kafka.tools.streams.StreamsGroupCommand"
+RESETTER = "org.apache.kafka.tools.StreamsResetter"
 
 
 def until(read: Callable[[], Any], wanted: object) -> None:
     """Wait until `read` returns a value. Kafka Streams rejects queries while it rebalances."""
-    deadline, found = time.monotonic() + WAIT_S, None
+    deadline = time.monotonic() + WAIT_S
+    found = None
     while time.monotonic() < deadline:
         try:
             if (found := read()) == wanted:
@@ -60,9 +62,13 @@ class Application:
     """Counts the words in `NAME-lines`, which has two partitions. `admin` is the login of everything but instances."""
 
     def __init__(self, java: LineProcess, jars: Path, folder: Path, name: str, admin: Login) -> None:
-        self.name, self.admin = name, AdminClient(librdkafka(admin))
+        self.name = name
+        self.admin = AdminClient(librdkafka(admin))
         self.internal = {f"{name}-counts-changelog", f"{name}-counts-repartition"}
-        self._java, self._jars, self._folder, self._login = java, jars, folder, admin
+        self._java = java
+        self._jars = jars
+        self._folder = folder
+        self._login = admin
         self._running: set[str] = set()
         for future in self.admin.create_topics([NewTopic(f"{name}-lines", 2), NewTopic(f"{name}-counts", 2)]).values():
             future.result(30)
@@ -212,7 +218,8 @@ def test_a_static_member_keeps_its_tasks_when_it_restarts(app: Application) -> N
     app.start("two", "group.instance.id=two")
     app.shares("one", "two")
     until(lambda: bool(epoch()), True)
-    before, tasks = epoch(), app.ask("tasks", "one")
+    before = epoch()
+    tasks = app.ask("tasks", "one")
     app.stop("one")
     app.start("one", "group.instance.id=one")
     until(lambda: app.ask("tasks", "one"), tasks)
@@ -232,7 +239,8 @@ def test_an_application_changes_its_protocol_and_its_topology_and_keeps_offsets_
         app.stop()  # it does not leave the group
         until(lambda: app.admin.describe_consumer_groups([app.name])[app.name].result(30).members, [])
 
-    short, changed = "session.timeout.ms=6000", "reads.its.results=true"
+    short = "session.timeout.ms=6000"
+    changed = "reads.its.results=true"
     run("first", "classic", 2, short)
     app.fails("GroupIdNotFoundException", "early")
     stop_classic()

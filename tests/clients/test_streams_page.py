@@ -40,7 +40,8 @@ def test_the_reference_is_complete() -> None:
 async def test_streams_are_aggregated_together() -> None:
     """What docs/guides/from-kafka.md shows instead of `cogroup`."""
     app = RedBroker(application_id="test")
-    clicks, orders = app.stream("clicks").map(lambda click: [1, 0]), app.stream("orders").map(lambda order: [0, 1])
+    clicks = app.stream("clicks").map(lambda click: [1, 0])
+    orders = app.stream("orders").map(lambda order: [0, 1])
     both = clicks.merge(orders).group_by_key()
     both.aggregate(lambda: [0, 0], lambda one, sums: [sums[0] + one[0], sums[1] + one[1]], store="both")
     async with app.test() as t:

@@ -77,7 +77,8 @@ def test_a_run_replaces_its_row_and_stops_everything(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KAFKA_URI", "of the user")
-    days, before = {datetime.date.today()}, children()
+    days = {datetime.date.today()}
+    before = children()
     assert make_suites(tmp_path, "versions unsteady fails leaves docker") == 0
     rows = [
         f"| tiny | 1.10 | 3 (1 in one of two runs) | 1: needs luck | 2 | {day} |\n"

@@ -23,14 +23,18 @@ ORDERS = TopicPartition("orders", 0)
 @pytest.fixture
 def bootstrap(valkey: Server, tmp_path: Path) -> Iterator[str]:
     with WorkerProcess(
-        valkey.unix_url, tier_url=f"file://{tmp_path}/bucket", tier_object_bytes="20000", tier_upload_ms="1000",
+        valkey.unix_url,
+        tier_url=f"file://{tmp_path}/bucket",
+        tier_object_bytes="20000",
+        tier_upload_ms="1000",
         retention_check_ms="1000",
-    ) as worker:  # fmt: skip
+    ) as worker:
         yield f"127.0.0.1:{worker.wait_ready()}"
 
 
 async def test_records_in_the_bucket_can_be_deleted(valkey: Server, bootstrap: str) -> None:
-    admin, keys = AdminClient({"bootstrap.servers": bootstrap}), PartitionKeys("rb", Name("orders", 0))
+    admin = AdminClient({"bootstrap.servers": bootstrap})
+    keys = PartitionKeys("rb", Name("orders", 0))
     admin.create_topics([NewTopic("orders", 1, config=TIERED)])["orders"].result(WAIT_S)
     producer = Producer({"bootstrap.servers": bootstrap, "batch.size": 5_000, "linger.ms": 5})
     for number in range(200):

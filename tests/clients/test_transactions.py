@@ -24,9 +24,12 @@ from tests.support.worker_process import WorkerProcess
 PARTITIONS = 3
 FAST = ("confluent-kafka", "aiokafka", "kafka-python")
 FENCED = {
-    "confluent-kafka": "_FENCED", "aiokafka": "ProducerFenced", "kafka-python": "ProducerFencedError",
-    "kafkajs": "INVALID_PRODUCER_EPOCH", "java": "ProducerFencedException",
-}  # fmt: skip
+    "confluent-kafka": "_FENCED",
+    "aiokafka": "ProducerFenced",
+    "kafka-python": "ProducerFencedError",
+    "kafkajs": "INVALID_PRODUCER_EPOCH",
+    "java": "ProducerFencedException",
+}
 
 Connect = Callable[..., TransactionalClient]
 
@@ -133,7 +136,8 @@ def test_the_client_reports_that_its_transaction_was_aborted(
 def test_a_transaction_commits_although_one_of_its_topics_was_deleted(
     cluster: Cluster, connect: Connect, topic: str
 ) -> None:
-    source, target = f"{topic}-source", f"{topic}-target"
+    source = f"{topic}-source"
+    target = f"{topic}-target"
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
     with connect(topic) as worker:
         end(worker, source)
@@ -151,7 +155,8 @@ def test_a_transaction_commits_although_one_of_its_topics_was_deleted(
 
 def test_transactions_follow_each_other_without_a_pause(topic: str) -> None:
     """Kafka's clients send a request again after 20 to 100 ms if the markers of the last transaction are missing."""
-    count, port = 50, free_port()
+    count = 50
+    port = free_port()
     with Server() as storage, WorkerProcess(storage.unix_url, http_port=str(port)) as worker:
         bootstrap = f"127.0.0.1:{worker.wait_ready()}"
         for client in FAST:

@@ -53,9 +53,11 @@ def test_kafka_streams_counts_each_word_once_although_it_is_killed(
     cluster: Cluster, jars: Path, topic: str, tmp_path: Path
 ) -> None:
     """`exactly_once_v2`: each word produces one result, and the results of a word are 1, 2, 3, …"""
-    lines, log = 300, tmp_path / "log"
+    lines = 300
+    log = tmp_path / "log"
     create(cluster, f"{topic}-lines", f"{topic}-counts")
-    producer, reader = Producer({"bootstrap.servers": cluster.bootstrap}), Reader(cluster, f"{topic}-counts")
+    producer = Producer({"bootstrap.servers": cluster.bootstrap})
+    reader = Reader(cluster, f"{topic}-counts")
     source = str(Path(apache_kafka.__file__).with_name("WordCount.java"))
     words = (source, cluster.bootstrap, topic, str(tmp_path / "state"))
 
@@ -79,14 +81,17 @@ def test_copied_records_arrive_once_although_copiers_and_a_worker_are_killed(
     jars: Path, topic: str, tmp_path: Path
 ) -> None:
     """Two members of a group copy a topic in transactions, and abort a third of them."""
-    count, log = 2_000, tmp_path / "log"
+    count = 2_000
+    log = tmp_path / "log"
     with Server() as storage:
         workers = [WorkerProcess(storage.unix_url) for _ in range(3)]
         try:
             cluster = Cluster(storage.unix_url, tuple(worker.wait_ready() for worker in workers))
-            source, target = f"{topic}-source", f"{topic}-target"
+            source = f"{topic}-source"
+            target = f"{topic}-target"
             create(cluster, source, target)
-            producer, reader = Producer({"bootstrap.servers": cluster.bootstrap}), Reader(cluster, target)
+            producer = Producer({"bootstrap.servers": cluster.bootstrap})
+            reader = Reader(cluster, target)
             for number in range(count):
                 producer.produce(source, str(number), partition=number % PARTITIONS)
             assert producer.flush(30) == 0

@@ -100,9 +100,12 @@ def test_a_request_that_changes_nothing_is_no_change_in_the_audit_log(
 ) -> None:
     site.run(lambda connection: connection.engine.topics.create("orders.dlq", 1))
     for path, status in {
-        "/topics/orders.dlq/delete/": 307, "/workers/forget": 303, "/group/delete?name=g": 303,
-        "/dead-letters/orders.dlq/resend": 200, "/topics": 400,
-    }.items():  # fmt: skip
+        "/topics/orders.dlq/delete/": 307,
+        "/workers/forget": 303,
+        "/group/delete?name=g": 303,
+        "/dead-letters/orders.dlq/resend": 200,
+        "/topics": 400,
+    }.items():
         assert site.post(path, name="orders.dlq", address="w:1", ends="0:0").status_code == status, path
     assert audit_lines(caplog) == []
 

@@ -24,7 +24,8 @@ def test_each_line_leads_from_an_operation_to_its_readers_and_through_no_other(d
     assert sorted(int(step.name) for step in rows) == list(range(len(parents)))
     above: dict[int, int] = {}  # the operation at the upper end of each line
     for step in rows:
-        taken, passing = {each.lane for each in step.parents}, {each.lane for each in step.passing}
+        taken = {each.lane for each in step.parents}
+        passing = {each.lane for each in step.passing}
         assert {above[lane] for lane in taken} == parents[int(step.name)]
         assert taken | passing == above.keys(), "no line ends without a reader"
         assert step.lane not in passing

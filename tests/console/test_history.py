@@ -68,7 +68,8 @@ async def test_while_redis_is_silent_there_is_a_gap() -> None:
 
 async def test_an_expensive_sample_delays_the_next_one(valkey: Server) -> None:
     async with Connection(valkey.url) as connection:
-        clock, cpu = ManualClock(), iter(range(100))
+        clock = ManualClock()
+        cpu = iter(range(100))
         seen = History(connection.engine, clock.now_s, lambda: next(cpu))  # each sample takes a second
         await seen.refresh()
         for after_s, samples in ((1, 1), (48, 1), (2, 2)):
@@ -116,7 +117,9 @@ def test_after_a_test_has_stored_something_no_page_shows_a_sample_that_began_bef
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a sample can have the new lag and the old topics."""
-    has_topics, is_filled, read_lags = threading.Event(), threading.Event(), History._read_lags
+    has_topics = threading.Event()
+    is_filled = threading.Event()
+    read_lags = History._read_lags
 
     async def read_late(self: History) -> object:
         has_topics.set()

@@ -31,10 +31,17 @@ HOSTILE = (
 )
 GROUP = HOSTILE.replace("\0", "")
 VALUES = (
-    HOSTILE.encode(), orjson.dumps({HOSTILE: [HOSTILE, None, 1e300]}), b"[" * 200_000, b'{"a":' * 50_000,
-    b'"' + b"x" * 900_000 + b'"', orjson.dumps(list(range(100_000))), b"\xff\xfe\x80" * 1_000, bytes(range(256)), b"",
+    HOSTILE.encode(),
+    orjson.dumps({HOSTILE: [HOSTILE, None, 1e300]}),
+    b"[" * 200_000,
+    b'{"a":' * 50_000,
+    b'"' + b"x" * 900_000 + b'"',
+    orjson.dumps(list(range(100_000))),
+    b"\xff\xfe\x80" * 1_000,
+    bytes(range(256)),
+    b"",
     None,
-)  # fmt: skip
+)
 
 
 async def fill(connection: Connection) -> None:
@@ -63,7 +70,8 @@ async def fill(connection: Connection) -> None:
 
 async def fill_queue(connection: Connection) -> None:
     """Jobs in each state, a function and a schedule."""
-    app, name = RedBroker(connection), GROUP[:150]
+    app = RedBroker(connection)
+    name = GROUP[:150]
     mails = app.queue("mails", value=str, retry=Retry(backoff_s=300))
     async with app.sending():
         for value in VALUES:
@@ -72,7 +80,8 @@ async def fill_queue(connection: Connection) -> None:
         await mails.send(HOSTILE, unique=HOSTILE, delay="1h")
         await mails.send(HOSTILE, unique=name, every="1h")
     engine = connection.engine
-    share, limits = engine.shares.of(engine.topics.all()["mails"], 0, "mails"), ShareLimits(lock_ms=600_000)
+    share = engine.shares.of(engine.topics.all()["mails"], 0, "mails")
+    limits = ShareLimits(lock_ms=600_000)
     await engine.groups.share_heartbeat("mails", ShareHeartbeat("m", 0, topics=("mails",), client_id=name))
     await share.acquire("m", limits, end=4, most=4, begin=0)
     await share.acknowledge("m", limits, [Acknowledgement("release", 0, 1, 600_000)])

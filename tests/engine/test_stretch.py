@@ -71,7 +71,8 @@ async def test_the_lists_are_read_less_often(settings: Settings, monkeypatch: py
 
 
 async def test_the_masters_are_read_less_often_only_in_a_redis_cluster(settings: Settings) -> None:
-    single, cluster = Mock(cluster=False), Mock(cluster=True)
+    single = Mock(cluster=False)
+    cluster = Mock(cluster=True)
     counts = [
         ReplicaCounts(each, MetaKeys("rb"), settings.model_copy(update={"replicas": 0}), Mock())
         for each in (single, cluster)

@@ -40,7 +40,8 @@ def test_its_own_tests_pass_without_redis(tmp_path: Path) -> None:
 
 
 def test_the_worker_runs_the_job_of_a_view_and_a_request_does_not_hang_with_redis(tmp_path: Path) -> None:
-    log, pipes = tmp_path / "log", {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    log = tmp_path / "log"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with Server() as redis, manage(tmp_path, redis.url, "shell", "-v0", "-c", BUYER, **pipes) as web:
 
         def buy(address: str) -> float:

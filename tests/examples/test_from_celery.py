@@ -54,7 +54,8 @@ class Shop:
     """The new service."""
 
     def __init__(self) -> None:
-        self.app, self.ran = RedBroker(), []
+        self.app = RedBroker()
+        self.ran = []
 
         @self.app.queue("mails").function
         def welcome(address: str, since: datetime | None = None, credit: Decimal | None = None) -> None:
@@ -144,9 +145,13 @@ def test_the_code_of_the_command_says_whether_jobs_stay(valkey: Server, celery: 
     celery.send_task(TASK, ["ann"], {"language": "de"})
     celery.send_task("shop.tasks.unknown")
     done = subprocess.run(
-        [sys.executable, "-m", "examples.from_celery", valkey.url], cwd=ROOT, capture_output=True, text=True,
-        env={**os.environ, "REDBROKER_STORAGE_URL": valkey.url}, timeout=60,
-    )  # fmt: skip
+        [sys.executable, "-m", "examples.from_celery", valkey.url],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        env={**os.environ, "REDBROKER_STORAGE_URL": valkey.url},
+        timeout=60,
+    )
     assert (done.returncode, done.stdout) == (1, f"1 moved: {TASK}\n1 stays: FUNCTIONS has no shop.tasks.unknown\n")
     assert valkey.command("LLEN", "celery") == 1
 

@@ -7,6 +7,7 @@ from tests.support.servers import Server
 
 
 async def test_hello_is_stored(valkey: Server) -> None:
-    first, second = await hello(valkey.unix_url), await hello(valkey.unix_url)
+    first = await hello(valkey.unix_url)
+    second = await hello(valkey.unix_url)
     assert (first.topic, first.offset) == ("greetings", 0)
     assert second[:3] == (first.topic, first.partition, 1)

@@ -12,7 +12,8 @@ from tests.support.servers import Server, wait_until
 
 def test_the_deployment_serves_probes_and_metrics(valkey: Server, tmp_path: Path) -> None:
     namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml"), hosts={"valkey:6379": valkey.address})
-    names, ports = ("redbroker", "redbroker-app", "redbroker-app-http"), [{"name": "http", "port": 80}]
+    names = ("redbroker", "redbroker-app", "redbroker-app-http")
+    ports = [{"name": "http", "port": 80}]
     namespace.links = service_links([{"metadata": {"name": name}, "spec": {"ports": ports}} for name in names])
     pod = namespace.pods["billing-0"]
     pod.start()

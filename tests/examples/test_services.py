@@ -15,7 +15,8 @@ LINES = ("http://", "Order 1 is paid.", "Thank you for order 1.", "Order 3 is de
 
 
 def test_orders_are_billed_and_confirmed(tmp_path: Path) -> None:
-    log, command = tmp_path / "log", [sys.executable, "-m", "examples.services"]
+    log = tmp_path / "log"
+    command = [sys.executable, "-m", "examples.services"]
     with log.open("w") as file, subprocess.Popen(command, cwd=ROOT, stdout=file, stderr=file) as example:
         try:
             wait_until(lambda: example.poll() is not None or all(each in log.read_text() for each in LINES), 90)

@@ -10,9 +10,11 @@ from examples.shop import app, order
 
 async def test_orders_of_unknown_countries_become_dead_letters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shop, "BREAK_S", 0)
-    good, bad = order(1), order(2)
+    good = order(1)
+    bad = order(2)
     good.articles = {"tea": 2}
-    good.country, bad.country = "DE", "XX"
+    good.country = "DE"
+    bad.country = "XX"
     async with app.test() as t:
         await t.send("orders", good, key=good.customer)
         await t.send("orders", bad, key=bad.customer)

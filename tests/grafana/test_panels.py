@@ -233,21 +233,31 @@ SILENT = [
     ("RedisMemoryHigh", [*FULL, CACHE]),
     ("RedisEvicts", ['redbroker_redis_evicted_keys_total{node="a"} 0+9x60', CACHE]),
     # a failover, or an upgrade of Redis
-    ("TierNotOwned", ['redbroker_tier_owner{instance="a"} 1x5 0x5 1x50',
-                      'redbroker_tier_pauses{instance="a"} 0x5 1x5 0x50']),
+    (
+        "TierNotOwned",
+        ['redbroker_tier_owner{instance="a"} 1x5 0x5 1x50', 'redbroker_tier_pauses{instance="a"} 0x5 1x5 0x50'],
+    ),
     ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7x5 8x5 9x5 10x50']),
-    ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7x5 8x5 9x5 10x5 11x50',
-                            *FOUR_COPIES]),
+    ("MastersChangeOften", ['redbroker_quorum_elections_total{shard="0"} 7x5 8x5 9x5 10x5 11x50', *FOUR_COPIES]),
     ("ReplicasTooSlow", ['redbroker_replication_waits_short_total{instance="a"} 0x5 20 30x50']),
-    ("RequestErrors", ['redbroker_requests_total{error="NONE"} 0+100x60',
-                       'redbroker_requests_total{error="REQUEST_TIMED_OUT"} 0x5 50 80x50']),
+    (
+        "RequestErrors",
+        [
+            'redbroker_requests_total{error="NONE"} 0+100x60',
+            'redbroker_requests_total{error="REQUEST_TIMED_OUT"} 0x5 50 80x50',
+        ],
+    ),
     ("CompactionFails", ['redbroker_janitor_compactions_failed_total{instance="a"} 0x5 9x50']),
     ("TierErrors", ['redbroker_tier_errors_total{instance="a", what="copy"} 0x5 9 12x50']),
     ("RedisRestartsOften", ['redbroker_redis_restarts_total{node="a"} 0x5 1x50']),
-    ("RedisMemoryFullSoon", ['redbroker_redis_memory_max_bytes{node="a"} 100x60',
-                             'redbroker_redis_memory_used_bytes{node="a"} 1 20 40x60']),
-    ("RedisDown", ['redbroker_redis_node_up{node="a"} 0x60',
-                   'redbroker_redis_rejects_writes{node="a", reason="loading"} 1x60']),
+    (
+        "RedisMemoryFullSoon",
+        ['redbroker_redis_memory_max_bytes{node="a"} 100x60', 'redbroker_redis_memory_used_bytes{node="a"} 1 20 40x60'],
+    ),
+    (
+        "RedisDown",
+        ['redbroker_redis_node_up{node="a"} 0x60', 'redbroker_redis_rejects_writes{node="a", reason="loading"} 1x60'],
+    ),
     # another leader, or an upgrade of workers
     ("DeadLettersArrive", [UP, f'{LETTERS}, instance="a"}} 9x8 stale', f'{LETTERS}, instance="b"}} _x10 9x50']),
     ("WorkersMissing", [UP, 'up{job="redbroker", instance="b"} 1x9 0 1x50']),
@@ -256,11 +266,17 @@ SILENT = [
     ("DeadLettersArrive", ['up{job="redbroker", instance="a"} 1x9 _x9 1x50', f"{LETTERS}}} 9x9 _x10 9x50"]),
     ("AppBuriesRecords", [UP, 'redbroker_client_records_dead_total{topic="t", group="g"} 9x60']),
     # fewer workers
-    ("WorkersMissing", [UP, 'up{job="redbroker", instance="b"} 1x8 stale',
-                        'redbroker_workers{instance="a"} 2x9 1x50',
-                        'redbroker_workers_missing{instance="a"} 0x60']),
+    (
+        "WorkersMissing",
+        [
+            UP,
+            'up{job="redbroker", instance="b"} 1x8 stale',
+            'redbroker_workers{instance="a"} 2x9 1x50',
+            'redbroker_workers_missing{instance="a"} 0x60',
+        ],
+    ),
     ("CertificateExpires", [*EXPIRED, 'up{job="redbroker", instance="a"} 1x20 _x200']),
-]  # fmt: skip
+]
 
 
 @pytest.mark.needs("prometheus", "promtool")
@@ -285,11 +301,14 @@ def check_alerts(folder: Path, cases: list[tuple[str, list[str], dict[int, bool]
             "interval": "1m",
             "input_series": [{"series": name + "}", "values": values} for name, values in split],
             "promql_expr_test": [
-                {"expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}})', "eval_time": f"{at}m",
-                 "exp_samples": [{"value": 1}] if expected else []}
+                {
+                    "expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}})',
+                    "eval_time": f"{at}m",
+                    "exp_samples": [{"value": 1}] if expected else [],
+                }
                 for at, expected in fires.items()
             ],
-        }  # fmt: skip
+        }
         files.append(folder / f"{number}-{alert}.yml")
         files[-1].write_text(json.dumps({"rule_files": [f"{alert}.yml"], "evaluation_interval": "1m", "tests": [test]}))
     done = subprocess.run(["promtool", "test", "rules", *files], capture_output=True, text=True)

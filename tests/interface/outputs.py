@@ -227,7 +227,8 @@ def _spans() -> Iterator[str]:
 def _audit_log() -> Iterator[list[str]]:
     """The lines of the audit log."""
     lines: list[str] = []
-    handler, log = logging.Handler(), logging.getLogger("redbroker.audit")
+    handler = logging.Handler()
+    log = logging.getLogger("redbroker.audit")
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
     log.addHandler(handler)
     yield lines

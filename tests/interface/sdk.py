@@ -20,9 +20,18 @@ FUNCTIONS = {"processing": "redbroker.client.tracing"}
 PACKAGES = ("redbroker.app", "redbroker.client", "redbroker.streams", "redbroker.base.types", "redbroker.base.errors")
 """Classes from here are listed if a listed function returns them."""
 PROTOCOLS = {
-    "__aenter__", "__aiter__", "__anext__", "__await__", "__call__", "__contains__", "__enter__", "__getitem__",
-    "__iter__", "__len__", "__next__",
-}  # fmt: skip
+    "__aenter__",
+    "__aiter__",
+    "__anext__",
+    "__await__",
+    "__call__",
+    "__contains__",
+    "__enter__",
+    "__getitem__",
+    "__iter__",
+    "__len__",
+    "__next__",
+}
 INTERNAL = {
     "Admin": "async_class cancels_calls config",
     "AppTest": "app",

@@ -71,7 +71,8 @@ def _accepted(annotation: Any, field: Any) -> str:
 
 
 def _parts(annotation: Any) -> Iterator[str]:
-    origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    inner = typing.get_args(annotation)
     if origin is typing.Literal:
         yield from map(str, inner)
     elif origin in (typing.Union, types.UnionType):

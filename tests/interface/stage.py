@@ -109,7 +109,8 @@ def _app(url: str) -> RedBroker:
 
 def _is_busy(app: RedBroker) -> bool:
     health = app.health()
-    [orders], [mails] = health["subscriptions"], health["queues"]
+    [orders] = health["subscriptions"]
+    [mails] = health["queues"]
     return bool(orders["dead"] and mails["dead"] and mails["running"] and health["streams"]["commits"])
 
 

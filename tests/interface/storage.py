@@ -20,10 +20,16 @@ def storage() -> Iterator[str]:
     """All lines."""
     task = keys.TaskKeys("rb", "APPLICATION", "PART", 0)
     holders = (
-        keys.MetaKeys("rb"), keys.SecurityKeys("rb"), keys.PartitionKeys("rb", PARTITION), task,
-        keys.ShareKeys("rb", PARTITION, "GROUP"), keys.GroupKeys("rb", "GROUP"), keys.GroupKeys("rb", "7"),
-        keys.TransactionKeys("rb", "ID"), keys.ResultKeys("rb", "JOB"),
-    )  # fmt: skip
+        keys.MetaKeys("rb"),
+        keys.SecurityKeys("rb"),
+        keys.PartitionKeys("rb", PARTITION),
+        task,
+        keys.ShareKeys("rb", PARTITION, "GROUP"),
+        keys.GroupKeys("rb", "GROUP"),
+        keys.GroupKeys("rb", "7"),
+        keys.TransactionKeys("rb", "ID"),
+        keys.ResultKeys("rb", "JOB"),
+    )
     names = [getattr(holder, name) for holder in holders for name in holder.__slots__]
     names += task.store("STORE"), task.window("STORE", 0), task.references("STORE", b"KEY"), task.timers("STORE")
     names += task.clock_timers("STORE"), keys.answers_channel("rb", "PROCESS"), keys.copies_key(), keys.copies_key(0)

@@ -14,7 +14,10 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 UNFINISHED = ("waiting", "running", "retrying", "delayed")
-ATTEMPTS, PAUSE_S, RETRIED, CONCURRENCY = 2, 3.5, ConnectionError, 2
+ATTEMPTS = 2
+PAUSE_S = 3.5
+RETRIED = ConnectionError
+CONCURRENCY = 2
 
 
 @dataclass(eq=False)
@@ -112,13 +115,15 @@ class Model:
             job.state = "failed"
             self.dead.append(job)
         elif job.state == "running":
-            job.state, job.due = "retrying", self.now + PAUSE_S
+            job.state = "retrying"
+            job.due = self.now + PAUSE_S
 
     def stop(self) -> None:
         """The jobs go back at once, and that is no attempt."""
         for job in self.having("running"):
             job.state, job.attempts = "retrying" if job.attempts > 1 else "waiting", job.attempts - 1
-        self.has_worker, self.running = False, []
+        self.has_worker = False
+        self.running = []
 
     # --- operators -----------------------------------------------------------------------------------------------
 
@@ -140,7 +145,11 @@ class Model:
         """A letter stays if an unfinished job has its text."""
         for job in list(self.dead):
             if not self.holder(job):
-                job.state, job.due, job.attempts, job.began, job.error = "waiting", self.now, 0, 0, None
+                job.state = "waiting"
+                job.due = self.now
+                job.attempts = 0
+                job.began = 0
+                job.error = None
                 self.dead.remove(job)
 
     def empty(self, priorities: Collection[str], *, with_running: bool = True) -> int:
@@ -153,4 +162,6 @@ class Model:
 
     def delete(self) -> None:
         self.empty(("high", "normal", "low"))
-        self.dead, self.schedules, self.is_paused = [], {}, False
+        self.dead = []
+        self.schedules = {}
+        self.is_paused = False

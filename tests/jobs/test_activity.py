@@ -30,7 +30,8 @@ def service(url: str):
 
 
 async def test_the_attempts_of_all_processes_add_up_for_an_hour(valkey: Server) -> None:
-    (first, nap), (second, _) = service(valkey.url), service(valkey.url)
+    first, nap = service(valkey.url)
+    second, _ = service(valkey.url)
     async with first:
         engine = first.connection.engine
         async with second:
@@ -40,9 +41,13 @@ async def test_the_attempts_of_all_processes_add_up_for_an_hour(valkey: Server) 
         await asyncio.sleep(5)
         [row] = await functions_of(engine, "work")
         assert row == {
-            "function": "nap", "succeeded": 54, "failed": 6, "per_minute": pytest.approx(29, abs=2),
-            "mean_s": pytest.approx(63 / 60, abs=0.01), "longest_s": pytest.approx(4, abs=0.01),
-        }  # fmt: skip
+            "function": "nap",
+            "succeeded": 54,
+            "failed": 6,
+            "per_minute": pytest.approx(29, abs=2),
+            "mean_s": pytest.approx(63 / 60, abs=0.01),
+            "longest_s": pytest.approx(4, abs=0.01),
+        }
     async with first.sending():
         await asyncio.sleep(700)
         assert await functions_of(first.connection.engine, "work") == [row | {"per_minute": 0}]
@@ -52,7 +57,8 @@ async def test_the_attempts_of_all_processes_add_up_for_an_hour(valkey: Server) 
 
 
 async def test_the_metrics_of_a_process_by_function() -> None:
-    app, registry = RedBroker(), CollectorRegistry()
+    app = RedBroker()
+    registry = CollectorRegistry()
 
     @app.queue("work", retry=Retry(attempts=2, backoff_s=1)).function
     async def export(rows: int) -> None:

@@ -31,7 +31,8 @@ class Mails:
     """A queue that runs one job at a time. A job fails, or takes as many seconds as it says."""
 
     def __init__(self, url: str) -> None:
-        self.app, self.ran = RedBroker(url), list[str]()
+        self.app = RedBroker(url)
+        self.ran = list[str]()
         self.queue = self.app.queue("mails", value=str, priorities=True, retry=Retry(attempts=2, backoff_s=10))
         self.send = self.queue.send
 
@@ -84,7 +85,8 @@ async def test_a_dead_letter_that_is_sent_again_is_the_same_job(mails: Mails, un
 async def test_a_job_that_fails_before_its_redrive_ends_keeps_its_error(
     mails: Mails, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sent, reopen = await mails.send("fails", result=True), Results.reopen
+    sent = await mails.send("fails", result=True)
+    reopen = Results.reopen
     await asyncio.sleep(11)
 
     async def late(*args: Any, **more: Any) -> None:
@@ -117,7 +119,8 @@ async def test_a_job_that_is_due_keeps_its_age_if_it_should_run_now(mails: Mails
 
 
 async def test_a_job_that_is_deleted_while_it_runs_is_not_counted_but_has_its_result(mails: Mails) -> None:
-    sent, engine = await mails.send("3", result=True), mails.app.connection.engine
+    sent = await mails.send("3", result=True)
+    engine = mails.app.connection.engine
     await asyncio.sleep(1)
     await engine.log.trim([(engine.topics.all()["mails"], 0, 1)])
     assert await sent.result(10) == "3"
@@ -130,7 +133,8 @@ async def test_a_job_that_is_deleted_while_it_runs_is_not_counted_but_has_its_re
 
 
 async def test_a_job_that_was_deleted_cannot_be_cancelled(mails: Mails) -> None:
-    sent, engine = await mails.send("fails", unique="a", result=True), mails.app.connection.engine
+    sent = await mails.send("fails", unique="a", result=True)
+    engine = mails.app.connection.engine
     await asyncio.sleep(1)
     await engine.log.trim([(engine.topics.all()["mails"], 0, 1)])
     assert not await mails.queue.cancel("a")
@@ -173,7 +177,8 @@ async def test_a_job_is_cancelled_before_that_is_in_its_result(
 async def test_a_cancellation_is_complete_although_its_reply_is_lost(
     mails: Mails, delay: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sent, cancel = await mails.send("fails", unique="a", delay=delay, result=True), Delayed.cancel
+    sent = await mails.send("fails", unique="a", delay=delay, result=True)
+    cancel = Delayed.cancel
     errors = [KafkaError(ErrorCode.REQUEST_TIMED_OUT, "no reply")]
 
     async def without_reply(*args: Any, **more: Any) -> Any:
@@ -261,7 +266,8 @@ async def test_the_results_of_a_deleted_queue_expire_soon(valkey: Server) -> Non
 
 async def test_a_queue_that_is_named_as_a_priority_is_another_one(valkey: Server) -> None:
     app = RedBroker(valkey.url)
-    low, mails = app.queue("mails.low", value=str), app.queue("mails", value=str)
+    low = app.queue("mails.low", value=str)
+    mails = app.queue("mails", value=str)
     async with app.sending():
         engine = app.connection.engine
         for queue in (low, mails):

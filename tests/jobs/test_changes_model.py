@@ -57,11 +57,14 @@ from tests.support.command import command
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.virtual_time import VirtualLoop, clocks_of_loops
 
-QUEUE, URL, KEEP_S = "mails", VirtualRedis.url, 3
+QUEUE = "mails"
+URL = VirtualRedis.url
+KEEP_S = 3
 TOPICS = dict(zip(("high", "normal", "low"), level_names(QUEUE), strict=True))
 MINUTES = float(os.environ.get("MINUTES", 0))
 
-picks, texts = st.integers(0, 11), st.sampled_from(["a", "b"])
+picks = st.integers(0, 11)
+texts = st.sampled_from(["a", "b"])
 priorities = st.sampled_from(["normal", "normal", "high"])
 sends = st.tuples(priorities, st.sampled_from([0, 0, 0, 2.5, 900.5]), st.none() | texts, st.booleans())
 
@@ -90,8 +93,10 @@ class Machine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.patch, self.runner = pytest.MonkeyPatch(), asyncio.Runner(loop_factory=Loop)
-        self.redis, self.run = VirtualRedis(self.patch), self.runner.run
+        self.patch = pytest.MonkeyPatch()
+        self.runner = asyncio.Runner(loop_factory=Loop)
+        self.redis = VirtualRedis(self.patch)
+        self.run = self.runner.run
         self.patch.setattr(running, "_run", self.run)
         self.patch.setattr(secrets, "token_hex", lambda count: random.randbytes(count).hex())  # ids decide the order
         self.patch.setattr("redbroker.app.jobs.runner.AHEAD_MAX", 0)  # a process locks only the jobs that it runs
@@ -101,10 +106,12 @@ class Machine(RuleBasedStateMachine):
         self.listed: dict[Job, str] = {}  # the last name of each job in the lists
         self.begun: list[tuple[str, int, asyncio.Future[Any]]] = []
         self.gates: dict[Job, asyncio.Future[Any]] = {}
-        self.labels, self.compared = 0, Counter[Job]()
+        self.labels = 0
+        self.compared = Counter[Job]()
         self.connection = self.run(self.operator.enter_async_context(Connection(URL)))
         self.engine = self.connection.engine
-        self.cluster, self.changes = OverRedis(self.engine), QueueChanges(self.engine, QUEUE)
+        self.cluster = OverRedis(self.engine)
+        self.changes = QueueChanges(self.engine, QUEUE)
         self.model = Model(self.run(self.sleep_until(0)) // 1 + 1.5)
         self.run(self.sleep_until(self.model.now))
 
@@ -113,7 +120,8 @@ class Machine(RuleBasedStateMachine):
         return time.time()
 
     def declared(self) -> tuple[RedBroker, Any]:
-        app, retry = RedBroker(URL), Retry(attempts=ATTEMPTS, backoff="fixed", backoff_s=PAUSE_S, on=(RETRIED,))
+        app = RedBroker(URL)
+        retry = Retry(attempts=ATTEMPTS, backoff="fixed", backoff_s=PAUSE_S, on=(RETRIED,))
         options = {"retry": retry, "keep": KEEP_S, "priorities": self.has_priorities, "partitions": self.partitions}
         return app, app.queue(QUEUE, value=str, **options)
 
@@ -144,7 +152,8 @@ class Machine(RuleBasedStateMachine):
 
     @initialize(has_priorities=st.booleans(), partitions=st.integers(1, 2), works=st.booleans(), first=st.data())
     def create(self, has_priorities: bool, partitions: int, works: bool, first: st.DataObject) -> None:
-        self.has_priorities, self.partitions = has_priorities, partitions
+        self.has_priorities = has_priorities
+        self.partitions = partitions
         self.open_sender()
         self.send(first.draw(st.lists(sends, min_size=3, max_size=5)))
         if works:
@@ -160,7 +169,8 @@ class Machine(RuleBasedStateMachine):
             self.labels += 1
             job = Job(f"job{self.labels}", self.priority(priority), self.model.now + delay_s, unique, result)
             options = {"priority": job.priority, "delay": delay_s or None, "unique": unique, "result": result}
-            sent, holder = self.run(self.queue.send(job.label, **options)), self.model.send(job)
+            sent = self.run(self.queue.send(job.label, **options))
+            holder = self.model.send(job)
             assert sent.is_new == (holder is job)
             if holder.result:  # the others get another id at a redrive
                 assert sent.id == self.sent.setdefault(holder, sent).id
@@ -349,10 +359,12 @@ class Machine(RuleBasedStateMachine):
 
     async def compare_lists(self) -> None:
         for state in UNFINISHED:
-            rows, after = [], ""
+            rows = []
+            after = ""
             while after is not None:
                 page = await list_jobs(self.engine, QUEUE, state, after=after, limit=3)
-                rows, after = rows + page["jobs"], page["next"]
+                rows = rows + page["jobs"]
+                after = page["next"]
             found = sorted((self.label(row["arguments"], row["sent_ms"]), row["name"], row) for row in rows)
             jobs = sorted(self.model.having(state), key=lambda job: job.label)
             assert [each[0] for each in found] == [job.label for job in jobs], state
@@ -380,7 +392,8 @@ class Machine(RuleBasedStateMachine):
 
     async def page(self, path: str) -> str:
         """A page of the console without its tags."""
-        engine, settings = self.engine, self.engine.settings
+        engine = self.engine
+        settings = self.engine.settings
         parts = Access(engine, may_change=False), History(engine), Checkup(settings), SchemaValues(settings)
         transport = httpx.ASGITransport(application(Console(self.connection, *parts)))
         async with httpx.AsyncClient(transport=transport) as client:
@@ -414,7 +427,8 @@ class Machine(RuleBasedStateMachine):
 @pytest.mark.timeout(3_600 + 60 * MINUTES)
 def test_a_queue_is_like_its_model(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL, "redbroker")
-    end_s, rounds = time.monotonic() + 60 * MINUTES, 0
+    end_s = time.monotonic() + 60 * MINUTES
+    rounds = 0
     options = settings(
         max_examples=settings.default.max_examples // 7,
         stateful_step_count=20,

@@ -23,11 +23,13 @@ pytestmark = pytest.mark.virtual_time
 
 
 async def all_jobs(engine: Engine, state: str, limit: int = 7) -> list[dict[str, Any]]:
-    jobs, after = [], ""
+    jobs = []
+    after = ""
     while after is not None:
         page = await list_jobs(engine, "mails", state, after=after, limit=limit)
         assert len(page["jobs"]) <= limit
-        jobs, after = jobs + page["jobs"], page["next"]
+        jobs = jobs + page["jobs"]
+        after = page["next"]
     return jobs
 
 
@@ -40,7 +42,8 @@ async def test_the_pages_have_each_job_once(valkey: Server, limit: int) -> None:
     app = RedBroker(valkey.url)
     mails = app.queue("mails", value=int, priorities=True, partitions=2)
     async with app.sending():
-        engine, noon = app.connection.engine, datetime(2100, 1, 1, 12, tzinfo=UTC)
+        engine = app.connection.engine
+        noon = datetime(2100, 1, 1, 12, tzinfo=UTC)
         priorities = ("low", "normal", "high")
         sent = await asyncio.gather(*(mails.send(each, priority=priorities[each % 3]) for each in range(12)))
         sent += [await mails.send(each, unique=f"u{each}") for each in range(12, 15)]
@@ -48,7 +51,8 @@ async def test_the_pages_have_each_job_once(valkey: Server, limit: int) -> None:
         later += [await mails.send(each, delay=3600 - each) for each in range(120, 123)]
         assert await QueueChanges(engine, "mails").cancel(sent.pop(4).id) == "done"
 
-        waiting, delayed = await all_jobs(engine, "waiting", limit), await all_jobs(engine, "delayed", limit)
+        waiting = await all_jobs(engine, "waiting", limit)
+        delayed = await all_jobs(engine, "delayed", limit)
         assert sorted(each["id"] for each in waiting) == sorted(each.id for each in sent)
         assert [each["priority"] for each in waiting[:11]] == ["high"] * 4 + ["normal"] * 3 + ["low"] * 4
         assert {each["unique"] for each in waiting[11:]} == {"u12", "u13", "u14"}
@@ -59,7 +63,8 @@ async def test_the_pages_have_each_job_once(valkey: Server, limit: int) -> None:
 
 
 async def test_jobs_that_run_or_have_failed_have_their_process_and_error(valkey: Server) -> None:
-    app, go = RedBroker(valkey.url), asyncio.Event()
+    app = RedBroker(valkey.url)
+    go = asyncio.Event()
 
     @app.queue("mails").function(retry=Retry(attempts=3, backoff_s=100))
     async def deliver(to: str) -> None:
@@ -72,7 +77,8 @@ async def test_jobs_that_run_or_have_failed_have_their_process_and_error(valkey:
         for to in ("ann", "bob", "eve"):
             await deliver.send(to)
         await asyncio.sleep(30)
-        running, [failed] = await all_jobs(engine, "running", 1), await all_jobs(engine, "retrying")
+        running = await all_jobs(engine, "running", 1)
+        [failed] = await all_jobs(engine, "retrying")
         assert [each["arguments"] for each in running] == ['{"to":"ann"}', '{"to":"eve"}']
         for each in running:
             assert (each["function"], each["attempt"], round(each["running_s"])) == ("deliver", 1, 30)
@@ -123,10 +129,13 @@ async def test_jobs_of_aborted_transactions_are_not_listed(valkey: Server) -> No
 
 
 async def test_a_page_costs_the_same_with_many_jobs(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    app, costs = RedBroker(valkey.url), []
+    app = RedBroker(valkey.url)
+    costs = []
     mails = app.queue("mails", value=str)
     async with app.sending():
-        engine, noon, calls = app.connection.engine, datetime(2100, 1, 1, 12, tzinfo=UTC), []
+        engine = app.connection.engine
+        noon = datetime(2100, 1, 1, 12, tzinfo=UTC)
+        calls = []
         for name in ("call", "run"):
             real = getattr(engine.storage, name)
             monkeypatch.setattr(engine.storage, name, lambda *a, real=real, **k: calls.append(a) or real(*a, **k))
@@ -170,6 +179,6 @@ async def test_wrong_arguments(valkey: Server, arguments: dict[str, Any], text: 
         ("ä".encode() * 5_000, (None, "ä" * 999 + "…")),
     ],
     ids=range(8),
-)  # fmt: skip
+)
 def test_what_a_row_shows_of_a_value(value: bytes | None, shown: tuple[str | None, str | None]) -> None:
     assert call_of(value) == shown

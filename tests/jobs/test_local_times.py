@@ -17,12 +17,22 @@ ZONES = sorted(available_timezones())
 
 # Days on which clocks are changed: by an hour or half an hour, at night or at midnight, and once by a whole day.
 CHANGES = [
-    ("Europe/Berlin", "2026-03-29"), ("Europe/Berlin", "2026-10-25"), ("Europe/London", "2026-10-25"),
-    ("America/New_York", "2026-03-08"), ("America/New_York", "2026-11-01"), ("America/Havana", "2026-03-08"),
-    ("America/Havana", "2026-11-01"), ("America/Santiago", "2026-04-04"), ("America/Santiago", "2026-09-06"),
-    ("Australia/Lord_Howe", "2026-04-04"), ("Australia/Lord_Howe", "2026-10-03"), ("Asia/Beirut", "2026-03-29"),
-    ("Pacific/Apia", "2011-12-30"), ("Africa/Casablanca", "2025-02-23"), ("Asia/Kolkata", "2026-10-25"),
-]  # fmt: skip
+    ("Europe/Berlin", "2026-03-29"),
+    ("Europe/Berlin", "2026-10-25"),
+    ("Europe/London", "2026-10-25"),
+    ("America/New_York", "2026-03-08"),
+    ("America/New_York", "2026-11-01"),
+    ("America/Havana", "2026-03-08"),
+    ("America/Havana", "2026-11-01"),
+    ("America/Santiago", "2026-04-04"),
+    ("America/Santiago", "2026-09-06"),
+    ("Australia/Lord_Howe", "2026-04-04"),
+    ("Australia/Lord_Howe", "2026-10-03"),
+    ("Asia/Beirut", "2026-03-29"),
+    ("Pacific/Apia", "2011-12-30"),
+    ("Africa/Casablanca", "2025-02-23"),
+    ("Asia/Kolkata", "2026-10-25"),
+]
 
 minutes = st.sampled_from(["0", "30", "5,59", "0,15,30,45", "10-20", "*/15", "*", "7-59/10"])
 hours = st.sampled_from(["0", "1", "2", "3", "0,2", "1-3", "*/2", "*", "0-23", "23", "2,14"])
@@ -44,10 +54,12 @@ def values(field: str, end: int) -> set[int]:
 
 def expected(minute: str, hour: str, zone: ZoneInfo, start: int, end: int) -> list[int]:
     """The times of `minute hour * * *`, by the rule in local_times.py."""
-    wanted_minutes, wanted_hours = values(minute, 60), values(hour, 24)
+    wanted_minutes = values(minute, 60)
+    wanted_hours = values(hour, 24)
     all_hours = len(wanted_hours) == 24
     counts_again = all_hours or minute.startswith("*") or hour.startswith("*")
-    found, before = set[int](), None
+    found = set[int]()
+    before = None
     for time in range(start - 60, end, 60):
         here = datetime.fromtimestamp(time, zone)
         clock = here.replace(tzinfo=None, fold=0)
@@ -68,9 +80,11 @@ def expected(minute: str, hour: str, zone: ZoneInfo, start: int, end: int) -> li
 @example(("Europe/Berlin", "2026-10-25"), "*/15", "*")
 @example(("Australia/Lord_Howe", "2026-04-04"), "0", "*/2")
 def test_each_time_happens_once_when_clocks_are_changed(change: tuple[str, str], minute: str, hour: str) -> None:
-    zone, start = ZoneInfo(change[0]), utc(change[1]) - DAY
+    zone = ZoneInfo(change[0])
+    start = utc(change[1]) - DAY
     end = start + 3 * DAY
-    found, time = list[int](), start - 1
+    found = list[int]()
+    time = start - 1
     while (time := next_time(f"{minute} {hour} * * *", zone, time)) < end:
         found.append(time)
     assert found == expected(minute, hour, zone, start, end)
@@ -78,9 +92,12 @@ def test_each_time_happens_once_when_clocks_are_changed(change: tuple[str, str],
 
 @settings(max_examples=300, deadline=None)
 @given(
-    st.sampled_from(ZONES), st.integers(utc("1971-01-01"), utc("2037-01-01")), minutes, hours,
+    st.sampled_from(ZONES),
+    st.integers(utc("1971-01-01"), utc("2037-01-01")),
+    minutes,
+    hours,
     st.sampled_from(["* * *", "1 * *", "* * MON", "L * *", "29 2 *"]),
-)  # fmt: skip
+)
 def test_the_next_time_is_always_later(zone: str, now: int, minute: str, hour: str, day: str) -> None:
     assert next_time(f"{minute} {hour} {day}", ZoneInfo(zone), now) > now
 
@@ -99,7 +116,9 @@ def test_the_next_time_is_always_later(zone: str, now: int, minute: str, hour: s
     ],
 )
 def test_times_in_berlin_by_utc(line: str, day: str, times: list[str]) -> None:
-    end, found, time = utc(day) + DAY, list[str](), utc(day) - 1
+    end = utc(day) + DAY
+    found = list[str]()
+    time = utc(day) - 1
     while (time := next_time(line, ZoneInfo("Europe/Berlin"), time)) < end:
         found.append(datetime.fromtimestamp(time, UTC).strftime("%H:%M"))
     assert found == times

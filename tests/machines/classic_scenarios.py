@@ -60,7 +60,8 @@ class Scenario:
         return self.out
 
     def do_join(self, names: list[str], options: dict[str, str]) -> None:
-        label, version = names[0], int(options.get("v", "9"))
+        label = names[0]
+        version = int(options.get("v", "9"))
         new = "new" in names
         protocols = []
         for each in options.get("protocols", "range").split(","):
@@ -69,10 +70,18 @@ class Scenario:
         session_ms = int(options.get("session", "10000"))
         member_id = "" if new else options.get("as", label)
         event = JoinGroup(
-            member_id, options.get("as", label) if new else "", options.get("instance"), label, "host", session_ms,
-            int(options.get("rebalance", "30000")), options.get("type", "consumer"), tuple(protocols),
-            known_id_required=version >= 4, skip_supported=version >= 9,
-        )  # fmt: skip
+            member_id,
+            options.get("as", label) if new else "",
+            options.get("instance"),
+            label,
+            "host",
+            session_ms,
+            int(options.get("rebalance", "30000")),
+            options.get("type", "consumer"),
+            tuple(protocols),
+            known_id_required=version >= 4,
+            skip_supported=version >= 9,
+        )
         self.send(options.get("as", label), event)
 
     def do_sync(self, names: list[str], options: dict[str, str]) -> None:
@@ -115,7 +124,8 @@ class Scenario:
         """Apply an event and print the response. While the group wakes, apply the delayed requests."""
         wake = self.step(label, event)
         while wake:
-            delayed, self.delayed = self.delayed, {}
+            delayed = self.delayed
+            self.delayed = {}
             woken = [self.step(each, waiting) for each, waiting in delayed.items()]
             wake = any(woken)
 
@@ -181,7 +191,8 @@ def describe(response: Any) -> str:
 
 def play(path: Path) -> str:
     """Run a scenario. The result equals the file if nothing has changed."""
-    scenario, output = Scenario(), []
+    scenario = Scenario()
+    output = []
     lines = iter(path.read_text().splitlines())
     for line in lines:
         if not line.strip() or line.startswith("#"):

@@ -122,9 +122,14 @@ class Play:
         self.fields[member] = {"instance_id": options.get("instance")}
         self.received.pop(member, None)
         return self.heartbeat(
-            member, 0, rebalance_timeout_ms=int(options.get("timeout", 1_000)), topics=tuple(topics), owned=NONE,
-            pattern=options.get("regex"), assignor=options.get("assignor"),
-        )  # fmt: skip
+            member,
+            0,
+            rebalance_timeout_ms=int(options.get("timeout", 1_000)),
+            topics=tuple(topics),
+            owned=NONE,
+            pattern=options.get("regex"),
+            assignor=options.get("assignor"),
+        )
 
     def do_heartbeat(self, names: list[str], options: dict[str, str]) -> str:
         return self.heartbeat(names[0], int(options.get("epoch", self.received.get(names[0], (1, NONE))[0])))
@@ -154,10 +159,18 @@ class Play:
         known = member if self.group is not None and member in self.group.members else ""
         response = self.step(
             JoinGroup(
-                known, member, options.get("instance"), "", "", 10_000, 1_000, options.get("type", "consumer"),
-                ((options.get("protocol", "range"), data.encode()),), known_id_required=False,
+                known,
+                member,
+                options.get("instance"),
+                "",
+                "",
+                10_000,
+                1_000,
+                options.get("type", "consumer"),
+                ((options.get("protocol", "range"), data.encode()),),
+                known_id_required=False,
             )
-        )  # fmt: skip
+        )
         if isinstance(response, KafkaError):
             return f"{member}: {response.code.name}"
         if isinstance(response, Delayed):

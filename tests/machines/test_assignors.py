@@ -25,7 +25,8 @@ some_partitions = subsets([(topic, number) for topic in (*TOPICS, "gone") for nu
 def questions(draw: st.DrawFn, *, alike: bool = False) -> tuple[dict[str, Subscriber], dict[str, int]]:
     """Members and topics. `alike`: all members have the same subscription."""
     partitions = draw(counts)
-    names, everyone = draw(member_numbers), draw(some_topics)
+    names = draw(member_numbers)
+    everyone = draw(some_topics)
     return {
         f"m{name:02}": Subscriber(
             (everyone if alike else draw(some_topics)).intersection(partitions),
@@ -87,7 +88,8 @@ def test_uniform_is_as_even_as_the_subscriptions_allow(data) -> None:  # type: i
         for giver in members
     }
     for giver in members:
-        seen, new = {giver}, {giver}
+        seen = {giver}
+        new = {giver}
         while new:
             new = set().union(*(gives_to[each] for each in new)) - seen
             seen |= new

@@ -85,8 +85,9 @@ def test_by_default_a_group_begins_when_it_has_as_many_members_as_before() -> No
         scenario.run(line)
     assert delay_of(scenario) == INITIAL_DELAY_MS
     assert scenario.run("join d new v=3")[:2] == [
-        "d: joined as d generation 4 range leader c", "c: joined as c generation 4 range leader c of c,d",
-    ]  # fmt: skip
+        "d: joined as d generation 4 range leader c",
+        "c: joined as c generation 4 range leader c of c,d",
+    ]
 
 
 @pytest.mark.parametrize(("took_ms", "delay_ms"), [(0, 13), (30, 100), (90, INITIAL_DELAY_MS)])
@@ -172,17 +173,30 @@ class Groups(RuleBasedStateMachine):
     # --- events ------------------------------------------------------------------------------------------------
 
     @rule(
-        label=st.sampled_from(LABELS), fresh=st.booleans(), static=st.booleans(), old=st.booleans(),
-        protocols=PROTOCOLS, rebalance_ms=st.sampled_from([1_000, 30_000]),
-    )  # fmt: skip
+        label=st.sampled_from(LABELS),
+        fresh=st.booleans(),
+        static=st.booleans(),
+        old=st.booleans(),
+        protocols=PROTOCOLS,
+        rebalance_ms=st.sampled_from([1_000, 30_000]),
+    )
     def join(self, label: str, fresh: bool, static: bool, old: bool, protocols: Any, rebalance_ms: int) -> None:
         known = [member_id for member_id in self.ids() if member_id.startswith(f"{label}-")]
         member_id = "" if fresh or not known else known[0]
         self.count += 1
         event = JoinGroup(
-            member_id, f"{label}-{self.count}", f"i{label}" if static else None, label, "host", 10_000, rebalance_ms,
-            "consumer", protocols, known_id_required=not old, skip_supported=old,
-        )  # fmt: skip
+            member_id,
+            f"{label}-{self.count}",
+            f"i{label}" if static else None,
+            label,
+            "host",
+            10_000,
+            rebalance_ms,
+            "consumer",
+            protocols,
+            known_id_required=not old,
+            skip_supported=old,
+        )
         self.apply(event, member_id or event.new_member_id)
 
     @rule(place=st.integers(0, 9), stale=st.booleans(), value=st.binary(max_size=2))
@@ -193,9 +207,11 @@ class Groups(RuleBasedStateMachine):
             assert self.group is not None
             assignments = tuple((each.id, value + each.id.encode()) for each in members[: place + 1])
             event = SyncGroup(
-                member.id, self.group.generation - stale, member.instance_id,
+                member.id,
+                self.group.generation - stale,
+                member.instance_id,
                 assignments=assignments if member.id == self.group.leader else (),
-            )  # fmt: skip
+            )
             response = self.apply(event, member.id)
             assert not (stale and isinstance(response, SyncGroupResponse))
 
@@ -319,7 +335,9 @@ TestGroups.settings = settings(
 
 
 def test_two_hundred_joins_are_applied_quickly() -> None:
-    group, config, began_s = None, Settings(), time.process_time()
+    group = None
+    config = Settings()
+    began_s = time.process_time()
     for n in range(200):
         event = JoinGroup("", f"m{n}", None, "c", "h", 10_000, 30_000, "consumer", (("range", b"x" * 50),), False)
         group = step(group, event, ZERO_MS, config).group

@@ -54,7 +54,8 @@ class Story:
 
     def apply(self, event: Any) -> Any:
         result = step(self.group, event, self.now_ms, SETTINGS, with_topics(self.topics))
-        self.group, self.touched = result.group, result.touched
+        self.group = result.group
+        self.touched = result.touched
         if self.group is not None:
             assert from_json(json.loads(json.dumps(self.group.to_json()))) == self.group
         return result.response
@@ -380,7 +381,9 @@ class AnyOrder(RuleBasedStateMachine):
             client.responses_lost += 1
             return
         if isinstance(response, KafkaError):
-            client.reads = client.target = NONE  # revokes all partitions
+            # revokes all partitions
+            client.reads = NONE
+            client.target = NONE
             if response.code == ErrorCode.FENCED_MEMBER_EPOCH:
                 client.epoch = 0
                 self.send(client, rebalance_timeout_ms=1_000, topics=client.topics, owned=NONE)
@@ -526,7 +529,9 @@ TestAnyOrder.settings = hypothesis_settings(max_examples=60, stateful_step_count
 
 
 def test_two_hundred_members_join_quickly() -> None:
-    group, settings, context = None, Settings(), with_topics({"orders": Topic(UUID(int=1), 400)})
+    group = None
+    settings = Settings()
+    context = with_topics({"orders": Topic(UUID(int=1), 400)})
     began_s = time.process_time()
     for number in range(200):
         event = ConsumerHeartbeat(f"m{number}", 0, topics=("orders",), owned=NONE, rebalance_timeout_ms=1)

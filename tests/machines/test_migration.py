@@ -41,9 +41,15 @@ def test_the_session_of_a_classic_member_is_reconciled_unless_it_must_join_again
     assert not play.group.sessions()["n"].classic
 
 
-@pytest.mark.parametrize(("policy", "upgrades", "downgrades"), [
-    ("bidirectional", True, True), ("upgrade", True, False), ("downgrade", False, True), ("disabled", False, False),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("policy", "upgrades", "downgrades"),
+    [
+        ("bidirectional", True, True),
+        ("upgrade", True, False),
+        ("downgrade", False, True),
+        ("disabled", False, False),
+    ],
+)
 def test_the_migration_policy_allows_each_direction(policy: str, upgrades: bool, downgrades: bool) -> None:
     play = play_of(*CLASSIC)
     play.settings = play.settings.model_copy(update={"group_consumer_migration_policy": policy})
@@ -66,15 +72,29 @@ def test_a_change_of_the_protocol_wakes_a_delayed_join() -> None:
 
 
 SHARED = (
-    "topics orders=4", "join a orders instance=pod-0", "apply a", "join b orders",
-    "heartbeat a", "apply a", "heartbeat b", "apply b",
-)  # fmt: skip
+    "topics orders=4",
+    "join a orders instance=pod-0",
+    "apply a",
+    "join b orders",
+    "heartbeat a",
+    "apply a",
+    "heartbeat b",
+    "apply b",
+)
 """a and b have two partitions each, and are stable."""
 
 
-@pytest.mark.parametrize("line", [
-    "join c orders", "leave b", "expire b", "subscribe b orders clicks", "topics orders=5", "topics clicks=1",
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "line",
+    [
+        "join c orders",
+        "leave b",
+        "expire b",
+        "subscribe b orders clicks",
+        "topics orders=5",
+        "topics clicks=1",
+    ],
+)
 def test_a_new_target_wakes_the_group(line: str) -> None:
     play = play_of("topics orders=4 clicks=2", *SHARED[1:])
     before = play.group.epoch

@@ -26,7 +26,8 @@ from tests.support.later_version import LaterVersion
 SETTINGS = Settings(group_share_max_size=4)
 
 
-JOBS, MAILS = Topic(UUID(int=1), 4), Topic(UUID(int=2), 1)
+JOBS = Topic(UUID(int=1), 4)
+MAILS = Topic(UUID(int=2), 1)
 
 
 class Story:
@@ -35,7 +36,8 @@ class Story:
     def __init__(self, **topics: Topic) -> None:
         self.group: ShareGroup | None = None
         self.topics: Mapping[str, Any] = topics or {"jobs": JOBS, "mails": MAILS}
-        self.settings, self.now_ms = SETTINGS, 0
+        self.settings = SETTINGS
+        self.now_ms = 0
         self.woken = False
         self.later = LaterVersion()
         self.touched: frozenset[str] = frozenset()
@@ -51,7 +53,8 @@ class Story:
         result = step(self.group, event, self.now_ms, self.settings, context)
         if result.group is not self.group:
             self.group = self.later.follow(result.group, from_json)
-        self.woken, self.touched = result.wake, result.touched
+        self.woken = result.wake
+        self.touched = result.touched
         if self.group is not None:
             assert from_json(json.loads(json.dumps(self.group.to_json()))) == self.group
         return result.response
@@ -166,8 +169,9 @@ def test_sessions_have_the_timeout_of_the_group_or_their_own(story: Story) -> No
     story.join("b")
     sessions = story.now.sessions()
     assert {name: (each.timeout_ms, each.epoch, each.reconciled) for name, each in sessions.items()} == {
-        "a": (900, 1, False), "b": (SETTINGS.group_share_session_timeout_ms, 2, True),
-    }  # fmt: skip
+        "a": (900, 1, False),
+        "b": (SETTINGS.group_share_session_timeout_ms, 2, True),
+    }
 
 
 class AnyOrder(RuleBasedStateMachine):
@@ -219,7 +223,8 @@ class AnyOrder(RuleBasedStateMachine):
         assert group.members.keys() == self.epochs.keys()
         assert group.state == ("Stable" if self.epochs else "Empty")
         story = Story()
-        story.group, story.topics = group, self.story.topics
+        story.group = group
+        story.topics = self.story.topics
         for member in group.members.values():
             response = story.beat(member.id, member.epoch)
             assert response.member_epoch == group.epoch

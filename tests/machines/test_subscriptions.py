@@ -86,7 +86,8 @@ def test_names_alone_need_no_loop_over_all_topics() -> None:
 def test_after_a_change_of_the_topics_only_new_names_are_matched(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
     monkeypatch.setattr(subscriptions, "matcher", lambda pattern: lambda name: asked.append(name) or pattern in name)
-    matches, topic = subscriptions.Matches(), CATALOGUE["a"]
+    matches = subscriptions.Matches()
+    topic = CATALOGUE["a"]
     assert matches.of(["a"], CATALOGUE) == {"a": ("a", "ab")}
     asked.clear()
     changed = dict.fromkeys(("ab", "b", "aa", "c"), topic)

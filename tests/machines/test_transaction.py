@@ -35,19 +35,21 @@ from redbroker.machines.transaction import (
     ProducerEpoch,
     Transaction,
     step,
-)  # fmt: skip
+)
 from tests.clients.transactions.answers import DIFFERENT, KAFKA, RETRIED
 from tests.support.later_version import LaterVersion
 
 NOW_MS = 1_800_000_000_000
-ONE, TWO = frozenset({("a" * 32, 0)}), frozenset({("a" * 32, 0), ("b" * 32, 3)})
+ONE = frozenset({("a" * 32, 0)})
+TWO = frozenset({("a" * 32, 0), ("b" * 32, 3)})
 
 
 class Id:
     """One transactional id. It completes each transaction at once, as workers usually do."""
 
     def __init__(self, *, bumps: bool = True, epoch: int = 0) -> None:
-        self.bumps, self.ids = bumps, itertools.count(2)
+        self.bumps = bumps
+        self.ids = itertools.count(2)
         self.value: Transaction | None = Transaction(ProducerEpoch(1, epoch), 60_000)
         self.later = LaterVersion()
 

@@ -31,7 +31,7 @@ from redbroker.machines.transaction import (
     InitProducer,
     ProducerEpoch,
     Transaction,
-)  # fmt: skip
+)
 
 PARTITIONS = (0, 1)
 
@@ -210,9 +210,11 @@ class World(NamedTuple):
 
     def _apply(self, place: int, request: Request) -> Iterator[World]:
         """A worker applies a request. If its copy is old, it first reads the transaction."""
-        worker, event = self.workers[place], request.event
+        worker = self.workers[place]
+        event = request.event
         if isinstance(event, Batch):
-            known, topic = worker.known, ("t", event.partition)
+            known = worker.known
+            topic = ("t", event.partition)
             if known and known.state == ONGOING and known.producer == event.producer and topic in known.partitions:
                 yield self._replace(writes=self.writes | {(event, known.number, request.copy)})
             event = Add(event.producer, frozenset({topic}), new=self.client.protocol == 2)
@@ -284,7 +286,8 @@ def check(world: World) -> None:
 
 def explore(start: World) -> int:
     """Check every world that can follow. Returns their number."""
-    seen, due = {start}, [start]
+    seen = {start}
+    due = [start]
     while due:
         for after in due.pop().next():
             if after not in seen:

@@ -62,7 +62,8 @@ def test_more_never_costs_less(load: Load, one: int, other: int, tiered: bool) -
 
 def test_the_example_of_the_documentation() -> None:
     load = Load(50e9, partitions=4, copies=2)
-    whole, tiered = need(load, 7 * DAY_MS), need(load, 7 * DAY_MS, 4 * HOUR_MS)
+    whole = need(load, 7 * DAY_MS)
+    tiered = need(load, 7 * DAY_MS, 4 * HOUR_MS)
     assert whole.memory == pytest.approx(350e9 * 1.12 / 0.85 / 0.65 * 2)
     assert (whole.bucket, whole.puts, whole.gets, whole.storage_cost) == (0, 0, 0, 0)
     assert tiered.puts == pytest.approx(50e9 / OBJECT_BYTES * 365 / 12)
@@ -91,7 +92,8 @@ def test_producers_are_slowed_down_where_the_arithmetic_expects_it() -> None:
 @pytest.mark.parametrize("batch_bytes", [300, 1_024, 16_384, 102_400])
 async def test_redis_needs_the_memory_that_is_calculated(redis7: Server, batch_bytes: int) -> None:
     """Batches of one size could need up to 25% more, because jemalloc rounds up; so these have different ones."""
-    rng, total = random.Random(1), 8_000_000
+    rng = random.Random(1)
+    total = 8_000_000
     sizes = [int(batch_bytes * rng.uniform(0.7, 1.3)) for _ in range(total // batch_bytes)]
     batches = [build_batch([Record(0, 1, None, os.urandom(size - 75), [])]) for size in sizes]
 

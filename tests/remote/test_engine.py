@@ -47,7 +47,8 @@ async def operator(teams: Teams, line: str) -> None:
 
 
 async def test_handlers_and_jobs_lose_nothing_in_a_rolling_restart(valkey: Any, tmp_path: Any) -> None:
-    teams, ports = Teams(tmp_path, valkey, None), [free_port(), free_port()]
+    teams = Teams(tmp_path, valkey, None)
+    ports = [free_port(), free_port()]
     password = teams.file("password", "the-password-of-shop")
     for line in (
         f"user create shop --password-file {password}",
@@ -66,7 +67,10 @@ async def test_handlers_and_jobs_lose_nothing_in_a_rolling_restart(valkey: Any, 
     app = RedBroker(url, kafka_username="shop", kafka_password_file=password)
     orders, invoices = (app.topic(f"shop.{name}", key=str, value=int, partitions=4) for name in ("orders", "invoices"))
     mails = app.queue("shop.mails", value=int)
-    workers, sent, billed, mailed = [], [], [], set()
+    workers = []
+    sent = []
+    billed = []
+    mailed = set()
 
     @orders.subscribe(group="shop.billing", exactly_once=True, retry=Retry(attempts=2, backoff_s=0.1), dlq="shop.dlq")
     async def bill(order: int, ctx: Context) -> None:
@@ -208,7 +212,8 @@ async def test_streams_are_refused_before_a_connection_but_run_in_a_test() -> No
 
 
 async def test_a_new_consumer_asks_for_all_partitions_together(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask, asked = Channel.ask, []
+    ask = Channel.ask
+    asked = []
     monkeypatch.setattr(Channel, "ask", lambda *words, **fields: asked.append(words[1]) or ask(*words, **fields))
     async with Connection(**login(teams)) as connection:
         await connection.engine.topics.ensure("a.wide", 50)

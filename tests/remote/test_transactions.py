@@ -54,7 +54,10 @@ async def stored(url: str, topic: str) -> list[bytes]:
 
 
 async def test_each_record_has_one_result_in_order(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    app, name, draws, results = RedBroker(url), uuid4().hex, random.Random(1), []
+    app = RedBroker(url)
+    name = uuid4().hex
+    draws = random.Random(1)
+    results = []
     source, sink = (app.topic(f"{name}.{each}", value=int, partitions=1) for each in ("in", "out"))
 
     @source.subscribe(group=name, exactly_once=True, to=sink.name)

@@ -57,10 +57,12 @@ async def test_the_same_depth_is_sent_and_read() -> None:
 
 
 def test_changed_bytes_are_a_value_or_undecodable() -> None:
-    random, failed = Random(1), 0
+    random = Random(1)
+    failed = 0
     for case in map(json.loads, RECORDED.read_text().splitlines()):
         if case["format"] == "AVRO":
-            read, data = reader(case["schema"]), bytes.fromhex(case["theirs"])
+            read = reader(case["schema"])
+            data = bytes.fromhex(case["theirs"])
             scan = _Scan(data, 1_000)
             scan.skip(parse(json.dumps(case["schema"])), 0)
             assert scan._at == len(data)

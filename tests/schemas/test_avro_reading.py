@@ -13,7 +13,8 @@ from redbroker import Avro
 from redbroker.schemas.registry import Written
 from tests.support.schemas import logical, orders_with, record, with_schema
 
-MILLIS, SECOND = logical("long", "timestamp-millis"), datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
+MILLIS = logical("long", "timestamp-millis")
+SECOND = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
 
 
 def read(theirs: Any, ours: Any, data: bytes, *references: Any) -> Any:

@@ -13,7 +13,8 @@ from redbroker import Avro
 from redbroker.schemas.avro_units import warn_of_no_unit
 from tests.support.schemas import avro_bytes, logical, orders_with, record
 
-MILLIS, NANOS = logical("long", "timestamp-millis"), logical("long", "timestamp-nanos")
+MILLIS = logical("long", "timestamp-millis")
+NANOS = logical("long", "timestamp-nanos")
 SECOND = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
 
 

@@ -85,7 +85,8 @@ async def test_a_registry_that_returns_only_the_text_needs_the_class(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     with http_registry() as registry:
-        registry.as_text, seen = True, []
+        registry.as_text = True
+        seen = []
         data = ProtobufSerializer(OrderMessage, registry.client, CONFIG)(OrderMessage(id=7), VALUES)
         app = RedBroker(valkey.url, schema_registry_url=registry.url)
         for name, schema in (("orders", Protobuf(OrderMessage)), ("others", Protobuf())):

@@ -53,7 +53,8 @@ def test_long_texts_pass_and_changed_bytes_raise_nothing_else() -> None:
 
 
 async def test_fields_that_are_not_set_count_less_in_a_message_than_in_a_dict() -> None:
-    schema, file = Protobuf(FileDescriptorProto), {"message_type": [{"field": [{}] * FIELDS}]}
+    schema = Protobuf(FileDescriptorProto)
+    file = {"message_type": [{"field": [{}] * FIELDS}]}
     async with orders_with(FileDescriptorProto, schema) as (orders, t):
         await orders.send(FileDescriptorProto(**file))
         assert await t.sent("orders") == [FileDescriptorProto(**file)]

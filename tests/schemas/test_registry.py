@@ -16,7 +16,8 @@ from tests.support.schemas import ORDER, http_registry, record, with_schema
 
 async def test_calls_that_do_not_end_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "THREADS_MAX", 2)
-    slow, ended = Registry("http://ann:a@b@127.0.0.1:1", 0.005), threading.Event()
+    slow = Registry("http://ann:a@b@127.0.0.1:1", 0.005)
+    ended = threading.Event()
     try:
         for why in ("its response does not end", "its response does not end", "2 requests wait for it"):
             with pytest.raises(UnavailableError, match=rf"registry http://127.0.0.1:1 is unavailable \({why}\)"):
@@ -27,12 +28,15 @@ async def test_calls_that_do_not_end_are_limited(monkeypatch: pytest.MonkeyPatch
 
 def test_ids_and_references_are_those_of_the_context() -> None:
     with http_registry() as server:
-        shop, cart = server.contexts[":.shop:"], Schema('["Order"]', "AVRO", [SchemaReference("Order", "order", 1)])
+        shop = server.contexts[":.shop:"]
+        cart = Schema('["Order"]', "AVRO", [SchemaReference("Order", "order", 1)])
         server.by_subject = True
         for name in ("order", "carts-value", "third"):
             with_schema(server.client, record(name), b"", name)
         with_schema(shop, ORDER, b"", ":.shop:order")
-        id, ours = shop.register_schema(":.shop:Cart", cart), Registry(server.url, 30)  # not the subject of the topic
+        # not the subject of the topic
+        id = shop.register_schema(":.shop:Cart", cart)
+        ours = Registry(server.url, 30)
         assert ours.written(id, ":.shop:carts-value") == ("AVRO", '["Order"]', {"Order": json.dumps(ORDER)})
         with pytest.raises(RejectedError):
             ours.written(3, ":.shop:carts-value")

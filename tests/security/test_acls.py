@@ -19,9 +19,12 @@ from redbroker.security.acls import (
     ResourceType,
 )
 
-ALLOW, DENY = Permission.ALLOW, Permission.DENY
-LITERAL, PREFIXED = PatternType.LITERAL, PatternType.PREFIXED
-TOPIC, GROUP = ResourceType.TOPIC, ResourceType.GROUP
+ALLOW = Permission.ALLOW
+DENY = Permission.DENY
+LITERAL = PatternType.LITERAL
+PREFIXED = PatternType.PREFIXED
+TOPIC = ResourceType.TOPIC
+GROUP = ResourceType.GROUP
 
 names = st.text("ab", min_size=1, max_size=3)
 principals = st.sampled_from(["User:a", "User:b"])
@@ -47,9 +50,14 @@ INCLUDED = {
 
 
 def naive(
-    acls: Iterable[AclBinding], open_by_default: bool,
-    principal: str, host: str, operation: Operation, kind: ResourceType, name: str,
-) -> bool:  # fmt: skip
+    acls: Iterable[AclBinding],
+    open_by_default: bool,
+    principal: str,
+    host: str,
+    operation: Operation,
+    kind: ResourceType,
+    name: str,
+) -> bool:
     """Decide as Kafka's documentation describes it, one ACL after another."""
     about = [
         acl
@@ -68,9 +76,14 @@ def naive(
 
 @given(acl_sets, acl_sets, st.booleans(), principals, hosts, operations, names)
 def test_the_index_decides_like_a_search_through_all_acls(
-    before: frozenset[AclBinding], acls: frozenset[AclBinding], open_by_default: bool,
-    principal: str, host: str, operation: Operation, name: str,
-) -> None:  # fmt: skip
+    before: frozenset[AclBinding],
+    acls: frozenset[AclBinding],
+    open_by_default: bool,
+    principal: str,
+    host: str,
+    operation: Operation,
+    name: str,
+) -> None:
     rules = AclRules(before, open_by_default=open_by_default)
     rules.change((), acls)  # some are there twice
     rules.change(before, ())
@@ -126,13 +139,22 @@ def test_a_filter_compares_each_field() -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"resource_type": ResourceType.ANY}, {"resource_type": ResourceType.CLUSTER}, {"name": ""},
-        {"pattern_type": PatternType.ANY}, {"pattern_type": PatternType.MATCH}, {"permission": Permission.ANY},
-        {"operation": Operation.ANY}, {"principal": "alice"}, {"principal": "User:"}, {"principal": ":alice"},
-        {"host": "10.0.0.0/8"}, {"host": "example.org"}, {"host": ""},
+        {"resource_type": ResourceType.ANY},
+        {"resource_type": ResourceType.CLUSTER},
+        {"name": ""},
+        {"pattern_type": PatternType.ANY},
+        {"pattern_type": PatternType.MATCH},
+        {"permission": Permission.ANY},
+        {"operation": Operation.ANY},
+        {"principal": "alice"},
+        {"principal": "User:"},
+        {"principal": ":alice"},
+        {"host": "10.0.0.0/8"},
+        {"host": "example.org"},
+        {"host": ""},
     ],
     ids=str,
-)  # fmt: skip
+)
 def test_a_mistake_is_explained(change: dict[str, object]) -> None:
     acl = AclBinding(TOPIC, LITERAL, "orders", "User:a", "*", Operation.READ, ALLOW)
     assert acl.mistake() is None

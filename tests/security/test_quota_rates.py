@@ -23,7 +23,8 @@ class Simulation:
     """Workers, and clients that send batches. `connections(now_s)` returns the number of clients of each worker."""
 
     def __init__(self, connections: Callable[[float], list[int]], batch: float, seed: int = 1) -> None:
-        self.connections, self.batch = connections, batch
+        self.connections = connections
+        self.batch = batch
         self.workers = len(connections(0.0))
         self.allowances: list[Allowance | None] = [None] * self.workers
         self.demands: dict[int, float] = {}
@@ -112,7 +113,9 @@ def test_after_a_long_break_clients_may_use_the_quota_of_the_burst_only() -> Non
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.floats(0, 5 * RATE)), max_size=50))
 def test_after_the_pause_the_average_is_at_most_the_quota(steps: list[tuple[float, float]]) -> None:
-    allowance, now_s, used = Allowance(RATE, RATE, 1, 1.0, 0.0), 0.0, 0.0
+    allowance = Allowance(RATE, RATE, 1, 1.0, 0.0)
+    now_s = 0.0
+    used = 0.0
     for wait_s, amount in steps:
         now_s += wait_s
         used += amount

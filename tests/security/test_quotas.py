@@ -25,9 +25,15 @@ from redbroker.security.quotas import (
 from tests.support.errors import raises_code
 
 ORDER = [
-    QuotaEntity("alice", "etl"), QuotaEntity("alice", ""), QuotaEntity("alice"), QuotaEntity("", "etl"),
-    QuotaEntity("", ""), QuotaEntity(""), QuotaEntity(None, "etl"), QuotaEntity(None, ""),
-]  # fmt: skip
+    QuotaEntity("alice", "etl"),
+    QuotaEntity("alice", ""),
+    QuotaEntity("alice"),
+    QuotaEntity("", "etl"),
+    QuotaEntity("", ""),
+    QuotaEntity(""),
+    QuotaEntity(None, "etl"),
+    QuotaEntity(None, ""),
+]
 """The quotas that can apply to user alice with client id etl, the most specific first."""
 SHARED_BY = {(True, True): QuotaEntity("alice", "etl"), (True, False): QuotaEntity("alice")}
 OTHERS = [QuotaEntity("bob", "etl"), QuotaEntity("bob"), QuotaEntity(None, "web"), QuotaEntity(ip="127.0.0.1")]
@@ -84,7 +90,8 @@ def test_invalid_entities_are_rejected(entity: dict[str, str | None]) -> None:
         entity_of(entity)
 
 
-USER, ADDRESS = QuotaEntity("alice"), QuotaEntity(ip="127.0.0.1")
+USER = QuotaEntity("alice")
+ADDRESS = QuotaEntity(ip="127.0.0.1")
 
 
 def test_valid_quotas() -> None:
@@ -96,12 +103,18 @@ def test_valid_quotas() -> None:
 @pytest.mark.parametrize(
     "entity, key, value",
     [
-        (USER, "speed", 1.0), (USER, CONNECTIONS, 1.0), (ADDRESS, PRODUCER_BYTES, 1.0),
-        (USER, PRODUCER_BYTES, 0.0), (USER, PRODUCER_BYTES, -1.0), (USER, PRODUCER_BYTES, 1.5),
-        (USER, PRODUCER_BYTES, 1e300), (USER, REQUEST_TIME, 0.0), (USER, REQUEST_TIME, float("nan")),
+        (USER, "speed", 1.0),
+        (USER, CONNECTIONS, 1.0),
+        (ADDRESS, PRODUCER_BYTES, 1.0),
+        (USER, PRODUCER_BYTES, 0.0),
+        (USER, PRODUCER_BYTES, -1.0),
+        (USER, PRODUCER_BYTES, 1.5),
+        (USER, PRODUCER_BYTES, 1e300),
+        (USER, REQUEST_TIME, 0.0),
+        (USER, REQUEST_TIME, float("nan")),
         (USER, MUTATIONS, float("inf")),
     ],
-)  # fmt: skip
+)
 def test_invalid_quotas_are_rejected(entity: QuotaEntity, key: str, value: float) -> None:
     with raises_code(ErrorCode.INVALID_REQUEST):
         check_quota(entity, key, value)

@@ -104,7 +104,8 @@ def test_a_changed_header_or_nonce_fails_though_the_proof_is_right(changed: dict
 
 
 def test_a_proof_is_valid_only_for_its_login() -> None:
-    one, other = server(), server()
+    one = server()
+    other = server()
     final = scram_final(one.first(b"n,,n=alice,r=abc"), "alice", PASSWORD)
     other.first(b"n,,n=alice,r=abc")
     with pytest.raises(ScramError):
@@ -117,12 +118,24 @@ def test_a_proof_is_valid_only_for_its_login() -> None:
 @pytest.mark.parametrize(
     "message",
     [
-        b"", b"n,,", b"n,,n=,r=abc", b"n,,n=alice,r=", b"n,,n=alice", b"p=tls-unique,,n=alice,r=abc",
-        b"n,,m=x,n=alice,r=abc", b"n,,n=al=ice,r=abc", b"n,,n=al=2cice,r=abc", b"n,a=bob,n=alice,r=abc",
-        b"n,,n=ali\0ce,r=abc", b"n,,n=\xff,r=abc", b"n,,n=alice,r=abc,tokenauth=true", b"n,,n=alice,r=a b",
-        b"n,,n=alice,r=abc\n", b"n,,n=" + b"a" * 9_000 + b",r=abc",
+        b"",
+        b"n,,",
+        b"n,,n=,r=abc",
+        b"n,,n=alice,r=",
+        b"n,,n=alice",
+        b"p=tls-unique,,n=alice,r=abc",
+        b"n,,m=x,n=alice,r=abc",
+        b"n,,n=al=ice,r=abc",
+        b"n,,n=al=2cice,r=abc",
+        b"n,a=bob,n=alice,r=abc",
+        b"n,,n=ali\0ce,r=abc",
+        b"n,,n=\xff,r=abc",
+        b"n,,n=alice,r=abc,tokenauth=true",
+        b"n,,n=alice,r=a b",
+        b"n,,n=alice,r=abc\n",
+        b"n,,n=" + b"a" * 9_000 + b",r=abc",
     ],
-)  # fmt: skip
+)
 def test_a_malformed_first_message(message: bytes) -> None:
     with pytest.raises(ScramError):
         server().first(message)
@@ -161,7 +174,8 @@ def test_an_unknown_user_looks_like_a_known_one(mechanism: Mechanism) -> None:
 
 def test_unknown_users_have_the_forms_of_the_others() -> None:
     """Apache Kafka's tools create other salts, and an administrator can choose the iterations."""
-    tools, strong = Form(Mechanism.SCRAM_SHA_512, 4096, 25, True), Form(Mechanism.SCRAM_SHA_256, 16_384)
+    tools = Form(Mechanism.SCRAM_SHA_512, 4096, 25, True)
+    strong = Form(Mechanism.SCRAM_SHA_256, 16_384)
     found = Counter(likely_form({tools: 30, strong: 10}, SECRET, str(number)) for number in range(1_000))
     assert 700 < found[tools] < 800
     unknown = decoy(tools, SECRET, "bob")

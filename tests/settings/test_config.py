@@ -102,21 +102,36 @@ def test_a_missing_file_is_reported(file: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "given", "value"),
     [
-        ("log_level", "INFO", "info"), ("log_level", "info\r", "info"), ("log_format", '"json"', "json"),
-        ("rack", " 'eu-1'\r", "eu-1"), ("rack", "", None), ("http_port", "", None), ("storage_password_file", "", None),
-        ("port", "", 9092), ("acls", '""', None), ("console", "READ", "read"), ("log_level", "", "info"),
+        ("log_level", "INFO", "info"),
+        ("log_level", "info\r", "info"),
+        ("log_format", '"json"', "json"),
+        ("rack", " 'eu-1'\r", "eu-1"),
+        ("rack", "", None),
+        ("http_port", "", None),
+        ("storage_password_file", "", None),
+        ("port", "", 9092),
+        ("acls", '""', None),
+        ("console", "READ", "read"),
+        ("log_level", "", "info"),
         ("group_share_auto_offset_reset", "", "latest"),
-        ("group_share_dlq_prefix", "", ""), ("listeners", "", ()),
+        ("group_share_dlq_prefix", "", ""),
+        ("listeners", "", ()),
         ("super_users", "alice,bob", ("User:alice", "User:bob")),
-        ("storage_timeout_ms", "2s", 2_000), ("memory_refuse_share", "90%", 0.9),
+        ("storage_timeout_ms", "2s", 2_000),
+        ("memory_refuse_share", "90%", 0.9),
         ("storage_url", "redis://h\r\n", "redis://h"),
-        ("rack", "eu-1 # the zone", "eu-1"), ("rack", '"a # b"', "a # b"), ("log_format", "'json'  # for Loki", "json"),
-        ("listeners", "a=ssl://:1, advertise=b:2, c=ssl://:3\nd=ssl://:4",
-         ("a=ssl://:1,advertise=b:2", "c=ssl://:3", "d=ssl://:4")),
+        ("rack", "eu-1 # the zone", "eu-1"),
+        ("rack", '"a # b"', "a # b"),
+        ("log_format", "'json'  # for Loki", "json"),
+        (
+            "listeners",
+            "a=ssl://:1, advertise=b:2, c=ssl://:3\nd=ssl://:4",
+            ("a=ssl://:1,advertise=b:2", "c=ssl://:3", "d=ssl://:4"),
+        ),
         ("frame_bytes_max", "64MiB", 1 << 26),
         ("offsets_retention_minutes", "1w", 10_080),
     ],
-)  # fmt: skip
+)
 def test_variables_are_read_as_people_write_them(
     monkeypatch: pytest.MonkeyPatch, name: str, given: str, value: object
 ) -> None:

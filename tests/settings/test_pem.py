@@ -27,8 +27,10 @@ def test_without_cryptography_a_mistake_names_its_setting(tmp_path: Path, monkey
 
 def test_mistakes_name_the_setting_and_the_cause(tmp_path: Path) -> None:
     """OpenSSL would ask for the passphrase, and a worker would wait for it."""
-    authority, files = Authority(tmp_path), {}
-    own, other = authority.issue("client"), authority.issue("other")
+    authority = Authority(tmp_path)
+    files = {}
+    own = authority.issue("client")
+    other = authority.issue("other")
     key = pem.load_pem_private_key(own.key.read_bytes(), None)
     secret = pem.BestAvailableEncryption(b"secret")
     for name, content in {

@@ -22,7 +22,8 @@ from pathlib import Path
 from tests.simulation.run import FAULTS_S, LOADS, Outcome, load_of, preload, simulate
 
 HISTORIES = Path("build/simulate")
-PROCESSOR_S, PROCESSOR_S_PER_S = 200, 3
+PROCESSOR_S = 200
+PROCESSOR_S_PER_S = 3
 """The processor time after which a run is in an endless loop: ten times what the slowest load needs."""
 
 
@@ -63,7 +64,8 @@ def in_child(seed: int, options: argparse.Namespace, pipe: Connection) -> None:
 
 def outcomes(seeds: Iterator[int], options: argparse.Namespace) -> Iterator[Outcome]:
     """Run seeds, and return each result when it is there."""
-    forking, running = multiprocessing.get_context("fork"), {}
+    forking = multiprocessing.get_context("fork")
+    running = {}
     try:
         while True:
             for seed in itertools.islice(seeds, options.processes - len(running)):
@@ -87,12 +89,14 @@ def outcomes(seeds: Iterator[int], options: argparse.Namespace) -> Iterator[Outc
 
 def report(outcome: Outcome, faults_s: float) -> None:
     """Print a line for a run. If it has failed, also its anomalies, and the command that repeats it."""
-    valid, counts = outcome.verdict.valid, outcome.verdict.counts
+    valid = outcome.verdict.valid
+    counts = outcome.verdict.counts
     print(
         f"{'ok    ' if valid else 'FAILED'} seed {outcome.seed}, {outcome.load}: {outcome.faults.total()} faults in"
         f" {outcome.seconds:.0f} s, {counts['operations']:,} operations, {outcome.commands:,} commands,"
-        f" digest {outcome.digest}", flush=True,
-    )  # fmt: skip
+        f" digest {outcome.digest}",
+        flush=True,
+    )
     for finding in outcome.verdict.findings.values():
         if finding.fatal:
             print(f"       {finding.count} x {finding.name}: {finding.examples[0]:.600}")
@@ -121,10 +125,13 @@ def main() -> int:
         end_s = time.monotonic() + 60 * options.minutes
         seeds = itertools.takewhile(lambda _: time.monotonic() < end_s, seeds)
     seeds = itertools.islice(seeds, options.runs or (None if options.minutes else len(LOADS)))
-    digests, faults, failed = {}, Counter[str](), 0
+    digests = {}
+    faults = Counter[str]()
+    failed = 0
     for outcome in outcomes(seeds, options):
         report(outcome, options.faults_s)
-        digests[outcome.seed], failed = outcome.digest, failed + (not outcome.verdict.valid)
+        digests[outcome.seed] = outcome.digest
+        failed = failed + (not outcome.verdict.valid)
         faults += outcome.faults
         if failed and not options.all:
             break

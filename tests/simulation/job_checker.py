@@ -70,11 +70,13 @@ class JobChecker:
     """`add` each operation in order, then `check` once."""
 
     def __init__(self, verdict: Verdict) -> None:
-        self._verdict, self._jumps = verdict, Jumps()
+        self._verdict = verdict
+        self._jumps = Jumps()
         self._jobs: dict[str, Job] = {}
         self._ticks: dict[int, str] = {}
         self._set_back: list[tuple[float, float]] = []  # the times in ms that the clock of Redis can show twice
-        self._tick_at = self._end_at = 0.0
+        self._tick_at = 0.0
+        self._end_at = 0.0
         self._faults: list[list[Any]] = []  # the process, or "failover"; beginning, end
 
     def ids(self) -> dict[str, str]:
@@ -84,7 +86,8 @@ class JobChecker:
     def add(self, op: dict[str, Any]) -> None:
         """Check an operation against the earlier ones."""
         self._jumps.add(op)
-        at, value = op["at"], op.get("value", "")
+        at = op["at"]
+        value = op.get("value", "")
         if (op["f"], op["type"]) == ("job", "invoke"):
             self._jobs[value] = Job(at, op["delay_s"], op["key"])
         elif op["f"] == "tick":
@@ -112,7 +115,8 @@ class JobChecker:
                 job.stored = at
                 job.ids.add(op["id"])
             case "job", "fail":
-                job.refused, job.holder = at, op["id"]
+                job.refused = at
+                job.holder = op["id"]
             case "run", "invoke":
                 job.ids.add(op["id"])
                 job.began, job.attempts = min(job.began, at), max(job.attempts, op["attempt"])
@@ -127,7 +131,8 @@ class JobChecker:
             case "cancel", "ok":
                 job.cancelled = min(job.cancelled, at)
             case "hurry", kind:
-                job.hurrying, job.hurried = min(job.hurrying, at), job.hurried or kind == "ok"
+                job.hurrying = min(job.hurrying, at)
+                job.hurried = job.hurried or kind == "ok"
             case "has-ended", _:
                 job.ended = at
             case "result", kind:

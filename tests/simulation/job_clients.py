@@ -109,7 +109,9 @@ async def one_job(history: History, function: Any, value: str, key: str | None) 
 async def function_operates(place: Place) -> None:
     """Cancel and start jobs by their names in the lists, and pause the queue for a moment."""
     async with Connection(place.storage, replicas=1) as connection:
-        cluster, may_be_paused = OverRedis(connection.engine), True  # by a process that was killed
+        # by a process that was killed
+        cluster = OverRedis(connection.engine)
+        may_be_paused = True
         while may_be_paused or not place.stop.is_set():
             await asyncio.sleep(random.uniform(0, 2 * OPERATE_S))
             with contextlib.suppress(KafkaError):
@@ -125,8 +127,10 @@ async def function_operates(place: Place) -> None:
 async def change_a_job(cluster: OverRedis, history: History) -> None:
     """Cancel or start one job of a list."""
     if jobs := await listed(cluster, random.choice(STATES)):
-        (value, row), is_cancel = random.choice(jobs), random.random() < 0.5
-        action, name = "cancel" if is_cancel else "hurry", row[random.choice(["name", "id"])]
+        value, row = random.choice(jobs)
+        is_cancel = random.random() < 0.5
+        action = "cancel" if is_cancel else "hurry"
+        name = row[random.choice(["name", "id"])]
         history.add(action, "invoke", value=value, name=name)
         outcome = await cluster.change_queue(FUNCTIONS, "cancel" if is_cancel else "run", name)
         history.add(action, "ok" if outcome == "done" else "fail", value=value)

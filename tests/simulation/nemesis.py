@@ -13,11 +13,14 @@ from tests.simulation.world import Client, Lines, World
 
 HELD_S = (0.05, 0.5, 2.0, 8.0)
 """A fault lasts for up to one of these times: below and above timeouts and locks."""
-SESSION_S, SESSION_CHANCE = 60.0, 0.05
+SESSION_S = 60.0
+SESSION_CHANCE = 0.05
 """A few pauses are longer than sessions."""
 BETWEEN_S = 2.0
 CALLBACKS_MAX = 60
-AFTER_WRITE_CHANCE, WRITES_MAX, WRITES_S = 0.7, 8, 2.0
+AFTER_WRITE_CHANCE = 0.7
+WRITES_MAX = 8
+WRITES_S = 2.0
 EVICTIONS = 3
 JUMP_S = 20.0
 LONG_JUMP_S = 3_000.0
@@ -25,7 +28,8 @@ STEADY = ("events-writes",)
 """The results of streams are only known if this client runs from the beginning to the end."""
 RESET_CHANCE = 0.3
 """That connections break before a master dies. Then clients repeat writes that only this master has."""
-WHILE_FULL_CHANCE, FULL_S = 0.05, 3.0
+WHILE_FULL_CHANCE = 0.05
+FULL_S = 3.0
 WITH_DELAYS = ("delayed-writes", "function-sends")
 """A job of a sender whose clock is an hour ahead is due an hour later, long after the run."""
 
@@ -34,23 +38,42 @@ class Nemesis:
     """Each fault is a method, which returns when it is repaired."""
 
     def __init__(self, world: World, dice: Random) -> None:
-        self._world, self._network, self._redis, self._dice = world, world.network, world.network.redis, dice
+        self._world = world
+        self._network = world.network
+        self._redis = world.network.redis
+        self._dice = dice
         self._history = Lines(world, "nemesis")
         self.counts = Counter[str]()
         self._of_clients = [
-            self.kill, self.kill, self.pause, self.pause, self.late_requests, self.late_replies, self.lose_replies,
-            self.break_connections, self.break_connections, self.jump_clock,
-        ]  # fmt: skip
+            self.kill,
+            self.kill,
+            self.pause,
+            self.pause,
+            self.late_requests,
+            self.late_replies,
+            self.lose_replies,
+            self.break_connections,
+            self.break_connections,
+            self.jump_clock,
+        ]
         self._of_redis = [
-            self.failover, self.failover, self.failover, self.pause_replica, self.fill_memory, self.flush_scripts,
-            self.jump_redis_clock, self.jump_all_clocks, self.evict,
-        ]  # fmt: skip
+            self.failover,
+            self.failover,
+            self.failover,
+            self.pause_replica,
+            self.fill_memory,
+            self.flush_scripts,
+            self.jump_redis_clock,
+            self.jump_all_clocks,
+            self.evict,
+        ]
         if dice.random() < 0.5:  # with few kinds, a certain pair of them is frequent
             self._of_clients, self._of_redis = dice.sample(self._of_clients, 3), dice.sample(self._of_redis, 2)
 
     async def round(self) -> None:
         """Faults of clients, of Redis, or of both."""
-        dice, clients = self._dice, [each for each in self._world.clients if each.kind not in STEADY]
+        dice = self._dice
+        clients = [each for each in self._world.clients if each.kind not in STEADY]
         handlers = [each for each in clients if each.kind == "sdk-handlers"]
         if handlers and dice.random() < WHILE_FULL_CHANCE:
             await self.kill_while_full(dice.choice(handlers))
@@ -90,7 +113,8 @@ class Nemesis:
 
         Most callbacks only poll. The moments between two writes are short, and most can go wrong there.
         """
-        process, writes = client.process, iter(range(self._dice.randrange(WRITES_MAX), -1, -1))
+        process = client.process
+        writes = iter(range(self._dice.randrange(WRITES_MAX), -1, -1))
 
         def pause() -> None:
             process.is_paused = True

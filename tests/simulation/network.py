@@ -49,13 +49,16 @@ class Network:
     """
 
     def __init__(self, machine: Machine, dice: Random) -> None:
-        self.dice, self.server, self.redis = dice, Process(machine, "redis"), Redis()
+        self.dice = dice
+        self.server = Process(machine, "redis")
+        self.redis = Redis()
         self.links: dict[Link, None] = {}
         self.troubles: defaultdict[str, Trouble] = defaultdict(Trouble)
         self.is_down = False
         self.trace: list[str] | None = None
         self.on_acquire: Callable[[Process, bytes, list[Any]], None] = lambda *_: None
-        self.digest, self.commands = hashlib.sha256(), 0
+        self.digest = hashlib.sha256()
+        self.commands = 0
         self.redis.on_acked = lambda: [self.server.call_soon(each.serve) for each in self.links]
 
     async def connect(self, process: Process, factory: Callable[[], Any], host: str) -> tuple[Link, Any]:
@@ -89,14 +92,21 @@ class Link(asyncio.Transport):
 
     def __init__(self, network: Network, process: Process, protocol: Any, host: str) -> None:
         super().__init__({"socket": self})
-        self.process, self.written = process, 0
-        self._network, self._protocol, self._host = network, protocol, host
+        self.process = process
+        self.written = 0
+        self._network = network
+        self._protocol = protocol
+        self._host = host
         self._reader = hiredis.Reader()
         self._commands: deque[list[bytes]] = deque()
-        self._arrival_s = self._reply_s = 0.0  # of the last bytes in each direction
+        # of the last bytes in each direction
+        self._arrival_s = 0.0
+        self._reply_s = 0.0
         self._waiting: asyncio.TimerHandle | None = None  # the timeout of a WAIT
         self._out: list[bytes] = []
-        self._is_open, self._is_silent = True, False  # for the process
+        # for the process
+        self._is_open = True
+        self._is_silent = False
         network.links[self] = None
 
     # --- in the process ------------------------------------------------------------------------------------------
@@ -129,7 +139,8 @@ class Link(asyncio.Transport):
     def _deliver(self, data: bytes) -> None:
         while data and self._is_open:
             buffer = self._protocol.get_buffer(-1)
-            part, data = data[: len(buffer)], data[len(buffer) :]
+            part = data[: len(buffer)]
+            data = data[len(buffer) :]
             buffer[: len(part)] = part
             self._protocol.buffer_updated(len(part))
 
@@ -153,9 +164,11 @@ class Link(asyncio.Transport):
 
     def serve(self, *, timed_out: bool = False) -> None:
         """Run the commands that have arrived, up to a WAIT that must wait."""
-        network, redis = self._network, self._network.redis
+        network = self._network
+        redis = self._network.redis
         while self._commands:
-            words, before = self._commands[0], self.written
+            words = self._commands[0]
+            before = self.written
             if words[0] != b"WAIT":
                 reply = redis.answer(self, words) if self._host == MASTER else redis.answer_as_replica(words)
             elif (reply := redis.confirmed(self)) < int(words[1]) and not timed_out:
@@ -164,10 +177,12 @@ class Link(asyncio.Transport):
                 return
             elif self._waiting is not None:
                 self._waiting.cancel()
-                self._waiting, timed_out = None, False
+                self._waiting = None
+                timed_out = False
             self.reply(reply)
             network.note(self.process, self._commands.popleft(), reply)
-            trouble, has_written = network.troubles[self.process.name], self.written != before
+            trouble = network.troubles[self.process.name]
+            has_written = self.written != before
             if has_written:
                 trouble.on_write()
             if trouble.breaks and network.dice.random() < trouble.breaks / (1 if has_written else 10):
@@ -180,7 +195,8 @@ class Link(asyncio.Transport):
             self.serve()
 
     def _flush(self) -> None:
-        data, self._out = b"".join(self._out), []
+        data = b"".join(self._out)
+        self._out = []
         self._is_silent |= self._network.troubles[self.process.name].loses_replies
         if self in self._network.links and not self._is_silent:
             self._to_process(self._deliver, data)

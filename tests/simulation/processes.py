@@ -30,10 +30,13 @@ class Process(VirtualLoop):
 
     def __init__(self, machine: Machine, name: str) -> None:
         super().__init__()
-        self.machine, self.name = machine, name
-        self.is_dead = self.is_paused = False
+        self.machine = machine
+        self.name = name
+        self.is_dead = False
+        self.is_paused = False
         self._thread_id = threading.get_ident()
-        self._left, self._then = math.inf, lambda: None
+        self._left = math.inf
+        self._then = lambda: None
         machine.processes.append(self)
 
     def time(self) -> float:
@@ -44,7 +47,8 @@ class Process(VirtualLoop):
 
     def after(self, callbacks: int, then: Callable[[], None]) -> None:
         """Call `then` when so many more callbacks have run. So a fault can be at any await."""
-        self._left, self._then = callbacks, then
+        self._left = callbacks
+        self._then = then
 
     def kill(self) -> None:
         """Never run again. Its objects stay: the garbage collector would run the `finally` blocks of its tasks."""

@@ -17,15 +17,28 @@ from typing import Any, Protocol
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.scripts import Script
 
-MASTER, REPLICA, PORT = "master", "replica", 6379
+MASTER = "master"
+REPLICA = "replica"
+PORT = 6379
 MAXMEMORY = 1 << 30
 OOM = "OOM command not allowed when used memory > 'maxmemory'."
 GROWING = {b"HINCRBY", b"HSET", b"HSETNX", b"RPUSH", b"SET", b"XADD", b"ZADD"}
 """What a full server rejects, unless the script has written already."""
 WRITES = GROWING | {
-    b"DEL", b"EXPIRE", b"HDEL", b"LPOP", b"LTRIM", b"PERSIST", b"PEXPIRE", b"RENAME", b"UNLINK", b"XTRIM", b"ZREM",
-    b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE",
-}  # fmt: skip
+    b"DEL",
+    b"EXPIRE",
+    b"HDEL",
+    b"LPOP",
+    b"LTRIM",
+    b"PERSIST",
+    b"PEXPIRE",
+    b"RENAME",
+    b"UNLINK",
+    b"XTRIM",
+    b"ZREM",
+    b"ZREMRANGEBYRANK",
+    b"ZREMRANGEBYSCORE",
+}
 CONFIG = {b"appendonly": b"yes", b"appendfsync": b"everysec", b"maxmemory-policy": b"volatile-lru"}
 
 
@@ -49,11 +62,16 @@ class Redis(MemoryServer):
 
     def __init__(self) -> None:
         super().__init__(lambda: time.time_ns() // 1_000_000)
-        self.offset, self.used_share, self.has_replica, self.keeps_scripts = 1, 0.0, True, True
+        self.offset = 1
+        self.used_share = 0.0
+        self.has_replica = True
+        self.keeps_scripts = True
         self.acked: int | None = None
         self.on_acked: Callable[[], None] = lambda: None
         self.publish = self._publish
-        self._id, self._copy, self._stalled_s = os.urandom(20).hex(), b"", 0.0
+        self._id = os.urandom(20).hex()
+        self._copy = b""
+        self._stalled_s = 0.0
         self._has_written = False
         self._scripts: dict[bytes, Script] = {}
         self._channels: defaultdict[bytes, dict[Client, None]] = defaultdict(dict)
@@ -67,7 +85,8 @@ class Redis(MemoryServer):
     def stop_confirming(self) -> None:
         """The replica confirms no later write, although it may get it."""
         if self.acked is None:
-            self.acked, self._stalled_s = self.offset, time.monotonic()
+            self.acked = self.offset
+            self._stalled_s = time.monotonic()
 
     def stop_copying(self) -> None:
         """The replica gets no later write."""
@@ -77,12 +96,15 @@ class Redis(MemoryServer):
     def promote(self) -> None:
         """The replica is the master now, with the data that it has. The caller has closed all connections."""
         self._database._dict, self._database._expiry_heap = pickle.loads(self._copy)
-        self._id, self.has_replica, self.acked = os.urandom(20).hex(), False, 0
+        self._id = os.urandom(20).hex()
+        self.has_replica = False
+        self.acked = 0
         self.flush_scripts()
 
     def replicate(self) -> None:
         """There is a replica, and it has everything."""
-        self.has_replica, self.acked = True, None
+        self.has_replica = True
+        self.acked = None
         self.on_acked()
 
     def evict(self) -> None:
@@ -103,7 +125,8 @@ class Redis(MemoryServer):
 
     def answer(self, client: Client, words: list[bytes]) -> Any:
         """The reply to a command; an error is returned as an exception."""
-        before, self._has_written = self.offset, False
+        before = self.offset
+        self._has_written = False
         try:
             return self._answer(client, words)
         except Exception as error:

@@ -21,7 +21,8 @@ def make_repeatable(seed: int) -> None:
     """Call it before the run."""
     random.seed(seed)
     os.urandom = random._urandom = random.Random(f"bytes {seed}").randbytes  # type: ignore[attr-defined]
-    os.getpid, socket.gethostname = lambda: 1, lambda: "host"
+    os.getpid = lambda: 1
+    socket.gethostname = lambda: "host"
     number_objects()
     gc.collect()
     gc.freeze()
@@ -52,6 +53,7 @@ def number_objects() -> None:
         number_classes(module.__name__, module)
 
     asyncio.futures.Future, asyncio.tasks.Task = Future, Task  # type: ignore[misc]  # what event loops create
-    exec_module, SourceFileLoader.exec_module = SourceFileLoader.exec_module, import_later
+    exec_module = SourceFileLoader.exec_module
+    SourceFileLoader.exec_module = import_later
     for name, module in list(sys.modules.items()):
         number_classes(name, module)

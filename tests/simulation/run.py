@@ -99,10 +99,12 @@ def preload() -> None:
 def simulate(seed: int, faults_s: float = FAULTS_S, *, traces: bool = False) -> Outcome:
     """Run a seed. Call it once in a process, after `preload`."""
     make_repeatable(seed)
-    world, name = World(seed), load_of(seed)
+    world = World(seed)
+    name = load_of(seed)
     world.network.trace = trace = [] if traces else None
     logging.getLogger().handlers[:] = [world]
-    nemesis, began_s = Nemesis(world, Random(f"faults {seed}")), world.machine.now_s
+    nemesis = Nemesis(world, Random(f"faults {seed}"))
+    began_s = world.machine.now_s
     collecting = world.main.create_task(collect_garbage())
     try:
         world.machine.run(world.main.create_task(direct(world, nemesis, LOADS[name], faults_s)))
@@ -113,7 +115,8 @@ def simulate(seed: int, faults_s: float = FAULTS_S, *, traces: bool = False) -> 
     collecting.cancel()
     history = b"".join(world.lines)
     world.network.digest.update(history)
-    digest, seconds = world.network.digest.hexdigest()[:16], world.machine.now_s - began_s
+    digest = world.network.digest.hexdigest()[:16]
+    seconds = world.machine.now_s - began_s
     commands = world.network.commands
     return Outcome(seed, name, world.verdict, nemesis.counts, seconds, commands, digest, history, "".join(trace or ()))
 
@@ -128,7 +131,9 @@ async def collect_garbage() -> None:
 
 async def direct(world: World, nemesis: Nemesis, load: Load, faults_s: float) -> None:
     """All steps of a run. An anomaly that is found on the way ends it."""
-    history, topic, loop = Lines(world, "nemesis"), next(iter(load.topics)), world.main
+    history = Lines(world, "nemesis")
+    topic = next(iter(load.topics))
+    loop = world.main
     await create(URL, load.topics, {})
     for kind in (*load.writers, *load.others):
         world.start(kind, topic, load.topics[topic], load.rate)
@@ -170,7 +175,8 @@ async def stop(world: World, clients: list[Client]) -> None:
 
 async def describe(world: World, load: Load) -> None:
     """Write to the history what Redis has, and what is not done."""
-    final, topic = Lines(world, "final"), next(iter(load.topics))
+    final = Lines(world, "final")
+    topic = next(iter(load.topics))
     if topic == FUNCTIONS:
         await job_clients.describe_jobs(URL, final, world.jobs.ids())
         return
@@ -193,11 +199,13 @@ async def describe(world: World, load: Load) -> None:
 
 async def describe_readers(world: World, final: Lines, topic: str, count: int) -> None:
     """The group has committed the last record of each partition, and the reader without a group has got it."""
-    group, partitions = f"{topic}-sdk", [TopicPartition(topic, each) for each in range(count)]
+    group = f"{topic}-sdk"
+    partitions = [TopicPartition(topic, each) for each in range(count)]
     async with Consumer(storage=URL, group_id=group) as consumer:
         committed = await consumer.committed(*partitions)
     for partition in partitions:
-        log, found = f"{topic}:{partition.partition}", committed[partition]
+        log = f"{topic}:{partition.partition}"
+        found = committed[partition]
         last = max(world.checker.final[log].records)
         if found is None or found.offset <= last:
             world.anomaly("unfinished", f"{group} in {log}: {found}, but the last record is {last}")

@@ -47,7 +47,8 @@ def queue(waiting: str = "", delayed: str = "", count: int | None = None, dead: 
     return [op(301, "queue", value="", lists=lists, counts=counts, dead=dead)]
 
 
-PARKED, HURRIED = sent(1, delay_s=PARKED_S), [op(3, "hurry", "invoke"), op(3, "hurry")]
+PARKED = sent(1, delay_s=PARKED_S)
+HURRIED = [op(3, "hurry", "invoke"), op(3, "hurry")]
 FAILED = [*sent(1), op(2, "run", "invoke", attempt=5), *ended("failed")]
 REFUSED = [*sent(1, key="k"), *succeeded(2), *sent(3, "b", key="k")[:1], op(3.1, "job", "fail", "b", id="a")]
 CANCELLED = [op(2, "cancel", "invoke"), op(2, "cancel")]

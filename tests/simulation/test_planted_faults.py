@@ -29,18 +29,24 @@ FAULTS = {
         "groups", "engine/lua/append.lua", "if duplicates > 0 then", "if false then"
     ),
     "acks=all does not wait for a slow replica": Planted(
-        "groups", "engine/redis/acked_pipeline.py",
-        "acked = count_acked(clients, self._count, names)\n        if names", "acked = len(clients)\n        if names",
+        "groups",
+        "engine/redis/acked_pipeline.py",
+        "acked = count_acked(clients, self._count, names)\n        if names",
+        "acked = len(clients)\n        if names",
     ),
     "consumers read beyond the high watermark": Planted(
-        "groups", "engine/log/watermark.py", "        if not self.replicas(partition):\n            partition.set_high",
+        "groups",
+        "engine/log/watermark.py",
+        "        if not self.replicas(partition):\n            partition.set_high",
         "        if True:\n            partition.set_high",
     ),
     "an aborted transaction commits its offsets": Planted(
         "transactions", "engine/lua/end_offsets.lua", "found == 'open' and commits == 1", "found == 'open'"
     ),
     "the SDK shows an aborted transaction that began in an earlier read": Planted(
-        "transactions", "client/consumer/aborted.py", "list(reversed(aborted))",
+        "transactions",
+        "client/consumer/aborted.py",
+        "list(reversed(aborted))",
         "[each for each in reversed(aborted) if batches and each.first_offset >= batches[0].base_offset]",
     ),
     "the SDK commits a failed record before its retry is stored": Planted(
@@ -65,7 +71,7 @@ FAULTS = {
     "the changes of a row pass each other in an internal topic": Planted(
         "streams", "streams/tasks/pipeline.py", "keeps_order = not needs_time", "keeps_order = False"
     ),
-}  # fmt: skip
+}
 
 
 def test_each_fault_has_its_place_in_the_source() -> None:

@@ -14,12 +14,27 @@ from tests.support.clusters import a_master, in_step
 from tests.support.servers import Server
 
 WRITING = {
-    b"DEL": "DEL h", b"EXPIRE": "EXPIRE h 99", b"HDEL": "HDEL h f", b"HINCRBY": "HINCRBY h n 1", b"HSET": "HSET h f 1",
-    b"HSETNX": "HSETNX h g 1", b"LPOP": "LPOP l", b"LTRIM": "LTRIM l 0 0", b"PERSIST": "PERSIST h",
-    b"PEXPIRE": "PEXPIRE h 99000", b"RENAME": "RENAME s t", b"RPUSH": "RPUSH l a", b"SET": "SET s 1",
-    b"UNLINK": "UNLINK h", b"XADD": "XADD x 1-1 f v", b"XTRIM": "XTRIM x MINID 5", b"ZADD": "ZADD z 1 a",
-    b"ZREM": "ZREM z a", b"ZREMRANGEBYRANK": "ZREMRANGEBYRANK z 0 0", b"ZREMRANGEBYSCORE": "ZREMRANGEBYSCORE z 0 0",
-}  # fmt: skip
+    b"DEL": "DEL h",
+    b"EXPIRE": "EXPIRE h 99",
+    b"HDEL": "HDEL h f",
+    b"HINCRBY": "HINCRBY h n 1",
+    b"HSET": "HSET h f 1",
+    b"HSETNX": "HSETNX h g 1",
+    b"LPOP": "LPOP l",
+    b"LTRIM": "LTRIM l 0 0",
+    b"PERSIST": "PERSIST h",
+    b"PEXPIRE": "PEXPIRE h 99000",
+    b"RENAME": "RENAME s t",
+    b"RPUSH": "RPUSH l a",
+    b"SET": "SET s 1",
+    b"UNLINK": "UNLINK h",
+    b"XADD": "XADD x 1-1 f v",
+    b"XTRIM": "XTRIM x MINID 5",
+    b"ZADD": "ZADD z 1 a",
+    b"ZREM": "ZREM z a",
+    b"ZREMRANGEBYRANK": "ZREMRANGEBYRANK z 0 0",
+    b"ZREMRANGEBYSCORE": "ZREMRANGEBYSCORE z 0 0",
+}
 GROW = "return redis.call('HSET', 'h', 'f', 1)"
 
 
@@ -51,10 +66,14 @@ def kind(reply: Any) -> Any:
 def test_a_full_server_rejects_the_same_commands_and_scripts() -> None:
     assert WRITING.keys() == WRITES >= GROWING
     commands = [
-        *(each.split() for each in WRITING.values()), ["EVAL", GROW, "0"], ["EVAL", "#!lua\nreturn 1", "0"],
-        ["EVAL", f"redis.call('HDEL', 'h', 'none') {GROW}", "0"], ["EVALSHA", hashlib.sha1(b"other").hexdigest(), "0"],
-    ]  # fmt: skip
-    redis, client = Redis(), Client()
+        *(each.split() for each in WRITING.values()),
+        ["EVAL", GROW, "0"],
+        ["EVAL", "#!lua\nreturn 1", "0"],
+        ["EVAL", f"redis.call('HDEL', 'h', 'none') {GROW}", "0"],
+        ["EVALSHA", hashlib.sha1(b"other").hexdigest(), "0"],
+    ]
+    redis = Redis()
+    client = Client()
     with Server() as server:
         server.command("SET", "s", 1)
         simulated(redis, client, "SET", "s", "1")
@@ -84,7 +103,8 @@ def test_wait_covers_only_commands_of_its_connection_that_have_changed_something
 
 
 def test_a_failover_loses_what_the_replica_lacks_and_the_scripts() -> None:
-    redis, client = Redis(), Client()
+    redis = Redis()
+    client = Client()
     sha = simulated(redis, client, "SCRIPT", "LOAD", GROW).decode()
     simulated(redis, client, "XADD", "x", "1-1", "f", "kept")
     before = simulated(redis, client, "INFO").partition(b"master_replid:")[2]

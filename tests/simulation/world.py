@@ -57,10 +57,12 @@ class Lines(History):
     """The history of one process. The checkers get each line at once."""
 
     def __init__(self, world: World, by: str) -> None:
-        self.by, self._world = by, world
+        self.by = by
+        self._world = world
 
     def write(self, line: bytes) -> None:
-        world, operation = self._world, orjson.loads(line)
+        world = self._world
+        operation = orjson.loads(line)
         world.lines.append(line)
         world.checker.add(operation)
         world.jobs.add(operation)
@@ -105,7 +107,8 @@ class World(logging.Handler):
         """Start a client."""
         name = f"{kind}-{self._numbers[kind]}"
         self._numbers[kind] += 1
-        place, process = Place(name, Lines(self, name), "", URL, topic, partitions, rate), self.process(name)
+        place = Place(name, Lines(self, name), "", URL, topic, partitions, rate)
+        process = self.process(name)
         client = Client(kind, place, process, process.create_task(function_of(kind)(place)))
         client.task.add_done_callback(lambda _: self._ended(client))
         self.clients.append(client)

@@ -53,7 +53,8 @@ CASES: dict[str, tuple[Callable[[Stream], Stream], int]] = {
 
 @pytest.mark.parametrize("case", CASES)
 async def test_a_batch_with_many_results_is_divided(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    most, sizes = 200, list[int]()
+    most = 200
+    sizes = list[int]()
     save = Outputs.save
 
     def measured(self: Outputs, changes: Any) -> None:
@@ -106,7 +107,8 @@ async def test_one_large_value_does_not_make_all_batches_small(monkeypatch: pyte
 
 async def test_tasks_begin_their_batches_one_after_another() -> None:
     """Between them, the event loop does other work, such as heartbeats."""
-    turn, seen = 0, defaultdict[int, set[int]](set)
+    turn = 0
+    seen = defaultdict[int, set[int]](set)
 
     async def count_turns() -> None:
         nonlocal turn

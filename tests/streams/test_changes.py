@@ -25,17 +25,21 @@ Build = Callable[[RedBroker], object]
 def test_each_argument_of_each_operation_is_decided() -> None:
     decided = {
         (operation, argument)
-        for rule in RULES for part in rule.arguments.split(";") if part
-        for operation in part.split(":")[0].split() for argument in part.split(":")[1].split()
-    }  # fmt: skip
+        for rule in RULES
+        for part in rule.arguments.split(";")
+        if part
+        for operation in part.split(":")[0].split()
+        for argument in part.split(":")[1].split()
+    }
     classes = (Stream, Grouped, Windowed, Table, GroupedTable, StreamSources)
     functions = [each for kind in classes for each in vars(kind).values() if inspect.isfunction(each)]
     arguments = {
         (each.__name__, name)
         for each in (*functions, tumbling, hopping, sliding, session)
         if not each.__name__.startswith("_") and each.__name__ != "topic"
-        for name in inspect.signature(each).parameters if name != "self"
-    }  # fmt: skip
+        for name in inspect.signature(each).parameters
+        if name != "self"
+    }
     assert {each for each in arguments if decided.isdisjoint({each, ("*", each[1])})} == set()
     assert {each for each in decided if each[0] != "*"} - arguments == set()
 
@@ -46,14 +50,18 @@ class Deployed:
     def __init__(self, *builds: Build, by_earlier_version: bool = False) -> None:
         self.stored = Application(id="shop")
         for number, build in enumerate(builds):
-            app, self.warnings = RedBroker(application_id="shop"), list[str]()
+            app = RedBroker(application_id="shop")
+            self.warnings = list[str]()
             build(app)
             self.topics, self.changed = adopt_topics(self.stored, app.topology.describe("shop"))
             app.topology.move_topics(self.topics)
             _, now = adopt(self.stored, app.topology.describe("shop"), self.warnings.append)
             self.stored = read_application("shop", now.stored())
             for each in self.stored.operations() if by_earlier_version and not number else ():
-                each.named, each.place, each.code, each.arguments = "", 0, "", {}
+                each.named = ""
+                each.place = 0
+                each.code = ""
+                each.arguments = {}
 
 
 def join(left: str = "a", right: str = "b", value: Any = Any, **options: Any) -> Build:
@@ -150,7 +158,8 @@ def counts(*stores: tuple[str, str | None]) -> Build:
     return build
 
 
-USER, CITY = ("user", None), ("city", None)
+USER = ("user", None)
+CITY = ("city", None)
 
 
 @pytest.mark.parametrize(
@@ -168,10 +177,12 @@ USER, CITY = ("user", None), ("city", None)
         ([table(), table(store="x"), table(store="y")], {"y": "a"}),
         ([join(), join(name="x")], {"x": "join-1", "x-left": "join-1-left", "x-right": "join-1-right"}),
         ([join(), join(name="x", within="1m")], {"x": "x", "x-left": "x-left", "x-right": "x-right"}),
-        ([tables(on=len), tables(on=len, name="x")],
-         {"a": "a", "b": "b", "x": "foreign-join-1", "x-waiting": "foreign-join-1-waiting"}),
+        (
+            [tables(on=len), tables(on=len, name="x")],
+            {"a": "a", "b": "b", "x": "foreign-join-1", "x-waiting": "foreign-join-1-waiting"},
+        ),
     ],
-)  # fmt: skip
+)
 def test_stores_are_found_again(builds: list[Build], stored_as: dict[str, str]) -> None:
     assert Deployed(*builds).stored.stored_as() == stored_as
 
@@ -206,7 +217,8 @@ def steps(*branches: str, **options: Any) -> Build:
 
     def build(app: RedBroker) -> None:
         for branch in branches:
-            stream, (*words, topic) = app.stream("a", **options), branch.split()
+            stream = app.stream("a", **options)
+            *words, topic = branch.split()
             for word in words:
                 stream = stream.repartition() if word == "|" else stream.map(lambda value, word=word: value + word)
             stream.to(topic)
@@ -229,7 +241,8 @@ def steps(*branches: str, **options: Any) -> Build:
     ],
 )
 def test_waiting_records_stay_in_their_branch(before: Build, now: Build, number: Any, needs_stop: Any) -> None:
-    deployed, topic = Deployed(before, now), "shop-repartition-1"
+    deployed = Deployed(before, now)
+    topic = "shop-repartition-1"
     readers = [name for name, each in deployed.topics.items() if each == topic]
     assert readers == ([f"repartition-{number}"] if number else [])
     assert deployed.changed == ({} if needs_stop is None else {topic: needs_stop})

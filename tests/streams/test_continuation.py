@@ -28,7 +28,8 @@ def first(app: RedBroker) -> None:
 
 def with_more(app: RedBroker) -> None:
     """Another topic whose name comes first, a stateless operation, a store and a subtopology."""
-    orders, archived = app.stream("orders"), app.stream("archived-orders", partitions=2)
+    orders = app.stream("orders")
+    archived = app.stream("archived-orders", partitions=2)
     orders.merge(archived).filter(lambda value: True).group_by_key().count(store="orders-by-user")
     orders.group_by_key().count(store="again")
     app.stream("payments").to("paid")

@@ -7,7 +7,8 @@ from redbroker import RedBroker
 
 def test_branches_and_joins_are_shown_once() -> None:
     app = RedBroker(application_id="shop")
-    orders, old_orders = app.stream("orders"), app.stream("old-orders")
+    orders = app.stream("orders")
+    old_orders = app.stream("old-orders")
     orders.filter(lambda order: order, name="big").to("big-orders")
     orders.merge(old_orders).map(lambda order: order).to("all-orders")
     app.table("users")

@@ -123,13 +123,16 @@ def test_json_does_not_change_numbers(value: Any) -> None:
         assert JSON.decode(JSON.encode(allowed)) == allowed
 
 
-@pytest.mark.parametrize(("declare", "message"), [
-    (lambda stream: stream.map(7), "7 is not a function"),
-    (lambda stream: stream.map(lambda: 7), "Fix: 1, or 2 to get the key"),
-    (lambda stream: stream.group_by_key().aggregate(0, lambda value, total: total), "Fix: lambda: 0"),
-    (lambda stream: stream.group_by_key().aggregate(int, lambda value: value), "Fix: 2, or 3 to get the key"),
-    (lambda stream: stream.merge(RedBroker(application_id="b").stream("in")), "of two apps"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda stream: stream.map(7), "7 is not a function"),
+        (lambda stream: stream.map(lambda: 7), "Fix: 1, or 2 to get the key"),
+        (lambda stream: stream.group_by_key().aggregate(0, lambda value, total: total), "Fix: lambda: 0"),
+        (lambda stream: stream.group_by_key().aggregate(int, lambda value: value), "Fix: 2, or 3 to get the key"),
+        (lambda stream: stream.merge(RedBroker(application_id="b").stream("in")), "of two apps"),
+    ],
+)
 async def test_a_wrong_declaration_is_rejected_at_once(declare: Callable[[Stream], Any], message: str) -> None:
     with pytest.raises(KafkaError, match=message):
         declare(RedBroker(application_id="a").stream("in"))

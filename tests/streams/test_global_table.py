@@ -8,7 +8,8 @@ from redbroker import Producer, RedBroker
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
-COUNTRIES, ORDERS = 3_000, 30
+COUNTRIES = 3_000
+ORDERS = 30
 
 
 def shop(url: str) -> RedBroker:

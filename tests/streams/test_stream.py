@@ -39,7 +39,8 @@ async def test_a_record_goes_to_the_first_branch_that_matches(app: RedBroker, nu
 
 
 async def test_map_async_keeps_the_order_and_its_limit(app: RedBroker, numbers: Stream) -> None:
-    running, most = 0, 0
+    running = 0
+    most = 0
 
     async def slow(number: int) -> int:
         nonlocal running, most

@@ -102,7 +102,8 @@ def check_joined(found: list[Any], expected: list[Any], is_chain: bool) -> None:
             [each for each in step if "null" in each] for step in lines
         ]
 
-    (joined, alone), (wanted, wanted_alone) = parts(found), parts(expected)
+    joined, alone = parts(found)
+    wanted, wanted_alone = parts(expected)
     assert joined == wanted
     for number in range(len(expected) - 1 if is_chain else 0, len(expected)):
         assert not Counter(chain(*wanted_alone[: number + 1])) - Counter(chain(*alone[: number + 1])), number

@@ -23,7 +23,8 @@ CUSTOMERS = [f"c{number}" for number in range(6)]
 def shop(url: str) -> RedBroker:
     """Orders refer to customers. Both topics have other numbers of partitions."""
     app = RedBroker(url, application_id="shop")
-    orders, customers = app.table("orders", partitions=3), app.table("customers", partitions=2)
+    orders = app.table("orders", partitions=3)
+    customers = app.table("customers", partitions=2)
     for topic in ("named", "cities"):
         app.topic(topic, key=str, value=Any, partitions=2)
     named = orders.join(customers, lambda order, customer: [order, customer], on=lambda order: order["by"], how="left")
@@ -49,10 +50,14 @@ async def test_rows_follow_their_references_after_restarts(valkey: Server, monke
             sends = []
             for number in range(150):
                 if rng.random() < 0.3:
-                    key, table, topic = rng.choice(CUSTOMERS), customers, "customers"
+                    key = rng.choice(CUSTOMERS)
+                    table = customers
+                    topic = "customers"
                     value: Any = {"city": rng.choice(["Rome", "Oslo", "Lima"]), "change": number}
                 else:
-                    key, table, topic = f"o{rng.randrange(60)}", orders, "orders"
+                    key = f"o{rng.randrange(60)}"
+                    table = orders
+                    topic = "orders"
                     value = {"by": rng.choice([*CUSTOMERS, None]), "change": number}
                 table[key] = None if rng.random() < 0.15 else value
                 sends.append(app.send(topic, table[key], key=key))

@@ -24,7 +24,8 @@ async def test_a_batch_that_meets_itself_gives_the_results_of_single_records(app
 
 
 async def test_only_sources_that_meet_themselves_are_processed_one_by_one(app: RedBroker) -> None:
-    left, right = app.stream("left"), app.stream("right")
+    left = app.stream("left")
+    right = app.stream("right")
     left.merge(right).to("out")
     left.filter(lambda n: n < 2).to("low")
     [subtopology] = app.topology.subtopologies()
@@ -69,7 +70,8 @@ OPERATIONS: list[tuple[str, Any]] = [
 def test_a_name_that_is_used_twice_can_be_changed(first: tuple[str, Any], second: tuple[str, Any]) -> None:
     """The error names the argument that the second operation has."""
     stream = RedBroker(application_id="test").stream("in")
-    (one, call), (other, again) = first, second
+    one, call = first
+    other, again = second
     call(stream, **{one: "x"})
     with pytest.raises(KafkaError, match=f"'x'.*Fix: use another {other}=…"):
         again(stream, **{other: "x"})

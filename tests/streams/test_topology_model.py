@@ -25,7 +25,8 @@ from tests.streams.model.judge import judge
 from tests.streams.model.parts import Window
 from tests.streams.model.world import World
 
-MINUTES, CASE = float(os.environ.get("MINUTES", 0)), os.environ.get("CASE", "")
+MINUTES = float(os.environ.get("MINUTES", 0))
+CASE = os.environ.get("CASE", "")
 CLASSES = {
     "the window of a join changes": ("deploy", "Join, another before_ms, how=left, several partitions"),
     "a new branch takes the number of an internal topic": (
@@ -70,7 +71,9 @@ if MINUTES or CASE:
         if CASE:
             print(check_drawn(CASE.split()[0], int(CASE.split()[1])))
             return
-        end_s, themes, happened = time.monotonic() + 60 * MINUTES, itertools.cycle(THEMES), Counter[str]()
+        end_s = time.monotonic() + 60 * MINUTES
+        themes = itertools.cycle(THEMES)
+        happened = Counter[str]()
         while time.monotonic() < end_s:
             happened += check_drawn(next(themes), random.randrange(1 << 32)) + Counter(["cases"])
         print(*(f"{count:6} {name}" for name, count in sorted(happened.items())), sep="\n")

@@ -16,7 +16,8 @@ from tests.support.reading import reader, records
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
 
-TEN, FIVE = timedelta(milliseconds=10), timedelta(milliseconds=5)
+TEN = timedelta(milliseconds=10)
+FIVE = timedelta(milliseconds=5)
 WINDOWS = tumbling(TEN, grace=FIVE)
 
 

@@ -33,8 +33,10 @@ def ms(year: int, month: int, day: int, hour: int = 0, *, tz: str = "Europe/Berl
     ],
 )
 def test_each_time_is_in_one_window(period: Any, tz: str) -> None:
-    windows, zone = tumbling(period, tz=tz), ZoneInfo(tz)
-    first_ms, last_ms = ms(2010, 12, 31, tz=tz), ms(2012, 1, 3, tz=tz)
+    windows = tumbling(period, tz=tz)
+    zone = ZoneInfo(tz)
+    first_ms = ms(2010, 12, 31, tz=tz)
+    last_ms = ms(2012, 1, 3, tz=tz)
     times_ms = range(first_ms, last_ms, HOUR_MS // 2)
     starts, places = windows.starts(times_ms)
     assert list(places) == list(range(len(times_ms)))

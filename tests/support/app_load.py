@@ -44,7 +44,8 @@ class AppLoad:
 
 async def main(url: str) -> None:
     """Run until SIGTERM."""
-    app, registry = RedBroker(url, key_prefix="apps", application_id="shop"), CollectorRegistry()
+    app = RedBroker(url, key_prefix="apps", application_id="shop")
+    registry = CollectorRegistry()
     orders = app.topic("orders", key=str, value=int, partitions=2)
 
     @orders.subscribe(group="billing", parallel_by_key=4, retry=Retry(attempts=3, backoff_s=0.1), dlq="dead")

@@ -46,7 +46,10 @@ class BadBucket:
 
     def fail(self, fault: Fault | None, *, share: float = 1.0, delay_s: float = 0.1) -> None:
         """From now on, let a share of the requests fail: evenly, the first one included. None: no fault."""
-        self._fault, self._share, self._delay_s, self._due = fault, share, delay_s, 1.0
+        self._fault = fault
+        self._share = share
+        self._delay_s = delay_s
+        self._due = 1.0
 
     def __enter__(self) -> BadBucket:
         self._thread.start()

@@ -16,7 +16,8 @@ class Children:
     """A template and its pool."""
 
     def __init__(self, template: Template, most: int) -> None:
-        self.template, self.pool = template, Processes(template, most)
+        self.template = template
+        self.pool = Processes(template, most)
 
     async def run(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
         async with self.pool.child() as child:

@@ -185,7 +185,8 @@ def form(nodes: list[Server], masters: int) -> None:
     for index, node in enumerate(nodes):
         node.command("CLUSTER", "SET-CONFIG-EPOCH", index + 1)
         if index < masters:
-            first, last = SLOTS * index // masters, SLOTS * (index + 1) // masters - 1
+            first = SLOTS * index // masters
+            last = SLOTS * (index + 1) // masters - 1
             node.command("CLUSTER", "ADDSLOTSRANGE", first, last)
     ids = [node.command("CLUSTER", "MYID").decode() for node in nodes]
 
@@ -210,7 +211,9 @@ class Sentinels:
     """A Sentinel for a master and its replica. Their name is `mymaster`."""
 
     def __init__(self, master: Server, replica: Server, sentinel: Server) -> None:
-        self.master, self.replica, self.sentinel = master, replica, sentinel
+        self.master = master
+        self.replica = replica
+        self.sentinel = sentinel
 
     @property
     def url(self) -> str:
@@ -255,7 +258,8 @@ def _knows_replica(sentinel: Server) -> bool:
 
 def make_certificate(directory: Path) -> tuple[Path, Path]:
     """Create a self-signed certificate for 127.0.0.1, and return it with its key."""
-    certificate, key = directory / "cert.pem", directory / "key.pem"
+    certificate = directory / "cert.pem"
+    key = directory / "key.pem"
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=127.0.0.1"
     subprocess.run(
         [*command.split(), "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", str(key), "-out", str(certificate)],

@@ -56,7 +56,9 @@ class _Stream(io.TextIOWrapper):
 
 def command(*words: str) -> Result:
     """Run a command line. Unexpected exceptions are raised."""
-    out, err, code = _Stream(), _Stream(), 0
+    out = _Stream()
+    err = _Stream()
+    code = 0
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         try:
             main(list(words))

@@ -37,7 +37,9 @@ def check_slots(script: Script, keys: Sequence[bytes]) -> None:
 
 def watch(patch: pytest.MonkeyPatch) -> None:
     """Add to `violations` from now on."""
-    run, call, prefix = MemoryServer.run, MemoryServer._call, RedisStorage._prefix
+    run = MemoryServer.run
+    call = MemoryServer._call
+    prefix = RedisStorage._prefix
 
     def watched_run(server: Any, script: Script, keys: Sequence[bytes], args: Any) -> Any:
         check_slots(script, keys)

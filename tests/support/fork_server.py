@@ -86,7 +86,8 @@ def enter(request: dict[str, Any], reply: int, net: int, mnt: int, *streams: int
 
 def run(option: str, program: str, *arguments: str) -> None:
     """Do what `python -m` or `python -c` does."""
-    sys.orig_argv, sys.argv = [sys.executable, option, program, *arguments], [option, *arguments]
+    sys.orig_argv = [sys.executable, option, program, *arguments]
+    sys.argv = [option, *arguments]
     sys.modules["__main__"] = main = types.ModuleType("__main__")
     if option == "-m":
         runpy._run_module_as_main(program)

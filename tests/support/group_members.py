@@ -78,7 +78,8 @@ class Member:
                 self.records.append((partition, offset, number))
                 self._uncommitted.append((partition, offset, number))
             elif "assigned" in message:
-                self.assigned, self.assigned_at = message["assigned"], at
+                self.assigned = message["assigned"]
+                self.assigned_at = at
                 self.assignments += 1
                 self.assignment_history.append((at, self.assigned))
             elif "committed" in message:
@@ -90,7 +91,8 @@ class Member:
                 self.rejected.append(message["rejected"])
                 self._give_up()
             elif "left" in message:
-                self.left, self.assigned = True, []
+                self.left = True
+                self.assigned = []
 
     def _give_up(self) -> None:
         self.doubtful += [number for _, _, number in self._uncommitted]
@@ -345,7 +347,8 @@ async def sdk_app(config: dict[str, Any], leaving: threading.Event) -> None:
 
 def main() -> None:
     """Run the member that the command line selects."""
-    client, config = sys.argv[1], json.loads(sys.argv[2])
+    client = sys.argv[1]
+    config = json.loads(sys.argv[2])
     leaving = leave_event()
     if client == "aiokafka":
         asyncio.run(aiokafka_member(config, leaving))

@@ -40,7 +40,8 @@ def libraries(name: str, *wanted: str) -> Path | str:
     """Return a folder with each `GROUP:ARTIFACT:VERSION` and what it needs, or the reason why there is none."""
     if not (shutil.which("java") and shutil.which("mvn")):
         return "no java or mvn on this machine"
-    folder, parts = Path(tempfile.gettempdir()) / f"redbroker-{name}", [each.split(":") for each in wanted]
+    folder = Path(tempfile.gettempdir()) / f"redbroker-{name}"
+    parts = [each.split(":") for each in wanted]
     folder.mkdir(exist_ok=True)
     if not all((folder / f"lib/{one}-{version}.jar").exists() for _, one, version in parts):
         listed = "".join(
@@ -83,7 +84,8 @@ def java(folder: Path, *words: str, memory_mb: int = 256, urls: str = "") -> lis
     classes = f"{folder}/lib/*:{folder}/tests/*"
     if words[0].endswith(".java"):
         source = Path(words[0])
-        classes, words = f"{_compiled(folder, source)}:{classes}", (source.stem, *words[1:])
+        classes = f"{_compiled(folder, source)}:{classes}"
+        words = (source.stem, *words[1:])
     return [
         *("java", f"-Xmx{memory_mb}m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", classes),
         f"-Dlog4j2.configurationFile={folder}/log4j2.properties",

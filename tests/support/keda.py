@@ -17,15 +17,24 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import load
 from tests.support.worker import response_of
 
-TRIGGER = {"consumerGroup": "billing", "topic": "orders", "offsetResetPolicy": "earliest", "tls": "enable",
-           "sasl": "scram_sha512"}  # fmt: skip
+TRIGGER = {
+    "consumerGroup": "billing",
+    "topic": "orders",
+    "offsetResetPolicy": "earliest",
+    "tls": "enable",
+    "sasl": "scram_sha512",
+}
 """With other values, or with a `version`, KEDA sends other requests."""
 API_VERSIONS = ("ApiVersions", 3, "00 07736172616d61 0876312e36302e31 00")
 HANDSHAKE = ("SaslHandshake", 1, "000d534352414d2d5348412d353132")
 ALL_TOPICS = ("Metadata", 5, "ffffffff 00")
 TOPIC = ("Metadata", 5, "00000001 00066f7264657273 00")
-ENDS = ("ListOffsets", 1, "ffffffff 00000001 00066f7264657273 00000003"
-        " 00000001ffffffffffffffff 00000002ffffffffffffffff 00000000ffffffffffffffff")  # fmt: skip
+ENDS = (
+    "ListOffsets",
+    1,
+    "ffffffff 00000001 00066f7264657273 00000003"
+    " 00000001ffffffffffffffff 00000002ffffffffffffffff 00000000ffffffffffffffff",
+)
 COORDINATOR = ("FindCoordinator", 1, "000762696c6c696e67 00")
 COMMITS = ("OffsetFetch", 3, "000762696c6c696e67 00000001 00066f7264657273 00000003 00000000 00000001 00000002")
 
@@ -55,7 +64,9 @@ def lag(address: str, username: str, password: str, ca: str) -> int | str:
         scram = scramp.ScramClient(["SCRAM-SHA-512"], username, password)
         scram.set_server_first(authenticate(scram.get_client_first()))
         scram.set_server_final(authenticate(scram.get_client_final()))
-        cluster, [topic], coordinator = ask(*ALL_TOPICS), ask(*TOPIC).topics, ask(*COORDINATOR)
+        cluster = ask(*ALL_TOPICS)
+        [topic] = ask(*TOPIC).topics
+        coordinator = ask(*COORDINATOR)
         if code := topic.error_code or coordinator.error_code:
             return ErrorCode(code).name
         used = {cluster.controller_id, coordinator.node_id, *(each.leader_id for each in topic.partitions)}

@@ -48,12 +48,14 @@ def service_links(services: Sequence[Any]) -> dict[str, str]:
     """Return the variables that Kubernetes adds to each pod for the Services of its namespace."""
     links = {}
     for number, service in enumerate(each for each in services if each["spec"].get("clusterIP") != "None"):
-        name, ports = service["metadata"]["name"].upper().replace("-", "_"), service["spec"]["ports"]
+        name = service["metadata"]["name"].upper().replace("-", "_")
+        ports = service["spec"]["ports"]
         host = f"10.96.0.{number + 10}"
         links |= {f"{name}_SERVICE_HOST": host, f"{name}_SERVICE_PORT": str(ports[0]["port"])}
         links[f"{name}_PORT"] = f"tcp://{host}:{ports[0]['port']}"
         for port in ports:
-            tcp, value = f"{name}_PORT_{port['port']}_TCP", str(port["port"])
+            tcp = f"{name}_PORT_{port['port']}_TCP"
+            value = str(port["port"])
             links |= {f"{name}_SERVICE_PORT_{port['name'].upper()}": value, tcp: f"tcp://{host}:{value}"}
             links |= {f"{tcp}_PROTO": "tcp", f"{tcp}_PORT": value, f"{tcp}_ADDR": host}
     return links
@@ -70,7 +72,8 @@ class Pod:
     def __init__(self, namespace: Namespace, name: str, controller: Any) -> None:
         template = controller["spec"]["template"]
         [self.container] = template["spec"]["containers"]
-        self.name, self.service = name, controller["spec"].get("serviceName")
+        self.name = name
+        self.service = controller["spec"].get("serviceName")
         self.labels = template.get("metadata", {}).get("labels", {}) | {
             "statefulset.kubernetes.io/pod-name": name,
             "apps.kubernetes.io/pod-index": name.rpartition("-")[2],
@@ -78,7 +81,8 @@ class Pod:
         self.ports: dict[int, int] = defaultdict(free_port)  # on this machine
         for port in self.container.get("ports", []):
             self.ports[port["containerPort"]]  # for `here`
-        self._namespace, self._folder = namespace, namespace.folder / name
+        self._namespace = namespace
+        self._folder = namespace.folder / name
         (self._folder / "bin").mkdir(parents=True)
         self._write_programs()
         self._volumes = {each["name"]: each["secret"] for each in template["spec"].get("volumes", [])}
@@ -141,7 +145,8 @@ class Pod:
         variables, entrypoint, arguments = image()
         ours = "redbroker:" in self.container["image"]
         if "command" in self.container:
-            entrypoint, arguments = self.container["command"], []
+            entrypoint = self.container["command"]
+            arguments = []
         given = self._variables()
         words = words or tuple(expanded(word, given) for word in (*entrypoint, *self.container.get("args", arguments)))
         env = {name: self.here(value) for name, value in {**(variables if ours else {}), **given}.items()}
@@ -178,7 +183,8 @@ class Pod:
 
     def _secret(self, volume: str) -> Path:
         """Return the folder with the files that the pod gets of a Secret."""
-        folder, source = self._folder / volume, self._volumes[volume]
+        folder = self._folder / volume
+        source = self._volumes[volume]
         if not folder.exists():
             folder.mkdir()
             stored = self._namespace.stored[source["secretName"]]
@@ -191,11 +197,18 @@ class Namespace:
     """The pods of some objects, by name."""
 
     def __init__(
-        self, folder: Path, resources: Sequence[Any], stored: Mapping[str, Mapping[str, str]] | None = None,
-        hosts: Mapping[str, str] | None = None, server: str | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        folder: Path,
+        resources: Sequence[Any],
+        stored: Mapping[str, Mapping[str, str]] | None = None,
+        hosts: Mapping[str, str] | None = None,
+        server: str | None = None,
+    ) -> None:
         """`stored` has the Secrets and ConfigMaps, `hosts` the addresses of servers outside, and `server` is Valkey."""
-        self.name, self.folder, self.stored, self.hosts = "shop", folder, stored or {}, dict(hosts or {})
+        self.name = "shop"
+        self.folder = folder
+        self.stored = stored or {}
+        self.hosts = dict(hosts or {})
         self.server = server or valkey_binary()
         self.names: set[str] = set()  # those that were resolved
         self._services = {each["metadata"]["name"]: each for each in resources if each["kind"] == "Service"}

@@ -15,15 +15,34 @@ from typing import Any
 
 from tests.support.servers import Server
 
-FIELD, VALUE = "added_later", {"by": ["a", "later", "version"]}
-OBJECTS, VALUES = "objects", "values"
+FIELD = "added_later"
+VALUE = {"by": ["a", "later", "version"]}
+OBJECTS = "objects"
+VALUES = "values"
 MAPS = {
-    "members": OBJECTS, "stores": OBJECTS,
+    "members": OBJECTS,
+    "stores": OBJECTS,
     **dict.fromkeys(
-        ("assigned", "configs", "in_sync", "later", "matches", "orders", "partitions", "pending", "redis_elections",
-         "revoking", "starts", "tags", "target", "topics", "voters"), VALUES,
+        (
+            "assigned",
+            "configs",
+            "in_sync",
+            "later",
+            "matches",
+            "orders",
+            "partitions",
+            "pending",
+            "redis_elections",
+            "revoking",
+            "starts",
+            "tags",
+            "target",
+            "topics",
+            "voters",
+        ),
+        VALUES,
     ),
-}  # fmt: skip
+}
 """Objects whose keys are names, not fields, and what they contain."""
 TUPLES = {"before", "endpoint", "marker", "producer"}
 ROWS = {"end_offsets", "events", "later", "protocols", "since", "slots"}
@@ -124,9 +143,11 @@ def update(server: Server) -> Places:
 
 def lost_in(server: Server, before: Places) -> list[str]:
     """Where something is lost that `update` has added."""
-    after, lost = stored(server), []
+    after = stored(server)
+    lost = []
     for (key, field), value in before.items():
-        place, now = f"{key.decode()} {field.decode()}", after.get((key, field), b"")
+        place = f"{key.decode()} {field.decode()}"
+        now = after.get((key, field), b"")
         if fields := read(value):
             lost += [f"{place}: {path}" for path in lost_fields(fields, read(now))]
         elif not now.endswith(b" later"):

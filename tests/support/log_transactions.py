@@ -21,16 +21,22 @@ class LogWriter:
     """Writes transactions to partition 0 of a topic."""
 
     def __init__(self, log: Log, topic: Topic, id: int) -> None:
-        self.log, self.topic, self.id = log, topic, id
-        self.number, self.sequence = 0, 0
+        self.log = log
+        self.topic = topic
+        self.id = id
+        self.number = 0
+        self.sequence = 0
 
     async def write(self, *records: tuple[bytes | None, bytes | None], size: int = 0) -> int:
         """Append one batch of (key, value), in the open transaction or a new one. Returns its first offset."""
         self.number = self.number or next(numbers)
         batch = build_batch(
             [Record(i, 1000, key, value, [("fill", bytes(size))]) for i, (key, value) in enumerate(records)],
-            producer_id=self.id, producer_epoch=0, base_sequence=self.sequence, transactional=True,
-        )  # fmt: skip
+            producer_id=self.id,
+            producer_epoch=0,
+            base_sequence=self.sequence,
+            transactional=True,
+        )
         self.sequence += len(records)
         return await self.append(batch, b"write")
 
@@ -64,7 +70,8 @@ def batches_of(slices: Sequence[Slice]) -> list[bytes]:
 
 def committed(result: ReadResult, offset: int = 0) -> list[tuple[int, Any]]:
     """(offset, value) of the records that a consumer returns. It skips aborted ones as the Java client does."""
-    listed, aborted = list(result.aborted), set()
+    listed = list(result.aborted)
+    aborted = set()
     assert listed == sorted(listed, key=lambda each: each.first_offset)
     found = []
     for batch, base_offset, next_offset, _ in result.batches:

@@ -97,7 +97,8 @@ async def login_client(server: Server) -> AsyncIterator[LoginClient]:
 def scram_final(first: bytes, name: str, password: str, *, header: str = "biws", repeat: str = "") -> bytes:
     """Return the second message of a client that sent `n,,n=<name>,r=abc` and received `first`."""
     fields = dict(part.split("=", 1) for part in bytes(first).decode().split(","))
-    salt, iterations = base64.b64decode(fields["s"]), int(fields["i"])
+    salt = base64.b64decode(fields["s"])
+    iterations = int(fields["i"])
     salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
     stored_key = from_salted_password(Mechanism.SCRAM_SHA_256, salted, iterations, salt).stored_key
     unsigned = f"c={header},r={repeat}{fields['r']}"

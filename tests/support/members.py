@@ -37,10 +37,16 @@ class Member:
         session_timeout_ms: int = 60_000,
         rebalance_timeout_ms: int = 60_000,
     ) -> None:
-        self.groups, self.group, self.label, self.instance_id = groups, group, label, instance_id
-        self.topics, self.partitions = tuple(topics), partitions
-        self.session_timeout_ms, self.rebalance_timeout_ms = session_timeout_ms, rebalance_timeout_ms
-        self.member_id, self.generation = "", -1
+        self.groups = groups
+        self.group = group
+        self.label = label
+        self.instance_id = instance_id
+        self.topics = tuple(topics)
+        self.partitions = partitions
+        self.session_timeout_ms = session_timeout_ms
+        self.rebalance_timeout_ms = rebalance_timeout_ms
+        self.member_id = ""
+        self.generation = -1
         self.assignment = b""
         self.asked = 0
         self.active_s = time.monotonic()  # its session has begun at this time, or later
@@ -68,7 +74,8 @@ class Member:
             self.member_id = joined.member_id
             joined = await self.groups.handle(self.group, self.join_event(**changes))
         if joined.error is ErrorCode.NONE:
-            self.member_id, self.generation = joined.member_id, joined.generation
+            self.member_id = joined.member_id
+            self.generation = joined.generation
         return joined
 
     async def sync(self, joined: JoinGroupResponse) -> SyncGroupResponse:
@@ -104,7 +111,8 @@ class Member:
             except KafkaError as error:
                 expired = time.monotonic() - self.active_s > self.session_timeout_ms / 1000
                 if expired and error.code is ErrorCode.UNKNOWN_MEMBER_ID:
-                    self.member_id, self.active_s = "", time.monotonic()
+                    self.member_id = ""
+                    self.active_s = time.monotonic()
                 elif self.active_s != began_s or error.code not in REJOIN:  # only SyncGroup may report these
                     raise
 

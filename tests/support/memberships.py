@@ -38,12 +38,15 @@ class Membership:
     def to_join(self) -> dict[str, Any]:
         """Return the fields of a JoinGroup request."""
         return dict(
-            group_id=self.group, member_id=self.id, group_instance_id=self.instance, protocol_type="consumer",
+            group_id=self.group,
+            member_id=self.id,
+            group_instance_id=self.instance,
+            protocol_type="consumer",
             protocols=[
                 join_group.API.request.struct("protocols")(name=name, metadata=self.metadata) for name in self.protocols
             ],
             **{"session_timeout_ms": 60_000, "rebalance_timeout_ms": 60_000, **self.fields},
-        )  # fmt: skip
+        )
 
     async def send_join(self) -> Any:
         """Send one JoinGroup request."""
@@ -74,7 +77,8 @@ class Membership:
             self.id = response.member_id
             response = await self.send_join()
         if not response.error_code:
-            self.id, self.generation = response.member_id, response.generation_id
+            self.id = response.member_id
+            self.generation = response.generation_id
         self.join_response = response
         return response
 
@@ -85,9 +89,14 @@ class Membership:
             for each in (self.join_response.members if self.join_response else ())
         ]
         self.sync_response = await self.worker.send(
-            sync_group.API, version, group_id=self.group, generation_id=self.generation, member_id=self.id,
-            group_instance_id=self.instance, assignments=assignments,
-        )  # fmt: skip
+            sync_group.API,
+            version,
+            group_id=self.group,
+            generation_id=self.generation,
+            member_id=self.id,
+            group_instance_id=self.instance,
+            assignments=assignments,
+        )
         return self.sync_response
 
     async def settle(self) -> Membership:
@@ -105,10 +114,16 @@ class Membership:
     async def beat(self, *, version: int = 4, **fields: Any) -> ErrorCode:
         """Send one Heartbeat, and return its error."""
         response = await self.worker.send(
-            heartbeat.API, version,
-            **{"group_id": self.group, "generation_id": self.generation, "member_id": self.id,
-               "group_instance_id": self.instance, **fields},
-        )  # fmt: skip
+            heartbeat.API,
+            version,
+            **{
+                "group_id": self.group,
+                "generation_id": self.generation,
+                "member_id": self.id,
+                "group_instance_id": self.instance,
+                **fields,
+            },
+        )
         return ErrorCode(response.error_code)
 
     async def receives(self, error: ErrorCode, within_s: float = 20) -> None:

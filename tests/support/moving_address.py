@@ -16,7 +16,8 @@ class MovingAddress:
     """A proxy: new connections lead to `master`, and open ones stay at the server that they led to."""
 
     def __init__(self, master: Server, replica: Server) -> None:
-        self.master, self.replica = master, replica
+        self.master = master
+        self.replica = replica
         self.url = ""
         self._reachable = True
         self._copying: set[asyncio.Task[None]] = set()
@@ -39,17 +40,20 @@ class MovingAddress:
 
     async def fail_over(self) -> None:
         """Promote the replica without losing a write. The old master remains as a replica, with its connections."""
-        old, new = self.master, self.replica
+        old = self.master
+        new = self.replica
         await asyncio.to_thread(old.command, "FAILOVER", "TO", "127.0.0.1", new.port)
         await asyncio.to_thread(wait_until, lambda: new.command("ROLE")[0] == b"master", what="failover")
-        self.master, self.replica = new, old
+        self.master = new
+        self.replica = old
         await asyncio.to_thread(in_step, new)
 
     async def separate(self) -> None:
         """Promote the replica, although the old master does not notice: it remains a master without the new records."""
         new = self.replica
         await asyncio.to_thread(new.command, "REPLICAOF", "NO", "ONE")
-        self.master, self.replica = new, self.master
+        self.replica = self.master
+        self.master = new
 
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[MovingAddress]:

@@ -21,7 +21,8 @@ from redbroker import Context, RedBroker, outbox_tables
 from redbroker.app.outbox import relay
 from redbroker.app.outbox.database import Statements
 
-METADATA, KEYS = sa.MetaData(), 3
+METADATA = sa.MetaData()
+KEYS = 3
 outbox_tables(METADATA)
 for table in ("orders", "invoices"):
     sa.Table(table, METADATA, sa.Column("id", sa.Integer, primary_key=True), sa.Column("number", sa.Integer))
@@ -38,7 +39,8 @@ def django_database(url: sa.URL) -> dict[str, Any]:
 
 
 async def main(storage: str, address: str, library: str, step: str, name: str, first: str, count: str) -> None:
-    url, left = sa.make_url(address), 5 if step in ("added", "committed", "sending", "recorded", "handled") else 1
+    url = sa.make_url(address)
+    left = 5 if step in ("added", "committed", "sending", "recorded", "handled") else 1
 
     def reach(reached: str) -> None:
         nonlocal left
@@ -55,7 +57,8 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
         reach("sending")
         await send(*arguments)
 
-    Statements.run, relay.send = run, send
+    Statements.run = run
+    relay.send = send
     if library == "django":
         from django.conf import settings
         from django.db import connection, transaction
@@ -92,7 +95,8 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
 
     app = RedBroker(storage, session_timeout_ms=2_000, heartbeat_interval_ms=200)
     orders = app.topic("orders", key=str, value=int, partitions=1)
-    outbox, inbox = app.outbox(engine, lock="1s"), app.inbox(engine)
+    outbox = app.outbox(engine, lock="1s")
+    inbox = app.inbox(engine)
 
     async def bill(number: int, ctx: Context) -> None:
         await store(lambda db: inbox.is_new(db, ctx), "invoices", number, "recorded")

@@ -28,7 +28,9 @@ class Postgres:
     def __init__(self, *options: str) -> None:
         if INITDB is None:
             raise RuntimeError("PostgreSQL is missing; fix: install postgresql")
-        self._bin, self._options, self.port = Path(INITDB).parent, options, free_port()
+        self._bin = Path(INITDB).parent
+        self._options = options
+        self.port = free_port()
 
     def __enter__(self) -> Postgres:
         with contextlib.ExitStack() as stack:

@@ -19,13 +19,35 @@ from tests.support.worker import DirectWorker, a_batch, only
 
 ID = "0123456789abcdef"
 ARGUMENTS = {
-    "priorities": False, "number": 0, "id": ID, "due_ms": 0, "delay_ms": 0, "unique": "", "findable": True,
-    "offset": -1, "function": "f", "keep_ms": 60_000, "durable": False, "name": "daily", "text": "UTC 0 3 * * *",
-    "sent": [], "is_known": True, "attempt": 1, "lock_ms": 60_000, "error": "oh", "member": "ann",
-    "limits": [60_000, 100], "endings": [["accept", 0, 0, 0]], "first": 0, "last": 0, "exhausted": True,
-    "part": "errors", "texts": {"a": b"oh"},
-}  # fmt: skip
-Call, Partition = call_queues.API.request.struct("calls"), lock_jobs.API.request.struct("partitions")
+    "priorities": False,
+    "number": 0,
+    "id": ID,
+    "due_ms": 0,
+    "delay_ms": 0,
+    "unique": "",
+    "findable": True,
+    "offset": -1,
+    "function": "f",
+    "keep_ms": 60_000,
+    "durable": False,
+    "name": "daily",
+    "text": "UTC 0 3 * * *",
+    "sent": [],
+    "is_known": True,
+    "attempt": 1,
+    "lock_ms": 60_000,
+    "error": "oh",
+    "member": "ann",
+    "limits": [60_000, 100],
+    "endings": [["accept", 0, 0, 0]],
+    "first": 0,
+    "last": 0,
+    "exhausted": True,
+    "part": "errors",
+    "texts": {"a": b"oh"},
+}
+Call = call_queues.API.request.struct("calls")
+Partition = lock_jobs.API.request.struct("partitions")
 
 
 class Team:
@@ -34,7 +56,10 @@ class Team:
     def __init__(self, worker: DirectWorker, name: str, topic: Topic) -> None:
         self.worker = DirectWorker(worker.engine, worker.settings.model_copy(update={"acls": True}))
         self.worker.session = Session("127.0.0.1", f"User:{name}")
-        self.name, self.topic, self.engine, self.throttle_ms = name, topic, worker.engine, 0
+        self.name = name
+        self.topic = topic
+        self.engine = worker.engine
+        self.throttle_ms = 0
 
     @classmethod
     async def of(cls, worker: DirectWorker, name: str) -> Team:
@@ -56,18 +81,27 @@ class Team:
 
     async def call(self, call: str, **given: Any) -> Any:
         """The result, or the error code."""
-        queue, topic = given.pop("queue", self.topic.name), given.pop("topic", self.topic)
+        queue = given.pop("queue", self.topic.name)
+        topic = given.pop("topic", self.topic)
         data = given.pop("data", a_batch() if call in ("add", "schedule") else b"=1")
         usual = {key: each for key, each in (ARGUMENTS | {"level": queue}).items() if key in format_of(call).types}
         arguments = orjson.dumps(usual | given, default=lambda each: base64.urlsafe_b64encode(each).decode())
         response = await self.worker.send(call_queues.API, 0, calls=[Call(queue, call, topic.id, arguments, data)])
-        result, self.throttle_ms = only(response, "results"), response.throttle_time_ms
+        result = only(response, "results")
+        self.throttle_ms = response.throttle_time_ms
         return ErrorCode(result.error_code) if result.error_code else orjson.loads(result.json)
 
     async def lock(self, **given: Any) -> Any:
         """The response."""
         usual = {
-            "queue": self.topic.name, "member_id": "ann", "lock_ms": 60_000, "attempts_max": 5, "alone_from": 5,
-            "in_flight_max": 100, "max_records": 1, "max_bytes": 1 << 20, "partitions": [Partition(self.topic.id, 0)],
-        }  # fmt: skip
+            "queue": self.topic.name,
+            "member_id": "ann",
+            "lock_ms": 60_000,
+            "attempts_max": 5,
+            "alone_from": 5,
+            "in_flight_max": 100,
+            "max_records": 1,
+            "max_bytes": 1 << 20,
+            "partitions": [Partition(self.topic.id, 0)],
+        }
         return await self.worker.send(lock_jobs.API, 0, **usual | given)

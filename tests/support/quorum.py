@@ -111,7 +111,9 @@ class Quorum:
     """Running copies and voters."""
 
     def __init__(self, shards: list[list[Server]], voters: list[Voter], login: Mapping[str, str]) -> None:
-        self.shards, self.voters, self._login = shards, voters, login
+        self.shards = shards
+        self.voters = voters
+        self._login = login
 
     @property
     def url(self) -> str:

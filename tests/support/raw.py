@@ -44,7 +44,8 @@ class Stage:
         self.started: list[int] = []
         self.ended: list[int] = []
         self.cancelled: list[int] = []
-        self.running = self.running_max = 0
+        self.running = 0
+        self.running_max = 0
         self.raises: Exception = KafkaError(ErrorCode.POLICY_VIOLATION)
 
     def gate(self, number: int) -> asyncio.Event:
@@ -94,7 +95,8 @@ class RawSecurity:
         self.quotas: dict[str, bytes] = {}
         self.secret = bytes(32)
         self.on_change: list[Any] = []
-        self.reloads, self.changed_acls = 0, None
+        self.reloads = 0
+        self.changed_acls = None
 
     async def load(self) -> None:
         """Find no change."""
@@ -159,11 +161,19 @@ def _register(stage: Stage) -> None:
         return api(key=key, name=name, versions="0", flexible=None, request=NUMBER, response=NUMBER, **options)
 
     Echo = plain(ECHO_KEY, "Echo", pipelined=True)
-    Delayed, Silent = plain(DELAYED_KEY, "Delayed", delayable=True), plain(SILENT_KEY, "Silent")
-    Broken, Bare = plain(BROKEN_KEY, "Broken"), plain(BARE_KEY, "Bare")
+    Delayed = plain(DELAYED_KEY, "Delayed", delayable=True)
+    Silent = plain(SILENT_KEY, "Silent")
+    Broken = plain(BROKEN_KEY, "Broken")
+    Bare = plain(BARE_KEY, "Bare")
     Large = api(
-        key=LARGE_KEY, name="Large", versions="0", flexible=None, request=NUMBER, response="data bytes", delayable=True,
-    )  # fmt: skip
+        key=LARGE_KEY,
+        name="Large",
+        versions="0",
+        flexible=None,
+        request=NUMBER,
+        response="data bytes",
+        delayable=True,
+    )
 
     @Echo
     async def echo(request: Any, ctx: RequestContext) -> Any:
@@ -282,7 +292,8 @@ class Client:
 def trusting(**options: Any) -> ssl.SSLContext:
     """Return the TLS context of a client that accepts every server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     for name, value in options.items():
         setattr(context, name, value)
     return context

@@ -40,7 +40,8 @@ PARTS = ("topics", "log", "groups", "offsets", "transactions")
 
 def redirect(patch: pytest.MonkeyPatch, valkey: Any, kafka: str | None) -> None:
     """Open the connections to `valkey` through a worker, or to the Apache Kafka at this address."""
-    enter, connect = Connection.__aenter__, Channel.open
+    enter = Connection.__aenter__
+    connect = Channel.open
 
     async def entered(self: Connection) -> Connection:
         if (
@@ -52,7 +53,8 @@ def redirect(patch: pytest.MonkeyPatch, valkey: Any, kafka: str | None) -> None:
         context = (
             on_kafka(kafka, self.settings, self.client_id) if kafka else through_worker(self.settings, self.client_id)
         )
-        self._engine, self._context = await context.__aenter__(), context
+        self._engine = await context.__aenter__()
+        self._context = context
         return self
 
     async def connected(host: str, port: int, tls: Any, client_id: str) -> Channel:
@@ -74,13 +76,18 @@ class Loopback:
     """The transport of a channel. It gives each request to the dispatch of a worker."""
 
     def __init__(self, server: Server, tasks: Tasks, channel: Channel) -> None:
-        self._server, self.channel, self._frames = server, channel, asyncio.Queue[bytes]()
+        self._server = server
+        self.channel = channel
+        self._frames = asyncio.Queue[bytes]()
         self._serving = tasks.start(self._serve())
-        self.write, self.abort, self.is_closing = self._frames.put_nowait, self._serving.cancel, self._serving.done
+        self.write = self._frames.put_nowait
+        self.abort = self._serving.cancel
+        self.is_closing = self._serving.done
         channel.connection_made(self)
 
     async def _serve(self) -> None:
-        session, state = Session("127.0.0.1"), ConnectionState()
+        session = Session("127.0.0.1")
+        state = ConnectionState()
         try:
             while True:
                 request = read_request((await self._frames.get())[4:])
@@ -94,7 +101,8 @@ class Loopback:
 @contextlib.asynccontextmanager
 async def through_worker(settings: Settings, client_id: str) -> AsyncIterator[RemoteEngine]:
     async with Engine.open(settings) as engine, Lifetime() as lifetime:
-        port, tasks = free_port(), Tasks()
+        port = free_port()
+        tasks = Tasks()
         lifetime.at_end(tasks.stop)
         await engine.workers.register("127.0.0.1", port)
         target = Target.of_url(Settings(storage_url=f"kafka://127.0.0.1:{port}"), client_id)
@@ -172,7 +180,9 @@ async def on_kafka(address: str, settings: Settings, client_id: str = "tests") -
 
     settings = settings.model_copy(update={"storage_url": f"kafka://{address}", "storage_timeout_ms": 30_000})
     async with RemoteEngine.of_url(settings, client_id) as remote:
-        remote.topics.create, remote.topics.delete, remote.log.append = remote.topics.ensure, delete, append
+        remote.topics.create = remote.topics.ensure
+        remote.topics.delete = delete
+        remote.log.append = append
         remote.topics.grow = grow
         if settings.auto_create_topics and any(
             getattr(settings, each) != DEFAULTS[each] for each in ("num_partitions", "message_bytes_max")

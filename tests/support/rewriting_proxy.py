@@ -37,7 +37,8 @@ class Proxy:
 
     def release(self) -> None:
         self.round_trips += 1
-        held, self.held = self.held, []
+        held = self.held
+        self.held = []
         for writer, data in held:
             if not writer.is_closing():
                 writer.write(data)
@@ -46,7 +47,8 @@ class Proxy:
 @contextlib.asynccontextmanager
 async def proxy_to(server: Server, rewrite: Rewrite = lambda _: None, hold_s: float = 0) -> AsyncIterator[Proxy]:
     """`rewrite` returns the words that the server gets instead, or None."""
-    proxy, running = Proxy(hold_s), set[asyncio.Task[None]]()
+    proxy = Proxy(hold_s)
+    running = set[asyncio.Task[None]]()
 
     async def requests(reader: asyncio.StreamReader, upstream: asyncio.StreamWriter) -> None:
         parser = hiredis.Reader()

@@ -50,7 +50,8 @@ class S3Server:
     def keep_versions(self) -> None:
         """Let the bucket keep old versions of objects. No package here can, so the request is signed by hand."""
         body = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
-        now, host = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), f"127.0.0.1:{self.port}"
+        now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        host = f"127.0.0.1:{self.port}"
         headers = {"host": host, "x-amz-content-sha256": hashlib.sha256(body).hexdigest(), "x-amz-date": now}
         scope = f"{now[:8]}/{self.environment['AWS_REGION']}/s3/aws4_request"
         names = ";".join(headers)

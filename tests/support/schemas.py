@@ -129,10 +129,13 @@ class HttpRegistry(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Responses)
         self.name = f"http://127.0.0.1:{self.server_port}"
         self.url = self.name.replace("//", f"//ann:{PASSWORD}@")
-        self.client, self.requests, self.failed = mock_client(), [], 0
+        self.client = mock_client()
+        self.requests = []
+        self.failed = 0
         self.contexts = defaultdict(mock_client, {"": self.client})
         self.fault: Any = None
-        self.as_text = self.by_subject = False
+        self.as_text = False
+        self.by_subject = False
         self.stopped = threading.Event()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
@@ -143,7 +146,8 @@ class Responses(BaseHTTPRequestHandler):
     server: HttpRegistry
 
     def do_GET(self) -> None:
-        registry, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        registry = self.server
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         registry.requests.append(f"{self.command} {self.path}")
         fault = registry.fault
         registry.failed += fault is not None
@@ -166,7 +170,8 @@ class Responses(BaseHTTPRequestHandler):
         path = list(map(unquote, url.path.split("/")[1:]))
         subject = path[1] if path[0] == "subjects" and path[1:] else parse_qs(url.query).get("subject", [""])[0]
         client = self.server.contexts[context_of(subject)]
-        is_known, subject = subject in client.get_subjects(), "" if subject == context_of(subject) else subject
+        is_known = subject in client.get_subjects()
+        subject = "" if subject == context_of(subject) else subject
         try:
             match path:
                 case ["subjects"]:

@@ -94,7 +94,8 @@ class Reading:
 
     def fail(self, problem: str) -> None:
         """End with the error that the consumer reports."""
-        self.problem, self.ended = self.problem or problem, True
+        self.problem = self.problem or problem
+        self.ended = True
 
     def result(self, sent: int) -> str:
         """Return an empty string if the consumer has read all `sent` numbers."""
@@ -111,7 +112,9 @@ def confluent_kafka(login: Login, topic: str, seconds: float) -> str:
     properties: dict[str, Any] = {**librdkafka(login), "log_level": 0, "error_cb": lambda it: errors.append(it.str())}
     if login.token_url:
         properties["oauth_cb"] = lambda _: _token_and_expiry(login)
-    sent, reading, stop = 0, Reading(), threading.Event()
+    sent = 0
+    reading = Reading()
+    stop = threading.Event()
 
     def read() -> None:
         consumer = Consumer({**properties, "group.id": "unused", "auto.offset.reset": "earliest"})
@@ -176,7 +179,8 @@ async def _aiokafka(login: Login, topic: str, seconds: float) -> str:
     options: dict[str, Any] = {"bootstrap_servers": login.address, **python_options(login)}
     if login.token_url:
         options["sasl_oauth_token_provider"] = Tokens()
-    reading, sent = Reading(), 0
+    reading = Reading()
+    sent = 0
 
     async def read() -> None:
         consumer = AIOKafkaConsumer(**options, auto_offset_reset="earliest")
@@ -189,7 +193,8 @@ async def _aiokafka(login: Login, topic: str, seconds: float) -> str:
     try:
         async with asyncio.timeout(seconds + 2 * GIVE_UP_S):
             await producer.start()
-            end, pending = time.monotonic() + seconds, []
+            end = time.monotonic() + seconds
+            pending = []
             await producer.send_and_wait(topic, b"0", partition=0)
             reader = asyncio.create_task(read())
             for sent in itertools.count(1):
@@ -226,7 +231,9 @@ def kafka_python(login: Login, topic: str, seconds: float) -> str:
     options: dict[str, Any] = {"bootstrap_servers": login.address, **python_options(login)}
     if login.token_url:
         options["sasl_oauth_token_provider"] = Tokens()
-    reading, stop, sent = Reading(), threading.Event(), 0
+    reading = Reading()
+    stop = threading.Event()
+    sent = 0
 
     def read() -> None:
         consumer = KafkaConsumer(**options, auto_offset_reset="earliest")
@@ -292,7 +299,8 @@ def kcat(login: Login, topic: str, seconds: float) -> str:
         return first.stderr
     write = [*words, "-P", "-t", topic, "-p", "0", "-X", "linger.ms=1", "-X", "enable.idempotence=true"]
     read = [*words, "-C", "-u", "-q", "-t", topic, "-p", "0", "-o", "beginning"]
-    reading, sent = Reading(), 0
+    reading = Reading()
+    sent = 0
     with subprocess.Popen(write, stdin=subprocess.PIPE) as producer:
         assert producer.stdin
         end = time.monotonic() + seconds

@@ -60,7 +60,9 @@ class SecureServers:
     """Running workers, or Apache Kafka. `addresses` has the addresses of each listener."""
 
     def __init__(self, authority: Authority, issuer: Issuer, addresses: dict[str, str]) -> None:
-        self.authority, self.issuer, self.addresses = authority, issuer, addresses
+        self.authority = authority
+        self.issuer = issuer
+        self.addresses = addresses
 
     def login(self, listener: str, mechanism: str = "", user: str = "alice", **options: Any) -> Login:
         """Return a login that works, except for what `options` change. Options of tokens begin with `token_`."""

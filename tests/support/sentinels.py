@@ -16,7 +16,8 @@ class Watched:
     """Three copies and their Sentinels. At the start, the master is `nodes[0]`."""
 
     def __init__(self, nodes: list[Server], sentinels: list[Server]) -> None:
-        self.nodes, self.sentinels = nodes, sentinels
+        self.nodes = nodes
+        self.sentinels = sentinels
         self.url = f"redis+sentinel://{','.join(each.address for each in sentinels)}/{NAME}"
 
     def master_of(self, slot: int = 0) -> Server:

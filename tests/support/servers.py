@@ -138,7 +138,8 @@ class Server:
             if self.password:
                 commands = (("AUTH", self.password), *commands)
             link.sendall(b"".join(hiredis.pack_command(words) for words in commands))
-            reader, replies = hiredis.Reader(), []
+            reader = hiredis.Reader()
+            replies = []
             while len(replies) < len(commands):
                 reply = reader.gets()
                 if reply is not False:
@@ -227,7 +228,8 @@ def started(servers: list[Server]) -> Iterator[list[Server]]:
 
 def wait_until(condition: Any, timeout_s: float = 30.0, what: str = "") -> None:
     """Wait for a condition. Raise AssertionError if it remains false. Connection errors count as false."""
-    deadline, last = time.monotonic() + timeout_s, ""
+    deadline = time.monotonic() + timeout_s
+    last = ""
     while time.monotonic() < deadline:
         try:
             if condition():

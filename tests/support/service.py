@@ -88,7 +88,9 @@ class Service:
     """The proxy. It has the methods of a storage in fault runs, too."""
 
     def __init__(self, master: Server, replica: Server) -> None:
-        self.nodes, self.master, self.replica = [master, replica], master, replica
+        self.nodes = [master, replica]
+        self.master = master
+        self.replica = replica
         self.port = free_port()
         self.url = f"redis://127.0.0.1:{self.port}"
         self.unknown = set(UNKNOWN.split())
@@ -237,7 +239,8 @@ class Service:
         ready: Future[asyncio.Event] = Future()
 
         async def run() -> None:
-            self._loop, end = asyncio.get_running_loop(), asyncio.Event()
+            self._loop = asyncio.get_running_loop()
+            end = asyncio.Event()
             server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
             ready.set_result(end)
             await end.wait()

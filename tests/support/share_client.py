@@ -63,7 +63,8 @@ class ShareConsumer:
     """One consumer of a ShareClient."""
 
     def __init__(self, client: ShareClient, name: str) -> None:
-        self._client, self._name = client, name
+        self._client = client
+        self._name = name
 
     def poll(self) -> list[Record]:
         """Wait 200 ms for records."""

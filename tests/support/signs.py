@@ -13,7 +13,8 @@ from tests.support.waiting import until
 
 async def until_called(owner: Any, name: str, times: int = 2) -> None:
     """Wait until so many calls of an async method have begun and ended. `owner` is an object, a class or a module."""
-    method, ended = getattr(owner, name), 0
+    method = getattr(owner, name)
+    ended = 0
 
     async def counted(*words: Any, **options: Any) -> Any:
         nonlocal ended

@@ -15,7 +15,8 @@ class SlowStorage:
     """Delays each call and each reply. The calls of one partition stay in order."""
 
     def __init__(self, storage: RedisStorage, dice: random.Random) -> None:
-        self._storage, self._dice = storage, dice
+        self._storage = storage
+        self._dice = dice
         self._queues: dict[bytes, asyncio.Queue[Any]] = {}
         self._tasks: list[asyncio.Task[None]] = []
 

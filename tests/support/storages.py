@@ -63,7 +63,10 @@ class Load:
     """Idempotent producers with several open writes each. They count the acknowledged ones."""
 
     def __init__(self, storage: RedisStorage, names: list[str], *, window: int = 5, replicas: int = 0) -> None:
-        self.storage, self.names, self.window, self.replicas = storage, names, window, replicas
+        self.storage = storage
+        self.names = names
+        self.window = window
+        self.replicas = replicas
         self.acknowledged = dict.fromkeys(names, 0)
         self.errors: list[KafkaError] = []
         self.slowest_s = 0.0

@@ -32,7 +32,8 @@ def word_count(storage: str | Connection | None = None, **settings: Any) -> RedB
 
 async def counts(app: RedBroker) -> dict[str, list[int]]:
     """All values of each word in `counts`. They are 1, 2, 3 … if each word was counted exactly once."""
-    engine, found = app.connection.engine, defaultdict[str, list[int]](list)
+    engine = app.connection.engine
+    found = defaultdict[str, list[int]](list)
     topic = engine.topics.get("counts")
     assert topic is not None
     for partition in range(topic.partitions):

@@ -24,16 +24,24 @@ async def join_streams(engine: Engine, group: str, *members: str, commit: int | 
     if (orders := engine.topics.get("orders")) and not engine.topics.get(f"{group}-log"):
         await engine.topics.create(f"{group}-log", orders.partitions)
     topology = Topology(0, (Subtopology("0", ("orders",), changelogs=(InternalTopic(f"{group}-log"),)),))
-    epochs, tasks = dict.fromkeys(members, 0), dict.fromkeys(members, Tasks())
+    epochs = dict.fromkeys(members, 0)
+    tasks = dict.fromkeys(members, Tasks())
 
     async def settled() -> bool:
         for each, epoch in epochs.items():
             heartbeat = StreamsHeartbeat(
-                each, epoch, rebalance_timeout_ms=60_000, topology=None if epoch else topology, owned=tasks[each],
-                process_id=each, client_id=f"{each}-client", client_host="10.0.0.1",
-            )  # fmt: skip
+                each,
+                epoch,
+                rebalance_timeout_ms=60_000,
+                topology=None if epoch else topology,
+                owned=tasks[each],
+                process_id=each,
+                client_id=f"{each}-client",
+                client_host="10.0.0.1",
+            )
             response = await engine.groups.streams_heartbeat(group, heartbeat)
-            epochs[each], tasks[each] = response.member_epoch, response.assigned or tasks[each]
+            epochs[each] = response.member_epoch
+            tasks[each] = response.assigned or tasks[each]
         found = await engine.groups.get(group)
         return found is not None and found.state == ("Stable" if orders else "NotReady")
 

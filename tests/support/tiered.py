@@ -83,7 +83,8 @@ async def in_bucket(engine: Engine) -> list[str]:
 
 async def clean(engine: Engine, *topics: Topic, due: bool = True) -> None:
     """Delete old objects, as a worker does each minute. `due`: as if an hour had passed."""
-    cleaning, partitions = engine.tier.cleaning, [engine.log.partitions.get(topic, 0) for topic in topics]
+    cleaning = engine.tier.cleaning
+    partitions = [engine.log.partitions.get(topic, 0) for topic in topics]
     assert cleaning is not None
     if due:
         for key in (MetaKeys(engine.settings.key_prefix).waste, *(each.keys.waste for each in partitions)):

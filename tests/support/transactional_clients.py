@@ -103,10 +103,14 @@ class ConfluentKafka(TransactionalClient):
 
         self.producer = Producer(
             {
-                "bootstrap.servers": self.bootstrap, "transactional.id": transactional_id, "linger.ms": 0,
-                "transaction.timeout.ms": timeout_ms, "message.timeout.ms": timeout_ms, "log_level": 0,
+                "bootstrap.servers": self.bootstrap,
+                "transactional.id": transactional_id,
+                "linger.ms": 0,
+                "transaction.timeout.ms": timeout_ms,
+                "message.timeout.ms": timeout_ms,
+                "log_level": 0,
             }
-        )  # fmt: skip
+        )
         self.producer.init_transactions(GIVE_UP_S)
 
     def begin(self) -> None:
@@ -133,11 +137,14 @@ class ConfluentKafka(TransactionalClient):
 
         return Consumer(
             {
-                "bootstrap.servers": self.bootstrap, "group.id": group, "enable.auto.commit": False,
-                "auto.offset.reset": "earliest", "fetch.wait.max.ms": 100,
+                "bootstrap.servers": self.bootstrap,
+                "group.id": group,
+                "enable.auto.commit": False,
+                "auto.offset.reset": "earliest",
+                "fetch.wait.max.ms": 100,
                 "isolation.level": "read_committed" if committed else "read_uncommitted",
             }
-        )  # fmt: skip
+        )
 
     def subscribe(self, topic: str, group: str) -> None:
         self.consumer = self._consumer(group, committed=True)
@@ -233,9 +240,14 @@ class AioKafka(TransactionalClient):
         from aiokafka import AIOKafkaConsumer
 
         consumer = AIOKafkaConsumer(
-            *topics, bootstrap_servers=self.bootstrap, group_id=group, enable_auto_commit=False, fetch_max_wait_ms=100,
-            auto_offset_reset="earliest", isolation_level="read_committed" if committed else "read_uncommitted",
-        )  # fmt: skip
+            *topics,
+            bootstrap_servers=self.bootstrap,
+            group_id=group,
+            enable_auto_commit=False,
+            fetch_max_wait_ms=100,
+            auto_offset_reset="earliest",
+            isolation_level="read_committed" if committed else "read_uncommitted",
+        )
         await consumer.start()
         return consumer
 
@@ -311,10 +323,12 @@ class KafkaPython(TransactionalClient):
         from kafka import KafkaProducer
 
         self.producer = KafkaProducer(
-            bootstrap_servers=self.bootstrap.split(","), transactional_id=transactional_id,
-            transaction_timeout_ms=timeout_ms, max_block_ms=1000 * GIVE_UP_S,
+            bootstrap_servers=self.bootstrap.split(","),
+            transactional_id=transactional_id,
+            transaction_timeout_ms=timeout_ms,
+            max_block_ms=1000 * GIVE_UP_S,
             request_timeout_ms=2_000,  # so long it waits for a coordinator that is dead
-        )  # fmt: skip
+        )
         self.producer.init_transactions()
 
     def begin(self) -> None:
@@ -337,11 +351,15 @@ class KafkaPython(TransactionalClient):
         from kafka import KafkaConsumer
 
         return KafkaConsumer(
-            *topics, bootstrap_servers=self.bootstrap.split(","), group_id=group, enable_auto_commit=False,
-            auto_offset_reset="earliest", isolation_level="read_committed" if committed else "read_uncommitted",
+            *topics,
+            bootstrap_servers=self.bootstrap.split(","),
+            group_id=group,
+            enable_auto_commit=False,
+            auto_offset_reset="earliest",
+            isolation_level="read_committed" if committed else "read_uncommitted",
             fetch_max_wait_ms=100,
             metadata_max_age_ms=1000,  # it can join a group without the metadata of its topic, and corrects that then
-        )  # fmt: skip
+        )
 
     def subscribe(self, topic: str, group: str) -> None:
         self.consumer = self._consumer(topic, group=group, committed=True)

@@ -19,7 +19,9 @@ class TransactionalProducer:
     """Call `begin` first. Each call of `write` stores one batch."""
 
     def __init__(self, engine: Engine, name: str = "shop") -> None:
-        self.engine, self.name, self.sequences = engine, name, dict[tuple[str, int], int]()
+        self.engine = engine
+        self.name = name
+        self.sequences = dict[tuple[str, int], int]()
 
     async def begin(self, timeout_ms: int = 60_000) -> None:
         """Fence earlier producers of this transactional id."""
@@ -30,9 +32,12 @@ class TransactionalProducer:
         """Append one batch to the open transaction, or to a new one."""
         sequence = self.sequences.get((topic.name, partition), 0)
         batch = a_batch(
-            *values, producer_id=self.producer.id, producer_epoch=self.producer.epoch, base_sequence=sequence,
+            *values,
+            producer_id=self.producer.id,
+            producer_epoch=self.producer.epoch,
+            base_sequence=sequence,
             transactional=True,
-        )  # fmt: skip
+        )
         if self.engine.is_remote:
             self.sequences[topic.name, partition] = sequence + len(values or (b"v",))
             return await Backoff(0.05).retry(lambda: self._append(Append.of(topic, partition, batch)), within_s=10)

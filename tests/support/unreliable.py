@@ -18,7 +18,8 @@ class Unreliable:
     """What happens to the scripts of one engine. `share` of them have a fault; 0: none."""
 
     def __init__(self, engine: Engine, dice: random.Random, share: float) -> None:
-        self.dice, self.share = dice, share
+        self.dice = dice
+        self.share = share
         self._tasks: set[asyncio.Task[None]] = set()
         storage: Any = engine.storage
         storage.run, storage.run_acked = self._wrapped(storage.run), self._wrapped(storage.run_acked)

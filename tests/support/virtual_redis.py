@@ -26,11 +26,13 @@ from tests.support.virtual_time import VirtualLoop
 class VirtualRedis:
     """It has `url` and `command` of `Server`."""
 
-    url = unix_url = "redis://127.0.0.1:1"
+    url = "redis://127.0.0.1:1"
+    unix_url = "redis://127.0.0.1:1"
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self._server = MemoryServer(lambda: time.time_ns() // 1_000_000)
-        self._server.publish, self.command = self._publish, self._server.command
+        self._server.publish = self._publish
+        self.command = self._server.command
         self._subscribers: list[Any] = []
         patch.setattr(Engine, "open", self._open)
 
@@ -39,7 +41,8 @@ class VirtualRedis:
         assert settings.storage_url == self.url, "virtual time does not wait for a real server"
         storage = MemoryStorage(lambda: 0)
         announcements = MemoryAnnouncements(storage)
-        subscriber, storage.server = storage.server.publish, self._server
+        subscriber = storage.server.publish
+        storage.server = self._server
         self._subscribers.append(subscriber)
         try:
             async with Lifetime() as lifetime:

@@ -29,7 +29,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """The loop. A test may change `wall_s`: then `time.time` jumps."""
 
     def __init__(self) -> None:
-        self.now_s, self.wall_s = START_S, WALL_S
+        self.now_s = START_S
+        self.wall_s = WALL_S
         super().__init__(_Skipping(self))
 
     def time(self) -> float:

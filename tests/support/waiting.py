@@ -10,7 +10,9 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-STEP_S, LATER_STEP_S, QUICK_STEPS = 0.005, 0.02, 40
+STEP_S = 0.005
+LATER_STEP_S = 0.02
+QUICK_STEPS = 40
 ATTEMPTS = 5
 
 
@@ -52,7 +54,8 @@ async def stalls() -> AsyncIterator[list[float]]:
 
     def note() -> None:
         nonlocal awake_s
-        before_s, awake_s = awake_s, time.monotonic()
+        before_s = awake_s
+        awake_s = time.monotonic()
         if awake_s - before_s > 0.05:
             found.append(awake_s - before_s)
 

@@ -45,9 +45,11 @@ class Forks:
     """The process of `tests.support.fork_server`. It starts with the first request, and ends with this process."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._otherwise = folder, subprocess.Popen._execute_child
+        self._folder = folder
+        self._otherwise = subprocess.Popen._execute_child
         self.surroundings = surroundings(os.environ)
-        self._environment, self._lock = dict(os.environ), threading.Lock()
+        self._environment = dict(os.environ)
+        self._lock = threading.Lock()
         self._server: subprocess.Popen[bytes] | None = None
 
     def fork(self, request: dict[str, Any], streams: list[int]) -> int:
@@ -70,9 +72,14 @@ class Forks:
         self._requests, its_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with its_end:
             self._server = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.fork_server", str(its_end.fileno())], cwd=self._folder,
-                env=self._environment, pass_fds=[its_end.fileno()], stdin=-1, stdout=-1, stderr=-1,
-            )  # fmt: skip
+                [sys.executable, "-m", "tests.support.fork_server", str(its_end.fileno())],
+                cwd=self._folder,
+                env=self._environment,
+                pass_fds=[its_end.fileno()],
+                stdin=-1,
+                stdout=-1,
+                stderr=-1,
+            )
 
     def close(self) -> None:
         if self._server is not None:
@@ -83,7 +90,8 @@ class Forks:
         """Replaces the method of `Popen` that starts the process."""
         given = inspect.signature(execute_child).bind(process, *arguments).arguments
         words = given["args"] if isinstance(given["args"], list | tuple) else []
-        words, folder = list(map(os.fsdecode, words)), Path(given["cwd"] or ".").resolve()
+        words = list(map(os.fsdecode, words))
+        folder = Path(given["cwd"] or ".").resolve()
         environment = dict(os.environ if given["env"] is None else given["env"])
         ends = [given[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
         streams = [number if end == -1 else end for number, end in enumerate((ends[0], ends[3], ends[5]))]
@@ -101,7 +109,8 @@ class Forks:
             "environment": {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()},
             "folder": str(folder),
         }
-        process.pid, process._child_created = self.fork(request, streams), True
+        process.pid = self.fork(request, streams)
+        process._child_created = True
         return process._close_pipe_fds(*ends)
 
 

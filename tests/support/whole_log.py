@@ -26,10 +26,15 @@ class WholeLog(NamedTuple):
 def read_all(server: int | Mapping[str, str], *topics: str) -> WholeLog:
     """All records that consumers with read_committed can read now. `server`: its port, or librdkafka's options."""
     options = {"bootstrap.servers": f"127.0.0.1:{server}"} if isinstance(server, int) else server
-    reader = Consumer({
-        **options, "group.id": "reader", "enable.auto.commit": False, "enable.partition.eof": True,
-        "auto.offset.reset": "earliest",
-    })  # fmt: skip
+    reader = Consumer(
+        {
+            **options,
+            "group.id": "reader",
+            "enable.auto.commit": False,
+            "enable.partition.eof": True,
+            "auto.offset.reset": "earliest",
+        }
+    )
     known = reader.list_topics(timeout=READ_S).topics
     partitions = [TopicPartition(topic, number, FIRST) for topic in topics for number in known[topic].partitions]
     reader.assign(partitions)
@@ -38,7 +43,8 @@ def read_all(server: int | Mapping[str, str], *topics: str) -> WholeLog:
     while len(found.ends) < len(partitions):
         assert time.monotonic() < deadline_s, f"only these partitions were read to their end: {found.ends}"
         for message in reader.consume(5_000, 0.5):
-            at, error = (message.topic() or "", message.partition() or 0), message.error()
+            at = (message.topic() or "", message.partition() or 0)
+            error = message.error()
             if error is None:
                 _, ms = message.timestamp()
                 found.records[at].append((message.offset(), ms, message.key(), message.value(), message.headers()))

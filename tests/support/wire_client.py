@@ -19,7 +19,8 @@ class WireClient:
     """Sends one request after the other over one connection, with TLS if there is a context for it."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
-        self._address, self._tls = (host, port), tls
+        self._address = (host, port)
+        self._tls = tls
         self._stream: Stream | None = None
         self._turn = asyncio.Lock()
         self._numbers = itertools.count(1)

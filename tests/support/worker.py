@@ -28,10 +28,12 @@ class DirectWorker:
     """
 
     def __init__(self, engine: Engine, settings: Settings) -> None:
-        self.engine, self.settings = engine, settings
+        self.engine = engine
+        self.settings = settings
         self.broker = Server(engine, settings).broker
         self.connection = ConnectionState()
-        self.session, self.client_id = Session("127.0.0.1"), b"test"
+        self.session = Session("127.0.0.1")
+        self.client_id = b"test"
         self._correlation_ids = itertools.count(1)
 
     async def send(self, api: Api, version: int, **fields: Any) -> Any:
@@ -56,9 +58,13 @@ def request_frame(api: Api, version: int, number: int, client_id: bytes = b"test
     """Return a request as a frame without its size."""
     flexible = version >= api.flexible
     parts: list[Any] = [
-        api.key.to_bytes(2, "big"), version.to_bytes(2, "big"), number.to_bytes(4, "big"),
-        len(client_id).to_bytes(2, "big"), client_id, b"\0" if flexible else b"",
-    ]  # fmt: skip
+        api.key.to_bytes(2, "big"),
+        version.to_bytes(2, "big"),
+        number.to_bytes(4, "big"),
+        len(client_id).to_bytes(2, "big"),
+        client_id,
+        b"\0" if flexible else b"",
+    ]
     schema.encoder(api.request, version, flexible)(api.Request(**fields), parts.append)
     return b"".join(parts)
 

@@ -18,7 +18,8 @@ def send_all(producer: Producing, fault: Callable[[], object]) -> dict[bytes, li
     sent: dict[bytes, list[bytes]] = {}
     called = False
     for number in range(RECORDS):
-        key, value = b"%d" % (number % 97), b"%d" % number
+        key = b"%d" % (number % 97)
+        value = b"%d" % number
         sent.setdefault(key, []).append(value)
         producer.send(key, value, int(time.time() * 1_000))
         if not called and producer.acknowledged >= RECORDS // 3:

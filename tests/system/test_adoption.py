@@ -24,7 +24,9 @@ class Way:
     """The phases of a move, with the longest pause of each client."""
 
     def __init__(self, old: Settings, quorum: Quorum, fail: Callable[[Server], None]) -> None:
-        self.old, self.quorum, self._fail = old, quorum, fail
+        self.old = old
+        self.quorum = quorum
+        self._fail = fail
         self.writers: list[Writer] = []
         self.pauses: dict[str, float] = {}
         for server in quorum.shards[0]:
@@ -52,7 +54,8 @@ class Way:
             writer.longest_s = 0.0
 
     async def go(self) -> None:
-        old, new = self.old, self.quorum.settings
+        old = self.old
+        new = self.quorum.settings
         async with self.writing("old", old.storage_url) as before:
             await adopt(old, new, copies_min=1)
             await self.phase("adopted", before)

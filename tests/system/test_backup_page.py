@@ -72,7 +72,8 @@ def stop_one_after_the_other(servers: Sequence[Server]) -> None:
 
 def test_the_embedded_storage(tmp_path: Path) -> None:
     assert "`DIR/appendonlydir`" in PAGE.read_text()
-    url, data = f"embedded:{tmp_path}/data", tmp_path / "data" / "appendonlydir"
+    url = f"embedded:{tmp_path}/data"
+    data = tmp_path / "data" / "appendonlydir"
     lines = fill(url, tmp_path)
     shutil.copytree(data, tmp_path / "backup")
     run(url, "topic", "delete", "orders", "--yes")

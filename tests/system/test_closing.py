@@ -76,7 +76,8 @@ def test_leak():
     "case", ["a_former_master_owes_a_reply", "a_redirect_arrives_during_the_close", "the_opening_is_cancelled"]
 )
 def test_no_connection_stays_open(cluster: Cluster, case: str) -> None:
-    words, pipe = [sys.executable, "-W", "error::ResourceWarning", "-c", PROGRAM, cluster.url, case], subprocess.PIPE
+    words = [sys.executable, "-W", "error::ResourceWarning", "-c", PROGRAM, cluster.url, case]
+    pipe = subprocess.PIPE
     with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
         try:
             if case != "the_opening_is_cancelled":

@@ -163,9 +163,13 @@ def test_the_secure_worker_serves_only_clients_that_log_in(tmp_path: Path) -> No
         try:
             assert worker.stdout
             assert worker.stdout.readline().startswith(b"ready  kafka localhost")
-            login = {"security.protocol": "SASL_SSL", "ssl.ca.location": str(folder / "ca.crt"),
-                     "sasl.mechanism": "SCRAM-SHA-512", "sasl.username": "admin",
-                     "sasl.password": (folder / "admin-password").read_text().strip()}  # fmt: skip
+            login = {
+                "security.protocol": "SASL_SSL",
+                "ssl.ca.location": str(folder / "ca.crt"),
+                "sasl.mechanism": "SCRAM-SHA-512",
+                "sasl.username": "admin",
+                "sasl.password": (folder / "admin-password").read_text().strip(),
+            }
             assert topics_of(f"localhost:{port}", login) == {}
             for wrong in ({"sasl.password": "wrong"}, {"security.protocol": "PLAINTEXT"}):
                 with pytest.raises(KafkaException):

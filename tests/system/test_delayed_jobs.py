@@ -15,11 +15,13 @@ from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.long
 
-JOBS, AT_ONCE = 10_000, 500
+JOBS = 10_000
+AT_ONCE = 500
 
 
 async def test_delayed_jobs_start_once_over_a_failover(cluster: Cluster) -> None:
-    app, starts = RedBroker(cluster.url), Counter[int]()
+    app = RedBroker(cluster.url)
+    starts = Counter[int]()
     jobs = app.queue("jobs", value=int, lock="8s")
 
     @jobs.worker(concurrency=100)

@@ -46,7 +46,8 @@ def pauses(history: Path, since: float, until: float) -> dict[str, float]:
 @pytest.mark.parametrize("sentinel", [True, False], ids=["sentinel", "cluster"])
 def test_with_two_of_three_copies_all_clients_continue_after_a_failover(tmp_path: Path, sentinel: bool) -> None:
     def faults(nemesis: Nemesis, plan: Plan) -> None:
-        world, slot = nemesis.world, nemesis.world.slot(ALL, 0)
+        world = nemesis.world
+        slot = nemesis.world.slot(ALL, 0)
         nemesis.any_slot = lambda: slot  # type: ignore[method-assign]
         nemesis.history.add("planned", "ok")
         nemesis.round(["failover"])
@@ -149,9 +150,10 @@ def test_a_master_that_returns_during_its_failover_acknowledges_nothing(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("min_insync", "holder_fails", "lost"), [(2, True, 20), (2, False, 0), (None, True, 0)],
+    ("min_insync", "holder_fails", "lost"),
+    [(2, True, 20), (2, False, 0), (None, True, 0)],
     ids=["two copies fail", "the replica with the records is reachable", "all copies are required"],
-)  # fmt: skip
+)
 async def test_what_is_lost_if_the_master_fails_while_a_replica_is_behind(
     tmp_path: Path, min_insync: int | None, holder_fails: bool, lost: int
 ) -> None:

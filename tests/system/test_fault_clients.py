@@ -45,7 +45,9 @@ class LostResponse(LateRequests):
 
 
 def test_librdkafka_commits_in_order_although_its_connection_closes(valkey: Server, tmp_path: Path) -> None:
-    port, behind, history = free_port(), free_port(), tmp_path / "history.jsonl"
+    port = free_port()
+    behind = free_port()
+    history = tmp_path / "history.jsonl"
     address = f"127.0.0.1:{port}"
     place = Place("client", History(history, "client"), address, valkey.url, "all", 1, 50)
     with (

@@ -15,9 +15,16 @@ pytestmark = pytest.mark.system
 
 POLICY = Policy()
 ROUNDS = (
-    ["kill-worker"], ["kill-master"], ["reshard", "flush-scripts"], ["pause-worker", "pause-master"], [],
-    ["restart-master", "kill-replica"], ["failover"], ["slow-replica"], ["fill-memory", "failover-by-force"],
-)  # fmt: skip
+    ["kill-worker"],
+    ["kill-master"],
+    ["reshard", "flush-scripts"],
+    ["pause-worker", "pause-master"],
+    [],
+    ["restart-master", "kill-replica"],
+    ["failover"],
+    ["slow-replica"],
+    ["fill-memory", "failover-by-force"],
+)
 
 
 def check_outcome(outcome: Outcome) -> None:

@@ -280,7 +280,8 @@ def test_a_reported_jump_starts_a_new_sequence() -> None:
 
 def test_a_group_may_share_its_records() -> None:
     both = [reader("r", "subscribe", group="g"), reader("s", "subscribe", group="g"), sent(0, 3)]
-    first, second = polled(straight(0, 1), "r"), polled(straight(2, 3), "s")
+    first = polled(straight(0, 1), "r")
+    second = polled(straight(2, 3), "s")
     assert not named([*both, first, second, committed(4), *final(straight(0, 3))]).findings
     assert named([*both, first, committed(3), *final(straight(0, 3))]).fatal() == {"committed-unread": 1}
 
@@ -327,14 +328,18 @@ def good_histories(draw: st.DrawFn) -> Ops:
     """Random correct histories: concurrent writers, failovers that lose only unacknowledged records."""
     log: list[tuple[int, str]] = []
     operations: Ops = [writer("a"), writer("b"), reader("r"), reader("s")]
-    next_number, places, epoch, safe = {"a": 0, "b": 0}, {"r": 0, "s": 0}, 1, 0
+    next_number = {"a": 0, "b": 0}
+    places = {"r": 0, "s": 0}
+    epoch = 1
+    safe = 0
     for step in draw(st.lists(st.tuples(st.sampled_from("abrsfe"), st.integers(1, 4), st.booleans()), max_size=60)):
         client, count, lucky = step
         if client in next_number:
             numbers = range(next_number[client], next_number[client] + count)
             next_number[client] += count
             operations.append(sent(numbers[0], numbers[-1], client))
-            values, offset = [v(number, client) for number in numbers], len(log)
+            values = [v(number, client) for number in numbers]
+            offset = len(log)
             log += [(epoch, value) for value in values]
             if lucky:
                 safe = len(log)
@@ -386,7 +391,8 @@ def test_a_record_removed_from_a_correct_history_is_reported(operations: Ops, da
 @pytest.mark.system
 @pytest.mark.long  # twenty seconds
 def test_a_million_records_are_checked_in_seconds() -> None:
-    count, step = 1_000_000, 100
+    count = 1_000_000
+    step = 100
     operations: Ops = [writer(), reader()]
     for first in range(0, count, step):
         numbers = range(first, first + step)

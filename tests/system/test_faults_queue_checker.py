@@ -107,7 +107,8 @@ CASES: dict[str, tuple[str, Ops]] = {
         in_order(acquired("ann", 1), acquired("ben", 10, attempts=2), said("accept", "ann", 11), final()),
     ),
     "the engine confirms a late acceptance of a finished job that is not deleted": (
-        "revived-job", in_order(acquired("ann", 1), handled("ben", 10, attempts=2), said("accept", "ann", 12), final()),
+        "revived-job",
+        in_order(acquired("ann", 1), handled("ben", 10, attempts=2), said("accept", "ann", 12), final()),
     ),
     "it is deleted only afterwards": (
         "revived-job",
@@ -115,29 +116,49 @@ CASES: dict[str, tuple[str, Ops]] = {
     ),
     "only earlier jobs, and those of another log, are deleted": (
         "revived-job",
-        in_order(acquired("ann", 1), handled("ben", 10, attempts=2), deleted(11, start=0),
-                 deleted(11) | {"log": "jobs:1"}, said("accept", "ann", 12), final()),
+        in_order(
+            acquired("ann", 1),
+            handled("ben", 10, attempts=2),
+            deleted(11, start=0),
+            deleted(11) | {"log": "jobs:1"},
+            said("accept", "ann", 12),
+            final(),
+        ),
     ),
     "a worker confirms a late acceptance, and the job uses up its attempts afterwards": (
         "revived-job",
         in_order(tried("cai", 1, 1), said("accept", "cai", 15), tried("ben", 2, ATTEMPTS), final(), letter(ATTEMPTS)),
     ),
     "a worker confirms a late acceptance, and the job becomes a dead letter": (
-        "needless-letter", in_order(acquired("cai", 1), said("reject", "cai", 2, answer="fail"),
-                                    acquired("cai", 5, attempts=2), said("accept", "cai", 20, attempts=2), final(),
-                                    letter(2)),
+        "needless-letter",
+        in_order(
+            acquired("cai", 1),
+            said("reject", "cai", 2, answer="fail"),
+            acquired("cai", 5, attempts=2),
+            said("accept", "cai", 20, attempts=2),
+            final(),
+            letter(2),
+        ),
     ),
     "the engine confirms a late renewal of a job that another member has released": (
         "shared-job",
-        in_order(acquired("ann", 1), acquired("ben", 10, attempts=2), said("release", "ben", 10.5, attempts=2),
-                 deleted(10.9), said("renew", "ann", 11), handled("ben", 12, attempts=3), final()),
+        in_order(
+            acquired("ann", 1),
+            acquired("ben", 10, attempts=2),
+            said("release", "ben", 10.5, attempts=2),
+            deleted(10.9),
+            said("renew", "ann", 11),
+            handled("ben", 12, attempts=3),
+            final(),
+        ),
     ),
     "it comes back to the same member": ("revived-job", in_order(handled("ann", 1), handled("ann", 2), final())),
     "a job is in flight at the end": ("stuck-job", in_order(handled("ann", 1), final(in_flight=1, first=0))),
     "the group has not read everything": ("stuck-job", in_order(handled("ann", 1), final(next=0))),
     "a delayed job waits at the end": ("stuck-job", in_order(handled("ann", 1), final(waiting=1))),
     "two members have a job": (
-        "shared-job", in_order(acquired("ann", 1), handled("ben", 3, attempts=2), final()),
+        "shared-job",
+        in_order(acquired("ann", 1), handled("ben", 3, attempts=2), final()),
     ),
     "a renewed lock has no effect": (
         "shared-job",
@@ -148,73 +169,106 @@ CASES: dict[str, tuple[str, Ops]] = {
         in_order(acquired("ann", 1), fault("kill-worker", 2, 3), handled("ben", 3, attempts=2), final()),
     ),
     "attempts are not counted": (
-        "attempts-back", in_order(acquired("ann", 1), said("release", "ann", 2), handled("ben", 3), final()),
+        "attempts-back",
+        in_order(acquired("ann", 1), said("release", "ann", 2), handled("ben", 3), final()),
     ),
     "a valid lock does not count": (
-        "refused-job", in_order(acquired("ann", 1), said("accept", "ann", 2, answer="fail"), final()),
+        "refused-job",
+        in_order(acquired("ann", 1), said("accept", "ann", 2, answer="fail"), final()),
     ),
     "a valid lock does not count while the connections of another member break": (
         "refused-job",
-        in_order(fault("break-connections", 0, 5, "bob"), acquired("ann", 1), said("accept", "ann", 2, answer="fail"),
-                 final()),
+        in_order(
+            fault("break-connections", 0, 5, "bob"),
+            acquired("ann", 1),
+            said("accept", "ann", 2, answer="fail"),
+            final(),
+        ),
     ),
     "a valid lock does not count long after its connections broke": (
         "refused-job",
-        in_order(fault("break-connections", 0, 1, "ann"), acquired("ann", 9), said("accept", "ann", 10, answer="fail"),
-                 final()),
+        in_order(
+            fault("break-connections", 0, 1, "ann"),
+            acquired("ann", 9),
+            said("accept", "ann", 10, answer="fail"),
+            final(),
+        ),
     ),
     "a valid lock does not count, and the member has released the job before": (
         "refused-job",
-        in_order(acquired("ann", 1), said("release", "ann", 2), acquired("ann", 3, attempts=2),
-                 said("accept", "ann", 4, attempts=2, answer="fail"), final()),
+        in_order(
+            acquired("ann", 1),
+            said("release", "ann", 2),
+            acquired("ann", 3, attempts=2),
+            said("accept", "ann", 4, attempts=2, answer="fail"),
+            final(),
+        ),
     ),
     "a valid lock does not count, and an earlier lock of the member has ended": (
-        "refused-job", in_order(tried("ann", 1, 2), said("accept", "ann", 21, attempts=2, answer="fail"), final()),
+        "refused-job",
+        in_order(tried("ann", 1, 2), said("accept", "ann", 21, attempts=2, answer="fail"), final()),
     ),
     "a member that had its job twice accepts it, and another one gets it": (
         "revived-job",
         in_order(tried("ann", 1, 2), said("accept", "ann", 21), acquired("ben", 22, attempts=3, began=0), final()),
     ),
     "an accepted job comes back long after a failover": (
-        "revived-job", in_order(fault("kill-master", 2, 5), handled("ann", 20), acquired("ben", 30), final()),
+        "revived-job",
+        in_order(fault("kill-master", 2, 5), handled("ann", 20), acquired("ben", 30), final()),
     ),
     "a delayed job is delivered, and then lost without being deleted": (
-        "lost-write", in_order(delayed(0, 1, due=2), handled("ann", 3), final(0)),
+        "lost-write",
+        in_order(delayed(0, 1, due=2), handled("ann", 3), final(0)),
     ),
     "a job is late, and only a member was killed": (
-        "late-job", in_order(delayed(0, 1, due=9), fault("kill-member", 9, 29, "ben"), handled("ann", 30), final()),
+        "late-job",
+        in_order(delayed(0, 1, due=9), fault("kill-member", 9, 29, "ben"), handled("ann", 30), final()),
     ),
     "a job is late, and the faults were before its time and after its delivery": (
         "late-job",
-        in_order(delayed(0, 1, due=9), fault("kill-replica", 2, 5), handled("ann", 30), fault("kill-replica", 40, 45),
-                 final()),
+        in_order(
+            delayed(0, 1, due=9),
+            fault("kill-replica", 2, 5),
+            handled("ann", 30),
+            fault("kill-replica", 40, 45),
+            final(),
+        ),
     ),
     "a job is early during a fault": (
-        "early-job", in_order(delayed(0, 1, due=9), fault("kill-master", 2, 20), handled("ann", 8), final()),
+        "early-job",
+        in_order(delayed(0, 1, due=9), fault("kill-master", 2, 20), handled("ann", 8), final()),
     ),
     "a letter of a job with attempts left": (
-        "needless-letter", in_order(acquired("ann", 1), said("release", "ann", 2), final(), letter(1)),
+        "needless-letter",
+        in_order(acquired("ann", 1), said("release", "ann", 2), final(), letter(1)),
     ),
     "attempts are lost": ("needless-letter", in_order(acquired("ann", 1), final(), letter(ATTEMPTS))),
-    "an unfinished job is deleted": ("lost-job", [
-        op("end", "ok", "final", 99.0, start=1, end=1, complete=True),
-        op("share", "ok", "final", 99.0, first=1, next=1, end=1, in_flight=0, waiting=0),
-    ]),
+    "an unfinished job is deleted": (
+        "lost-job",
+        [
+            op("end", "ok", "final", 99.0, start=1, end=1, complete=True),
+            op("share", "ok", "final", 99.0, first=1, next=1, end=1, in_flight=0, waiting=0),
+        ],
+    ),
     "a letter of an accepted job": (
-        "needless-letter", in_order(handled("ann", 1, 0, ATTEMPTS), final(), letter(ATTEMPTS)),
+        "needless-letter",
+        in_order(handled("ann", 1, 0, ATTEMPTS), final(), letter(ATTEMPTS)),
     ),
     "a job is early": ("early-job", in_order(delayed(0, 1, due=9), handled("ann", 8), final())),
     "a job is earlier than a clock has jumped": (
-        "early-job", in_order(delayed(0, 1, due=9), jump(2, 3, seconds=0.5), handled("ann", 8), final()),
+        "early-job",
+        in_order(delayed(0, 1, due=9), jump(2, 3, seconds=0.5), handled("ann", 8), final()),
     ),
     "a job is early after a clock is right again": (
-        "early-job", in_order(jump(0, 0.5, seconds=60), delayed(0, 1, due=9), handled("ann", 8), final()),
+        "early-job",
+        in_order(jump(0, 0.5, seconds=60), delayed(0, 1, due=9), handled("ann", 8), final()),
     ),
     "a job is late": ("late-job", in_order(delayed(0, 1, due=9), handled("ann", 30), final())),
     "a delayed job is twice in the log": (
         "duplicate",
-        in_order(delayed(0, 1, due=2), handled("ann", 3), final(),
-                 op("poll", "ok", "final", 99.5, records=[[1, 1, v(0)]])),
+        in_order(
+            delayed(0, 1, due=2), handled("ann", 3), final(), op("poll", "ok", "final", 99.5, records=[[1, 1, v(0)]])
+        ),
     ),
     "a delayed job is lost": ("lost-write", in_order(delayed(0, 1, due=2), final(0))),
     "two jobs have one key": (
@@ -225,7 +279,7 @@ CASES: dict[str, tuple[str, Ops]] = {
         "refused-key",
         in_order(delayed(0, 1, 2, "k"), handled("ann", 3), delayed(1, 5, 6, "k", "fail"), final()),
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -244,42 +298,67 @@ GOOD: dict[str, Ops] = {
         acquired("ann", 1), handled("ben", 4.5, attempts=2), said("accept", "ann", 5, answer="fail"), final()
     ),
     "a member has its own job twice": in_order(
-        acquired("ann", 1), acquired("ann", 4.1, attempts=2), said("accept", "ann", 4.2),
-        said("accept", "ann", 4.4, attempts=2, answer="fail"), final(),
+        acquired("ann", 1),
+        acquired("ann", 4.1, attempts=2),
+        said("accept", "ann", 4.2),
+        said("accept", "ann", 4.4, attempts=2, answer="fail"),
+        final(),
     ),
     "a member dies": in_order(
         acquired("cai", 1), fault("kill-member", 3.5, 4, "cai"), handled("ben", 3.7, attempts=2), final()
     ),
     "a rejected job has a letter": in_order(acquired("ann", 1), said("reject", "ann", 2), final(), letter(1)),
     "a job has failed at all attempts": in_order(
-        *(acquired("ann", 4 * attempts, attempts=attempts) for attempts in range(1, ATTEMPTS + 1)), final(),
+        *(acquired("ann", 4 * attempts, attempts=attempts) for attempts in range(1, ATTEMPTS + 1)),
+        final(),
         letter(ATTEMPTS),
     ),
     "a worker confirms a late acceptance of a dead letter": in_order(
         *(acquired("cai", 4 * attempts, attempts=attempts) for attempts in range(1, ATTEMPTS + 1)),
-        said("accept", "cai", 90, attempts=ATTEMPTS), final(), letter(ATTEMPTS),
+        said("accept", "cai", 90, attempts=ATTEMPTS),
+        final(),
+        letter(ATTEMPTS),
     ),
     "a late acceptance of a deleted dead letter": in_order(
-        tried("ann", 1, 1), tried("ben", 2, ATTEMPTS), deleted(89), said("accept", "ann", 90), final(),
+        tried("ann", 1, 1),
+        tried("ben", 2, ATTEMPTS),
+        deleted(89),
+        said("accept", "ann", 90),
+        final(),
         letter(ATTEMPTS),
     ),
     "an answer is late, and an earlier member has tried to accept the job": in_order(
-        acquired("ann", 1), acquired("cai", 5, attempts=2), said("accept", "ann", 6, answer="info"),
-        said("accept", "cai", 7, attempts=2, took=5), final(),
+        acquired("ann", 1),
+        acquired("cai", 5, attempts=2),
+        said("accept", "ann", 6, answer="info"),
+        said("accept", "cai", 7, attempts=2, took=5),
+        final(),
     ),
     "a late renewal of a deleted job": in_order(
-        acquired("ann", 1), handled("ben", 10, attempts=2), deleted(11), said("renew", "ann", 12), final(),
+        acquired("ann", 1),
+        handled("ben", 10, attempts=2),
+        deleted(11),
+        said("renew", "ann", 12),
+        final(),
     ),
-    "a finished job is deleted": in_order(delayed(0, 1, 2), handled("ann", 3), [
-        op("end", "ok", "final", 99.0, start=1, end=1, complete=True),
-        op("share", "ok", "final", 99.0, first=1, next=1, end=1, in_flight=0, waiting=0),
-    ]),
+    "a finished job is deleted": in_order(
+        delayed(0, 1, 2),
+        handled("ann", 3),
+        [
+            op("end", "ok", "final", 99.0, start=1, end=1, complete=True),
+            op("share", "ok", "final", 99.0, first=1, next=1, end=1, in_flight=0, waiting=0),
+        ],
+    ),
     "a delayed job arrives in time": in_order(delayed(0, 1, due=9), handled("ann", 9.1), final()),
     "a key is used twice in turn": in_order(
-        delayed(0, 1, 2, "k"), delayed(2, 2, 3, "k", "fail"), handled("ann", 3, 0), delayed(1, 5, 6, "k"),
-        handled("ann", 7, 1), final(2),
+        delayed(0, 1, 2, "k"),
+        delayed(2, 2, 3, "k", "fail"),
+        handled("ann", 3, 0),
+        delayed(1, 5, 6, "k"),
+        handled("ann", 7, 1),
+        final(2),
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("case", GOOD)
@@ -291,9 +370,12 @@ def test_a_good_history_has_no_anomaly(case: str) -> None:
 @pytest.mark.parametrize(("closed_at", "idle"), [(None, 2), (0.5, 1), (8, 2)])
 def test_an_idle_member_is_excused_only_if_it_left_before_the_faults_ended(closed_at: float | None, idle: int) -> None:
     history = in_order(
-        op("quiet", "ok", "nemesis", 1), *(handled("ann", 2 + number / 100, number) for number in range(300)),
-        [op("close", "ok", "ben", closed_at)] if closed_at else [], op("ended", "ok", "nemesis", 9, codes={}), final(0),
-    )  # fmt: skip
+        op("quiet", "ok", "nemesis", 1),
+        *(handled("ann", 2 + number / 100, number) for number in range(300)),
+        [op("close", "ok", "ben", closed_at)] if closed_at else [],
+        op("ended", "ok", "nemesis", 9, codes={}),
+        final(0),
+    )
     assert check([*OPEN, *history]).fatal() == {"idle-member": idle}
 
 
@@ -382,17 +464,23 @@ def test_a_late_acceptance_of_a_finished_job_is_excused_unless_the_job_runs_agai
 TOLERATED: dict[str, tuple[str, Ops]] = {
     "an old master delivers an accepted job": (
         "revived-job",
-        in_order(handled("ann", 1), fault("isolate-master", 2, 5), acquired("ben", 4),
-                 said("accept", "ben", 4.1, answer="fail"), final()),
+        in_order(
+            handled("ann", 1),
+            fault("isolate-master", 2, 5),
+            acquired("ben", 4),
+            said("accept", "ben", 4.1, answer="fail"),
+            final(),
+        ),
     ),
     "a failover loses a lock": (
-        "shared-job", in_order(acquired("ann", 1), fault("kill-master", 1.5, 5), handled("ben", 3), final()),
+        "shared-job",
+        in_order(acquired("ann", 1), fault("kill-master", 1.5, 5), handled("ben", 3), final()),
     ),
     "a worker dies, and the locks of its members end": (
         "shared-job",
         in_order(acquired("cai", 1), fault("kill-worker", 1.5, 5), handled("ben", 3, attempts=2), final()),
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("case", TOLERATED)

@@ -47,9 +47,16 @@ def final(end: int, *records: tuple[int, int], logs: tuple[str, ...] = LOGS) -> 
 
 def stable(at: float, offset: int, epoch: int = 1, worker: str = "a", high_watermark: int = 9) -> dict[str, Any]:
     return op(
-        "stable", "ok", "probe", at, worker=worker, log="t:0", epoch=epoch, stable=offset,
+        "stable",
+        "ok",
+        "probe",
+        at,
+        worker=worker,
+        log="t:0",
+        epoch=epoch,
+        stable=offset,
         high_watermark=high_watermark,
-    )  # fmt: skip
+    )
 
 
 def chained(first: int, count: int, number: int, commit: bool = True) -> Ops:
@@ -146,21 +153,37 @@ def test_an_anomaly_is_named(case: str) -> None:
 
 GOOD: dict[str, Ops] = {
     "readers see what is committed": [
-        *begun(0), asked(0), polled("t:0", (0, 0)), *answered(0, "ok", 0), *begun(1), asked(1, commit=False),
-        *answered(1, "fail"), *begun(2), asked(2), *answered(2, "ok", 4), polled("t:0", (4, 2)),
+        *begun(0),
+        asked(0),
+        polled("t:0", (0, 0)),
+        *answered(0, "ok", 0),
+        *begun(1),
+        asked(1, commit=False),
+        *answered(1, "fail"),
+        *begun(2),
+        asked(2),
+        *answered(2, "ok", 4),
+        polled("t:0", (4, 2)),
         *final(6, (0, 0), (4, 2)),
     ],
     "an unknown outcome may be a commit": [*begun(0), asked(0), *answered(0, "info"), *final(2, (0, 0))],
     "an unknown outcome may be an abort": [*begun(0), asked(0), *answered(0, "info"), *final(2)],
     "a chain continues after an aborted transaction": [
-        *WRITTEN, *chained(0, 1, 0), *chained(2, 1, 1, commit=False), *chained(2, 1, 2), *outputs(0, 2), committed(4),
+        *WRITTEN,
+        *chained(0, 1, 0),
+        *chained(2, 1, 1, commit=False),
+        *chained(2, 1, 2),
+        *outputs(0, 2),
+        committed(4),
     ],
     "each worker and leader epoch has its own last stable offset": [
-        stable(1, 5), stable(2, 4, worker="b"), stable(3, 4, epoch=2),
+        stable(1, 5),
+        stable(2, 4, worker="b"),
+        stable(3, 4, epoch=2),
     ],
     "the last stable offset stays if nothing is written": [stable(at, 9) for at in range(40)],
     "a time without Redis does not count": [stable(at, 5) for at in (*range(10), *range(60, 70))],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("case", GOOD)

@@ -26,9 +26,12 @@ pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 PAUSES = {
-    "engine.audit.changes.wait", "engine.metadata.follower.run", "engine.metadata.workers.run",
-    "engine.redis.embedded._until_closed", "engine.tier.copying.run",
-}  # fmt: skip
+    "engine.audit.changes.wait",
+    "engine.metadata.follower.run",
+    "engine.metadata.workers.run",
+    "engine.redis.embedded._until_closed",
+    "engine.tier.copying.run",
+}
 """Functions whose timeouts only end a pause."""
 
 
@@ -96,11 +99,13 @@ def test_commands(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("beside_polls")
 def test_a_host_name_and_tls(tmp_path: Path) -> None:
-    authority, port = Authority(tmp_path), free_port()
+    authority = Authority(tmp_path)
+    port = free_port()
     cert, key, _ = map(str, authority.issue("redis", "localhost"))
     options = ("--tls-port", str(port), "--tls-cert-file", cert, "--tls-key-file", key, "--tls-auth-clients", "no")
     with Server(*options, binary=need("redis-server")):
-        url, ca = f"rediss://localhost:{port}", str(authority.ca)
+        url = f"rediss://localhost:{port}"
+        ca = str(authority.ca)
         run("topic list", storage_url=url, storage_tls_ca_file=ca)
         python("-c", f"from redbroker.blocking import *\nwith Admin({url!r}, storage_tls_ca_file={ca!r}): pass")
 

@@ -142,21 +142,34 @@ def create_admin(worker: Pod, authority: Authority) -> dict[str, str]:
     """Return the options of its clients."""
     run(worker, "redbroker user create admin --password-file -", "admin-secret")
     return {
-        "security.protocol": "SASL_SSL", "ssl.ca.location": str(authority.ca), "sasl.mechanism": "SCRAM-SHA-512",
-        "sasl.username": "admin", "sasl.password": "admin-secret",
-    }  # fmt: skip
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": str(authority.ca),
+        "sasl.mechanism": "SCRAM-SHA-512",
+        "sasl.username": "admin",
+        "sasl.password": "admin-secret",
+    }
 
 
 def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_path: Path) -> None:
     """The manual's example for your own Redis."""
-    authority, of_redis, tls_port = Authority(tmp_path), Authority(tmp_path, "redis-ca"), free_port()
+    authority = Authority(tmp_path)
+    of_redis = Authority(tmp_path, "redis-ca")
+    tls_port = free_port()
     passwords = {"redis-password": "redis-secret", "metrics-token": "a" * 48}
     stored = {"redbroker-tls": secret_of(authority), "redbroker": passwords | {"redis-ca.crt": of_redis.ca.read_text()}}
     files = of_redis.issue("redis", "localhost")
     master = Server(
-        "--tls-port", str(tls_port), "--tls-cert-file", str(files.cert), "--tls-key-file", str(files.key),
-        "--tls-auth-clients", "no", binary=redis_binary(), password="redis-secret",
-    )  # fmt: skip
+        "--tls-port",
+        str(tls_port),
+        "--tls-cert-file",
+        str(files.cert),
+        "--tls-key-file",
+        str(files.key),
+        "--tls-auth-clients",
+        "no",
+        binary=redis_binary(),
+        password="redis-secret",
+    )
     replica = Server("--replicaof", f"127.0.0.1 {master.port}", "--masterauth", master.password, binary=redis_binary())
     hosts = {"redis.example.com:6379": f"localhost:{tls_port}"}
     namespace = Namespace(tmp_path / "pods", build(WITH_OWN_REDIS), stored, hosts)
@@ -182,7 +195,8 @@ def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_pa
 
 def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path: Path) -> None:
     """The manual's example for production. The copies are Redis servers, because the Valkey of tests has no TLS."""
-    authority, of_storage = Authority(tmp_path), Authority(tmp_path, "storage-ca")
+    authority = Authority(tmp_path)
+    of_storage = Authority(tmp_path, "storage-ca")
     password = 'a "b\\c $d `e`'
     stored = {
         "redbroker-tls": secret_of(authority),
@@ -239,7 +253,8 @@ def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path:
 
 def use_forwarded_ports(worker: Pod, authority: Authority) -> None:
     """The admin creates a topic in the console, and finds it with the command line."""
-    url, context = f"https://localhost:{worker.ports[9644]}", ssl.create_default_context(cafile=authority.ca)
+    url = f"https://localhost:{worker.ports[9644]}"
+    context = ssl.create_default_context(cafile=authority.ca)
     with httpx.Client(verify=context, auth=("admin", "admin-secret"), timeout=60, trust_env=False) as browser:
         reply = browser.post(f"{url}/topics", data={"name": "invoices"}, headers={"Origin": url})
     assert reply.status_code == 303, reply.text
@@ -271,7 +286,8 @@ def scrape(resources: list[Any], namespace: Namespace, worker: Pod) -> str:
     references = endpoint["tlsConfig"]["ca"]["secret"], endpoint["authorization"]["credentials"]
     ca, token = (namespace.stored[each["name"]][each["key"]] for each in references)
     host = namespace.address(f"{endpoint['tlsConfig']['serverName']}:9644").partition(":")[0]
-    url, headers = f"{endpoint['scheme']}://{host}:{worker.ports[9644]}/metrics", {"Authorization": f"Bearer {token}"}
+    url = f"{endpoint['scheme']}://{host}:{worker.ports[9644]}/metrics"
+    headers = {"Authorization": f"Bearer {token}"}
     context = ssl.create_default_context(cadata=ca)
     with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=30, context=context) as reply:
         return str(reply.read().decode())

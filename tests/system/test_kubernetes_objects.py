@@ -98,8 +98,10 @@ def test_all_pods_meet_the_standard_restricted() -> None:
         assert context == {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
         for container in pod["containers"]:
             assert {"readOnlyRootFilesystem": True} | container["securityContext"] == {
-                "readOnlyRootFilesystem": True, "allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]},
-            }  # fmt: skip
+                "readOnlyRootFilesystem": True,
+                "allowPrivilegeEscalation": False,
+                "capabilities": {"drop": ["ALL"]},
+            }
             assert "hostPort" not in str(container) and "'host'" not in str(container)
 
 
@@ -108,7 +110,8 @@ def test_no_pod_gets_a_token_for_the_api_of_kubernetes() -> None:
 
 
 def test_a_worker_may_use_all_the_memory_that_its_own_limits_allow() -> None:
-    settings, program_bytes = Settings(), 150 << 20
+    settings = Settings()
+    program_bytes = 150 << 20
     requests = settings.frame_bytes_in_flight_max + settings.frame_bytes_max + RECORDS_BYTES_MAX
     responses = 2 * settings.frame_bytes_in_flight_max + settings.fetch_bytes_max + settings.read_overshoot_bytes
     others = settings.tier_cache_bytes + settings.compaction_keys_bytes_max + CONSOLE_BYTES_MAX + program_bytes
@@ -180,8 +183,9 @@ def test_the_objects_that_reject_options_are_not_applied() -> None:
 
 def test_the_example_for_production_changes_all_workloads_and_loses_nothing() -> None:
     resources = build(PRODUCTION)
-    pods = {each["metadata"]["name"]: each["spec"]["template"]
-            for each in resources if "template" in each.get("spec", {})}  # fmt: skip
+    pods = {
+        each["metadata"]["name"]: each["spec"]["template"] for each in resources if "template" in each.get("spec", {})
+    }
     assert pods.keys() == {"redbroker", "valkey", "voter", "cluster-init"}
     for pod in pods.values():
         assert pod["spec"]["tolerations"] and pod["spec"]["imagePullSecrets"]
@@ -221,8 +225,11 @@ def selects(selector: Any, labels: dict[str, str]) -> bool:
 
 def test_policies_allow_the_connections_of_the_manual_and_no_others() -> None:
     resources = build(PRODUCTION) + build(SERVICE)
-    pods = {each["metadata"]["name"]: each["spec"]["template"]["metadata"]["labels"]
-            for each in resources if "template" in each.get("spec", {})}  # fmt: skip
+    pods = {
+        each["metadata"]["name"]: each["spec"]["template"]["metadata"]["labels"]
+        for each in resources
+        if "template" in each.get("spec", {})
+    }
     pods |= {"own redis": {"app": "valkey"}}
     # The labels of the pod, and of its namespace if that is another one.
     sources: dict[str, Any] = {name: (labels, None) for name, labels in pods.items()}
@@ -255,7 +262,8 @@ def test_prometheus_gets_all_alerts_and_the_jobs_that_they_name() -> None:
     rules = (ROOT / "grafana" / "alerts.yml").read_text()
     assert one(resources, "PrometheusRule", "redbroker")["spec"] == yaml.safe_load(rules)
     for job, kind, name in (("redbroker", "StatefulSet", "redbroker"), ("redbroker-apps", "Deployment", "billing")):
-        monitor, pod = one(resources, "PodMonitor", job)["spec"], one(resources, kind, name)["spec"]["template"]
+        monitor = one(resources, "PodMonitor", job)["spec"]
+        pod = one(resources, kind, name)["spec"]["template"]
         [endpoint] = monitor["podMetricsEndpoints"]
         assert selects(monitor["selector"], pod["metadata"]["labels"])
         assert endpoint["port"] in [each["name"] for each in pod["spec"]["containers"][0]["ports"]]

@@ -189,7 +189,8 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
         send_one(index, topic)
         assert producer.flush(10) == 0
     wait_until(knows_new_epochs, what="the client has asked the second worker")
-    asked, began = pair.asked(pair.first), time.monotonic()
+    asked = pair.asked(pair.first)
+    began = time.monotonic()
     pair.second.kill()
     send_one(served)
     assert producer.flush(SILENT_S * 2) == 0

@@ -65,7 +65,9 @@ async def test_a_log_without_a_state_keeps_its_records(engine: Engine, valkey: S
 
 
 async def test_a_lost_table_of_leader_epochs_is_restored(engine: Engine, valkey: Server) -> None:
-    topic, epochs, table = await filled(engine), "rb:{orders:0}:epochs", "rb:{orders:0}:state"
+    topic = await filled(engine)
+    epochs = "rb:{orders:0}:epochs"
+    table = "rb:{orders:0}:state"
     for master in "ab":
         valkey.command("HSET", table, "rid", master * 40)  # as if another master had written
         assert isinstance(await put(engine, topic), Appended)

@@ -44,9 +44,14 @@ def produce(port: int, numbers: range) -> None:
 
 def consumer(port: int, group: str) -> Consumer:
     return Consumer(
-        {"bootstrap.servers": f"127.0.0.1:{port}", "group.id": group, "auto.offset.reset": "earliest",
-         "enable.auto.commit": False, "fetch.wait.max.ms": 50}
-    )  # fmt: skip
+        {
+            "bootstrap.servers": f"127.0.0.1:{port}",
+            "group.id": group,
+            "auto.offset.reset": "earliest",
+            "enable.auto.commit": False,
+            "fetch.wait.max.ms": 50,
+        }
+    )
 
 
 def values(reader: Consumer, count: int) -> list[int]:

@@ -86,7 +86,9 @@ async def test_while_the_address_leads_to_a_replica_the_reason_is_logged(
 ) -> None:
     async with opened(address.url) as storage:
         await address.fail_over()
-        new, address.master = address.master, address.replica  # a DNS entry changes late
+        # a DNS entry changes late
+        new = address.master
+        address.master = address.replica
         with pytest.raises(KafkaError) as failed:
             await storage.call(b"k", "SET", "k", 1)
         assert failed.value.retriable
@@ -102,8 +104,10 @@ async def test_while_the_address_leads_to_a_replica_the_reason_is_logged(
 
 
 async def test_an_app_handles_each_job_and_record_once(address: MovingAddress) -> None:
-    app, seen = RedBroker(address.url), Counter[str]()
-    mails, orders = app.queue("mails", value=int), app.topic("orders", value=int, partitions=1)
+    app = RedBroker(address.url)
+    seen = Counter[str]()
+    mails = app.queue("mails", value=int)
+    orders = app.topic("orders", value=int, partitions=1)
 
     @mails.worker
     async def deliver(number: int) -> None:

@@ -18,12 +18,16 @@ FULL, THIN = (tomllib.loads((ROOT / each / "pyproject.toml").read_text()) for ea
 
 
 def test_the_two_packages_declare_the_same() -> None:
-    full, thin = FULL["project"], THIN["project"]
+    full = FULL["project"]
+    thin = THIN["project"]
     assert THIN["build-system"] == FULL["build-system"]
     assert thin["version"] == redbroker.__version__
     assert {key for key in thin if thin[key] != full[key]} == {
-        "name", "description", "dependencies", "optional-dependencies",
-    }  # fmt: skip
+        "name",
+        "description",
+        "dependencies",
+        "optional-dependencies",
+    }
     extras = thin["optional-dependencies"]
     assert {*thin["dependencies"], *extras["test"], *extras["embedded"]} - {*full["dependencies"]} == {"h11>=0.14"}
     assert {*extras["reload"]} <= {*full["dependencies"]}
@@ -34,10 +38,15 @@ def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
     """Also inside functions. These modules work without the library, or name the command that installs it."""
     optional = {
         "app/commands/processes.py": {"watchfiles"},
-        "base/logs.py": {"structlog"}, "engine/memory/server.py": {"fakeredis", "lupa"}, "wire/codecs.py": {"isal"},
-        "engine/quorum/__main__.py": {"uvloop"}, "engine/tier/bucket.py": {"obstore"}, "pytest_plugin.py": {"pytest"},
-        "security/principals.py": {"cryptography"}, "settings/pem.py": {"cryptography"},
-    }  # fmt: skip
+        "base/logs.py": {"structlog"},
+        "engine/memory/server.py": {"fakeredis", "lupa"},
+        "wire/codecs.py": {"isal"},
+        "engine/quorum/__main__.py": {"uvloop"},
+        "engine/tier/bucket.py": {"obstore"},
+        "pytest_plugin.py": {"pytest"},
+        "security/principals.py": {"cryptography"},
+        "settings/pem.py": {"cryptography"},
+    }
     names = {re.split("[>;]", each)[0].replace("-", "_") for each in THIN["project"]["dependencies"]}
     known = {*names, "re2", "pydantic_core", "redbroker", *sys.stdlib_module_names, "annotationlib"}
     known |= {"msgspec", "opentelemetry", "asgiref"}  # only if the program uses them

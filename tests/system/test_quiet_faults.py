@@ -34,7 +34,8 @@ async def test_no_unretrieved_exception_when_two_masters_die_under_load(cluster:
     async with Engine.open(settings) as engine:
         batch = build_batch([Record(0, 1000, b"k", bytes(100), [])])
         entries = [Append.of(topic, number, batch) for number in range(PARTITIONS)]
-        stored = rejected = 0
+        stored = 0
+        rejected = 0
         ends = time.monotonic() + 1_000
 
         async def append(acks: int) -> None:

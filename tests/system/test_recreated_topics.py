@@ -13,7 +13,8 @@ from redbroker.app.testing.app_test import ManualClock, MemoryConnection
 from redbroker.settings.config import Settings
 from tests.support.waiting import until
 
-OLD, NEW = 20, 100
+OLD = 20
+NEW = 100
 """The new log is longer than the old one at once, so that an old position exists in it."""
 
 
@@ -75,7 +76,8 @@ async def test_partitions_assigned_after_a_subscription_continue_in_the_new_topi
 
 
 async def test_an_app_handles_all_of_the_new_topic(connection: Connection) -> None:
-    app, read = RedBroker(connection), set[bytes]()
+    app = RedBroker(connection)
+    read = set[bytes]()
 
     @app.topic("orders", value=bytes, partitions=1).subscribe(group="billing")
     async def bill(order: bytes) -> None:

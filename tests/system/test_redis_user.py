@@ -155,7 +155,8 @@ def use_kafka_port(address: str, nodes: list[Server]) -> None:
 
 async def use_app(storage: str) -> None:
     """Send records, and handle them."""
-    app, seen = RedBroker(storage), []
+    app = RedBroker(storage)
+    seen = []
     orders = app.topic("orders", key=str, value=int, partitions=2)
 
     @orders.subscribe(group="app")

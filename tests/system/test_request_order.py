@@ -30,7 +30,8 @@ from tests.support.worker import a_batch, only, request_frame, response_of
 
 Asked = tuple[Api, int, dict[str, Any]]
 TOPIC = 2  # resource type in DescribeConfigs
-EARLIEST, LATEST = -2, -1
+EARLIEST = -2
+LATEST = -1
 
 
 @pytest.fixture
@@ -72,9 +73,15 @@ async def test_records_are_produced_found_and_deleted(server: Server) -> None:
     cut = part(delete_records.API, "topics.partitions", partition_index=0, offset=2)
     topic = part(delete_records.API, "topics", name="orders", partitions=[cut])
     answers = await pipelined(
-        server, sent(b"a", b"b"), sent(b"c"), offset_at(LATEST), (delete_records.API, 2, {"topics": [topic]}),
-        offset_at(EARLIEST), sent(b"d"), offset_at(LATEST),
-    )  # fmt: skip
+        server,
+        sent(b"a", b"b"),
+        sent(b"c"),
+        offset_at(LATEST),
+        (delete_records.API, 2, {"topics": [topic]}),
+        offset_at(EARLIEST),
+        sent(b"d"),
+        offset_at(LATEST),
+    )
     assert [found(answers[at]) for at in (2, 4, 6)] == [3, 2, 4]
 
 
@@ -92,9 +99,12 @@ async def test_a_request_sees_topics_and_configs_of_the_request_before(server: S
         incremental_alter_configs.API, "resources", resource_type=TOPIC, resource_name="new", configs=[config]
     )
     asked = part(
-        describe_configs.API, "resources", resource_type=TOPIC, resource_name="new",
+        describe_configs.API,
+        "resources",
+        resource_type=TOPIC,
+        resource_name="new",
         configuration_keys=["retention.ms"],
-    )  # fmt: skip
+    )
     answers = await pipelined(
         server,
         (create_topics.API, 5, {"topics": [new], "timeout_ms": 5_000}),

@@ -30,7 +30,8 @@ from tests.support.worker_process import running_workers
 pytestmark = pytest.mark.system
 
 KEYS = 500
-BATCHES, PER_BATCH = 600, 20
+BATCHES = 600
+PER_BATCH = 20
 OFTEN = {
     "REDBROKER_COMPACTION_CHECK_MS": "50",
     "REDBROKER_COMPACTION_DIRTY_BYTES_MIN": "0",
@@ -50,8 +51,13 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
 async def put(engine: Engine, topic: Topic, number: int) -> None:
     """One batch with a record for each key in turn."""
     rows = range(number * PER_BATCH, (number + 1) * PER_BATCH)
-    batch = build_batch([Record(i, 1_000, b"%d" % (row % KEYS), b"%d" % row, []) for i, row in enumerate(rows)], "lz4",
-                        producer_id=77, producer_epoch=0, base_sequence=number * PER_BATCH)  # fmt: skip
+    batch = build_batch(
+        [Record(i, 1_000, b"%d" % (row % KEYS), b"%d" % row, []) for i, row in enumerate(rows)],
+        "lz4",
+        producer_id=77,
+        producer_epoch=0,
+        base_sequence=number * PER_BATCH,
+    )
     for _ in range(300):
         [answer] = await engine.log.append([Append.of(topic, 0, batch)], acks=-1, timeout_ms=2_000)
         if not isinstance(answer, KafkaError):
@@ -130,7 +136,8 @@ def read_by_clients(address: str, found: dict[int, tuple[bytes | None, bytes | N
     consumer = Consumer({"bootstrap.servers": address, "group.id": "reader", "enable.partition.eof": True})
     try:
         consumer.assign([TopicPartition("facts", 0, OFFSET_BEGINNING)])
-        seen, deadline = {}, time.monotonic() + 20
+        seen = {}
+        deadline = time.monotonic() + 20
         while time.monotonic() < deadline:
             message = consumer.poll(1)
             if message is not None and message.error():
@@ -160,8 +167,13 @@ def serves(cluster: Cluster, slot: int) -> Server | None:
 
 
 async def test_compaction_survives_a_killed_master(cluster: Cluster) -> None:
-    settings = Settings(storage_url=cluster.url, num_partitions=1, compaction_dirty_bytes_min=0,
-                        janitor_lease_ms=300, storage_retry_ms=1_000)  # fmt: skip
+    settings = Settings(
+        storage_url=cluster.url,
+        num_partitions=1,
+        compaction_dirty_bytes_min=0,
+        janitor_lease_ms=300,
+        storage_retry_ms=1_000,
+    )
     async with Engine.open(settings) as engine:
         topic = await engine.topics.create(
             "facts", configs={"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
@@ -215,10 +227,18 @@ def flood(address: str, small: Server) -> tuple[list[float], list[str], int]:
     throttled: list[float] = []
     failed: list[str] = []
     producer = Producer(
-        {"bootstrap.servers": address, "enable.idempotence": True, "message.timeout.ms": 60_000, "linger.ms": 5,
-         "queue.buffering.max.kbytes": 8_192, "throttle_cb": lambda event: throttled.append(event.throttle_time)}
-    )  # fmt: skip
-    admin, most, expiring = AdminClient({"bootstrap.servers": address}), 0, False
+        {
+            "bootstrap.servers": address,
+            "enable.idempotence": True,
+            "message.timeout.ms": 60_000,
+            "linger.ms": 5,
+            "queue.buffering.max.kbytes": 8_192,
+            "throttle_cb": lambda event: throttled.append(event.throttle_time),
+        }
+    )
+    admin = AdminClient({"bootstrap.servers": address})
+    most = 0
+    expiring = False
     for number in range(10_000):
         while True:
             if throttled and not expiring:

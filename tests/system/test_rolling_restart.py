@@ -12,7 +12,8 @@ from tests.support.servers import Server, free_port
 
 pytestmark = pytest.mark.system
 
-WORKERS, PARTITIONS = 3, 6
+WORKERS = 3
+PARTITIONS = 6
 
 
 def test_a_rolling_restart_costs_no_record_and_no_error(tmp_path: Path) -> None:

@@ -38,7 +38,8 @@ async def check_budget(proxy: Proxy, budget: int, action: Callable[[], Awaitable
 
 
 async def test_a_job_starts_after_two_round_trips(proxy: Proxy) -> None:
-    app, started = RedBroker(proxy.url), asyncio.Semaphore(0)
+    app = RedBroker(proxy.url)
+    started = asyncio.Semaphore(0)
 
     @app.queue("q").function()
     async def work() -> None:

@@ -66,7 +66,9 @@ async def stored(connection: Connection, topic: str) -> list[ConsumerRecord]:
 async def test_undecodable_records_are_skipped_if_that_is_configured(
     valkey: Server, other: Connection, policy: Any
 ) -> None:
-    app, seen, registry = RedBroker(valkey.url), [], CollectorRegistry()
+    app = RedBroker(valkey.url)
+    seen = []
+    registry = CollectorRegistry()
     app.metrics(registry)
     dlq = "dead" if policy == "dead-letter" else None
 
@@ -110,7 +112,8 @@ async def test_an_undecodable_record_stops_the_app(valkey: Server, other: Connec
 
 async def test_a_failed_send_in_a_handler_is_in_its_dead_letter(valkey: Server, other: Connection) -> None:
     """A value that cannot be encoded, one above the size limit, a missing topic: each causes one dead letter."""
-    app, done = RedBroker(valkey.url, auto_create_topics=False), []
+    app = RedBroker(valkey.url, auto_create_topics=False)
+    done = []
     app.topic("results", value=dict, partitions=1, configs={"max.message.bytes": "10000"})
 
     @app.topic("work", value=str, partitions=1).subscribe(group="g", dlq="dead", to="results")
@@ -148,7 +151,8 @@ async def test_a_record_of_the_maximum_size_fits_into_the_dead_letter_topic(
     valkey: Server, other: Connection, retry: Retry
 ) -> None:
     """The headers with cause and origin make it larger than its topic allows."""
-    app, headers = RedBroker(valkey.url), [("h", b"x" * 1_000)]
+    app = RedBroker(valkey.url)
+    headers = [("h", b"x" * 1_000)]
     work = app.topic("work", value=bytes, partitions=1, configs={"max.message.bytes": "3000000"})
 
     @work.subscribe(group="g", dlq="dead", retry=retry)
@@ -271,7 +275,8 @@ async def test_a_suspended_member_does_not_commit_for_partitions_it_lost(
 async def test_cancelled_sends_lose_no_acknowledged_record_and_store_none_twice(
     valkey: Server, other: Connection
 ) -> None:
-    chance, acknowledged = random.Random(7), set[int]()
+    chance = random.Random(7)
+    acknowledged = set[int]()
 
     async with Producer(valkey.url, num_partitions=2, buffer_bytes=20_000) as producer:
 
@@ -328,9 +333,13 @@ app.run()
 async def test_a_service_stops_in_time_while_redis_hangs(silent: Server, how: str) -> None:
     """Records that it could not commit are handled again."""
     process = subprocess.Popen(  # noqa: ASYNC220
-        [*WARM, "-c", STUBBORN, silent.url], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE, text=True, cwd=ROOT,
-    )  # fmt: skip
+        [*WARM, "-c", STUBBORN, silent.url],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        cwd=ROOT,
+    )
     try:
         async with Connection(silent.url) as connection:
             await connection.engine.topics.create("work", 1)
@@ -391,7 +400,8 @@ async def test_a_service_stops_in_time_while_a_handler_thread_hangs(valkey: Serv
 async def test_a_commit_without_a_reply_raises_a_commit_error(silent: Server) -> None:
     """An app whose commits wait for Redis continues when Redis is back."""
     settings: dict[str, Any] = {"storage_timeout_ms": 300}
-    app, seen = RedBroker(silent.url, **settings), []
+    app = RedBroker(silent.url, **settings)
+    seen = []
 
     @app.topic("work", value=int, partitions=1).subscribe(group="g", default_api_timeout_ms=500)
     async def handle(number: int) -> None:

@@ -78,13 +78,20 @@ def test_a_worker_shows_no_password(secured: Server, monkeypatch: pytest.MonkeyP
 
 
 def test_commands_show_no_password(secured: Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    right, wrong = quote(SECRET, safe=""), quote(UNESCAPED, safe="")
+    right = quote(SECRET, safe="")
+    wrong = quote(UNESCAPED, safe="")
     away = "redis://127.0.0.1:1"
     for storage in (
-        f"redis://:{right}@{secured.address}", f"redis://:{wrong}@{secured.address}", f"redis://:{right}@127.0.0.1:1",
-        f"redis://:{UNESCAPED}@{secured.address}", f"redis://{secured.address}?password={right}", f"{right}@host:x",
-        f"redis://{right}@{secured.address}", f"redis+sentinel://127.0.0.1:1/main?sentinel_password={right}", SECRET,
-    ):  # fmt: skip
+        f"redis://:{right}@{secured.address}",
+        f"redis://:{wrong}@{secured.address}",
+        f"redis://:{right}@127.0.0.1:1",
+        f"redis://:{UNESCAPED}@{secured.address}",
+        f"redis://{secured.address}?password={right}",
+        f"{right}@host:x",
+        f"redis://{right}@{secured.address}",
+        f"redis+sentinel://127.0.0.1:1/main?sentinel_password={right}",
+        SECRET,
+    ):
         for words in (["doctor"], ["topic", "list"]):
             result = command(*words, "--storage", storage)
             check(result.out + result.err)

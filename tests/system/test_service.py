@@ -29,8 +29,10 @@ def service(monkeypatch: pytest.MonkeyPatch) -> Iterator[Service]:
 
 
 async def test_an_app_continues_after_a_failover_and_the_console_shows_it(service: Service) -> None:
-    app, done = RedBroker(service.url), []
-    orders, mails = app.topic("orders", value=str, partitions=3), app.queue("mails", value=str)
+    app = RedBroker(service.url)
+    done = []
+    orders = app.topic("orders", value=str, partitions=3)
+    mails = app.queue("mails", value=str)
 
     @orders.subscribe(group="shop")
     async def order(name: str) -> None:

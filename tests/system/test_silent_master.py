@@ -33,8 +33,12 @@ class Reader(threading.Thread):
 
     def __init__(self, read: Callable[[Reader], None], topic: str, where: str) -> None:
         super().__init__()
-        self.read, self.topic, self.where = read, topic, where
-        self.opened, self.may_begin, self.ended = threading.Event(), threading.Event(), threading.Event()
+        self.read = read
+        self.topic = topic
+        self.where = where
+        self.opened = threading.Event()
+        self.may_begin = threading.Event()
+        self.ended = threading.Event()
         self.values: dict[int, list[int]] = defaultdict(list)
         self.came_s: dict[tuple[int, int], float] = {}
         self.start()
@@ -85,7 +89,8 @@ class Place:
     """The cluster, one worker, and the time when each record was sent."""
 
     def __init__(self, cluster: Cluster, worker: Process) -> None:
-        self.cluster, self.worker = cluster, worker
+        self.cluster = cluster
+        self.worker = worker
         self.producer = Producer({"bootstrap.servers": worker.address, "acks": 1, "linger.ms": 0}, logger=QUIET)
         self.sent_s: dict[tuple[int, int], float] = {}
 

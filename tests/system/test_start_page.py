@@ -49,7 +49,8 @@ class Terminals:
         self.left = [each.splitlines() for each in blocks.split("$ ")[1:]]
         variables = dict(re.findall(r"^export (\w+)=(.*)", PAGE, re.M))
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self.folder, self.environment = folder, {**os.environ, **variables, "PATH": path, "PYTHONUNBUFFERED": "1"}
+        self.folder = folder
+        self.environment = {**os.environ, **variables, "PATH": path, "PYTHONUNBUFFERED": "1"}
 
     def run(self, count: int) -> None:
         for _ in range(count):
@@ -84,7 +85,8 @@ def prints(output: Path, text: str) -> None:
 
 @pytest.mark.long
 def test_all_steps_after_the_installation(shop: Path) -> None:
-    terminals, port = Terminals(shop), free_port()
+    terminals = Terminals(shop)
+    port = free_port()
     with ExitStack() as stack:
         ports = ("--port", "0", "--http-port", str(port))
         prints(stack.enter_context(terminals.running("redbroker dev --data-dir ./data", *ports)), "ready")

@@ -77,7 +77,8 @@ def differences(before: Any, now: Any, place: str = "") -> list[str]:
         names = sorted(before.keys() | now.keys())
         return [each for name in names for each in differences(before.get(name), now.get(name), f"{place}/{name}")]
     if place.endswith("/quotas"):
-        before, now = quotas_of(before), quotas_of(now)
+        before = quotas_of(before)
+        now = quotas_of(now)
     return [] if before == now else [f"{place}: {before} -> {now}"]
 
 

@@ -32,7 +32,9 @@ class Load:
     """Sends lines to an app, and knows what the counts must be."""
 
     def __init__(self, app: RedBroker) -> None:
-        self.app, self.dice, self.sent = app, random.Random(1), Counter[str]()
+        self.app = app
+        self.dice = random.Random(1)
+        self.sent = Counter[str]()
 
     async def send(self, lines: int) -> None:
         """Send some lines at once."""

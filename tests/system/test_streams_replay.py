@@ -29,7 +29,8 @@ PROCESS_MB = 250
 
 def all_events() -> Iterator[Event]:
     """Events of a week. Each hour, another partition has none."""
-    dice, time_ms = Random(1), 1_700_000_000_000
+    dice = Random(1)
+    time_ms = 1_700_000_000_000
     for number in range(RECORDS):
         time_ms += dice.randrange(1, 6_000)
         partition = (time_ms // 3_600_000 + dice.randrange(3)) % 4

@@ -33,9 +33,11 @@ def wait_until_led_by(address: str, within_s: float) -> None:
 
 
 def test_a_worker_killed_under_load_loses_and_duplicates_nothing(workers: list[Process]) -> None:
-    (survivor, victim), addresses = workers, addresses_of(workers[::-1])
+    survivor, victim = workers
+    addresses = addresses_of(workers[::-1])
     assert set(leaders(addresses, TOPIC).values()) == {survivor.address, victim.address}
-    producer, consumer = Producing(addresses, TOPIC), Consuming(addresses, TOPIC, PARTITIONS)
+    producer = Producing(addresses, TOPIC)
+    consumer = Consuming(addresses, TOPIC, PARTITIONS)
     sent = send_all(producer, victim.kill)
     wait_until_led_by(survivor.address, LEADERS_MOVE_S)
     assert read_all(consumer, survivor.address, TOPIC) == sent
@@ -43,8 +45,10 @@ def test_a_worker_killed_under_load_loses_and_duplicates_nothing(workers: list[P
 
 @pytest.mark.parametrize("idempotent", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_worker_that_drains_under_load_causes_no_client_error(workers: list[Process], idempotent: bool) -> None:
-    (survivor, leaver), addresses = workers, addresses_of(workers[::-1])
-    producer, consumer = Producing(addresses, TOPIC, idempotent=idempotent), Consuming(addresses, TOPIC, PARTITIONS)
+    survivor, leaver = workers
+    addresses = addresses_of(workers[::-1])
+    producer = Producing(addresses, TOPIC, idempotent=idempotent)
+    consumer = Consuming(addresses, TOPIC, PARTITIONS)
 
     def drain() -> None:
         assert leaver.stop() == 0

@@ -29,11 +29,14 @@ sys.exit(7)
 def test_a_fork_gets_and_returns_the_same_as_a_new_process() -> None:
     fork, new = (
         subprocess.run(
-            [*python, "-c", SHOWS, "a b"], input=b"line\n", env=os.environ | {"GIVEN": "yes"}, capture_output=True,
+            [*python, "-c", SHOWS, "a b"],
+            input=b"line\n",
+            env=os.environ | {"GIVEN": "yes"},
+            capture_output=True,
             start_new_session=True,
         )
         for python in (WARM, [sys.executable])
-    )  # fmt: skip
+    )
     assert (fork.returncode, fork.stdout, fork.stderr) == (new.returncode, new.stdout, new.stderr)
     assert (fork.returncode, fork.stdout.split()[-3:]) == (7, [b"yes", b"line", b"ended"])
 

@@ -28,9 +28,12 @@ def test_an_encoded_assignment_can_be_decoded(topics: dict[str, set[int]]) -> No
 
 def test_every_version_of_a_subscription_is_decoded() -> None:
     value = SUBSCRIPTION.cls(
-        topics=["a", "b"], user_data=b"u", owned_partitions=[Owned(topic="a", partitions=[0, 2])], generation_id=7,
+        topics=["a", "b"],
+        user_data=b"u",
+        owned_partitions=[Owned(topic="a", partitions=[0, 2])],
+        generation_id=7,
         rack_id="r",
-    )  # fmt: skip
+    )
     found = []
     for version in range(4):
         parts: list[bytes] = [version.to_bytes(2, "big")]

@@ -22,7 +22,8 @@ def a_batch(size: int, count: int = 1, time: int = 5) -> bytes:
 
 @given(sizes, st.integers(0, 1_000))
 def test_each_block_has_whole_batches_in_their_order(batch_sizes: list[int], aborted_count: int) -> None:
-    writer, offset = ObjectWriter(TOPIC, 3, 9), 100
+    writer = ObjectWriter(TOPIC, 3, 9)
+    offset = 100
     for number, size in enumerate(batch_sizes):
         writer.add(a_batch(size, 2, time=number), offset, offset + 2)
         offset += 2

@@ -39,7 +39,8 @@ from redbroker.wire import _record_set  # noqa: E402
 
 SHAPE: Shape = (ConsumerRecord, ("flights", 2), (9,))
 BARE: Shape = (Record, (), ())
-INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
+INT64_MIN = -(2**63)
+INT64_MAX = 2**63 - 1
 EDGES = sorted(
     {
         sign * (1 << bits) + near
@@ -71,9 +72,13 @@ def tried(decode: Callable[[], list[Any]]) -> list[tuple[Any, ...]] | tuple[Erro
 
 
 def agreed(
-    data: bytes, count: int, base_offset: int = 100, first_ms: int = 1_000, append_time_ms: int | None = None,
+    data: bytes,
+    count: int,
+    base_offset: int = 100,
+    first_ms: int = 1_000,
+    append_time_ms: int | None = None,
     shape: Shape = SHAPE,
-) -> list[tuple[Any, ...]] | tuple[ErrorCode, str]:  # fmt: skip
+) -> list[tuple[Any, ...]] | tuple[ErrorCode, str]:
     """Decode with both decoders, and return their result: records or an error."""
     plain = tried(lambda: list(split_records(data, count, base_offset, first_ms, append_time_ms, shape)))
     assert tried(lambda: decode_records(data, count, base_offset, first_ms, append_time_ms, shape)) == plain
@@ -90,7 +95,8 @@ def agreed(
 
 def varint(value: int) -> bytes:
     """Encode any value, also above 64 bits."""
-    rest, out = value << 1 if value >= 0 else (~value << 1) | 1, bytearray()
+    rest = value << 1 if value >= 0 else (~value << 1) | 1
+    out = bytearray()
     while rest >= 0x80:
         out.append(rest & 0x7F | 0x80)
         rest >>= 7
@@ -109,12 +115,16 @@ def joined(batch: list[Record]) -> bytes:
     """Encode records whose offsets and times are deltas. They can have values that no producer sends."""
     return b"".join(
         framed(
-            b"\0" + varint(each.timestamp) + varint(each.offset) + nullable(each.key) + nullable(each.value)
+            b"\0"
+            + varint(each.timestamp)
+            + varint(each.offset)
+            + nullable(each.key)
+            + nullable(each.value)
             + to_varint(len(each.headers))
             + b"".join(nullable(name.encode()) + nullable(value) for name, value in each.headers)
         )
         for each in batch
-    )  # fmt: skip
+    )
 
 
 # --- the same records -----------------------------------------------------------------------------------------
@@ -185,7 +195,8 @@ def test_random_bytes_return_the_same(data: bytes, count: int) -> None:
 
 @given(st.lists(records, max_size=4), st.randoms(use_true_random=False))
 def test_malformed_batches_return_the_same(batch: list[Record], dice: random.Random) -> None:
-    data, count = joined(batch), len(batch)
+    data = joined(batch)
+    count = len(batch)
     for wrong in (count - 1, count + 1, -1, 0, 2**31 - 1, 2**62):
         agreed(data, wrong)
     for cut in range(min(8, len(data))):

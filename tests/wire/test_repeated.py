@@ -24,18 +24,27 @@ from tests.support.worker import request_frame
 need_compiled(compiled)
 
 API = produce.API
-Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")
+Data = API.request.struct("topic_data")
+Part = API.request.struct("topic_data.partition_data")
 NOW_MS = int(time.time() * 1000)
 FIELDS = {  # position and format of each field that a client can get wrong
-    "base_offset": (0, ">q"), "length": (8, ">i"), "magic": (16, ">b"), "attributes": (21, ">h"),
-    "last_offset_delta": (23, ">i"), "first_timestamp": (27, ">q"), "max_timestamp": (35, ">q"),
-    "producer_id": (43, ">q"), "producer_epoch": (51, ">h"), "base_sequence": (53, ">i"), "count": (57, ">i"),
-}  # fmt: skip
+    "base_offset": (0, ">q"),
+    "length": (8, ">i"),
+    "magic": (16, ">b"),
+    "attributes": (21, ">h"),
+    "last_offset_delta": (23, ">i"),
+    "first_timestamp": (27, ">q"),
+    "max_timestamp": (35, ">q"),
+    "producer_id": (43, ">q"),
+    "producer_epoch": (51, ">h"),
+    "base_sequence": (53, ">i"),
+    "count": (57, ">i"),
+}
 VALUES = (-1, 0, 1, 2, 3, 4, 8, 16, 32, 120, 200, NOW_MS, NOW_MS - 61_000, NOW_MS + 7_200_000, TRANSACTIONAL_FROM)
 TOPICS = [
     Topic("t", UUID(int=7), 2, configs)
     for configs in ({}, {"compression.type": "gzip"}, {"cleanup.policy": "compact"}, {"max.message.bytes": "150"})
-]  # fmt: skip
+]
 RECORDS = st.lists(
     st.builds(
         Record,
@@ -81,8 +90,15 @@ def repeat_of(topic: Topic, version: int) -> tuple[Any, ...]:
     codecs = (31 if topic.codec is None else 1 << topic.codec) & (31 if version >= 7 else 15)
     around = frame[8 : len(frame) - tags - (1 if tags else 4)]
     return (
-        frame[:4], around, version >= 9, topic.compacted, codecs, topic.max_message_bytes, TRANSACTIONAL_FROM, crc32c,
-    )  # fmt: skip
+        frame[:4],
+        around,
+        version >= 9,
+        topic.compacted,
+        codecs,
+        topic.max_message_bytes,
+        TRANSACTIONAL_FROM,
+        crc32c,
+    )
 
 
 def frame_of(topic: Topic, batch: bytes, number: int, version: int) -> bytes:
@@ -135,7 +151,8 @@ def test_a_frame_with_other_bytes_is_left_to_the_long_way(data: Any) -> None:
 
 def test_batches_with_and_without_a_producer_id_are_not_returned_together() -> None:
     records = [Record(0, NOW_MS, None, b"v")]
-    plain, idempotent = build_batch(records), build_batch(records, producer_id=7, producer_epoch=0, base_sequence=0)
+    plain = build_batch(records)
+    idempotent = build_batch(records, producer_id=7, producer_epoch=0, base_sequence=0)
     for first, second in ((plain, idempotent), (idempotent, plain)):
         frames: list[object] = [frame_of(TOPICS[0], each, 1, 9) for each in (first, first, second, first)]
         assert compiled.read_repeated(frames, repeat_of(TOPICS[0], 9), NOW_MS, NOW_MS)[0] == [first, first]

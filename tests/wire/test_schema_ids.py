@@ -26,7 +26,8 @@ def written(client: Any, form: str) -> Record:
     headers: Any = [("trace", b"1")]
     values: Any = [{"id": 1, "cents": 0}, {"id": 2, "cents": 5}]
     if form == "protobuf":
-        write, values = ProtobufSerializer(OrderMessage, client, CONFIG), [OrderMessage(**each) for each in values]
+        write = ProtobufSerializer(OrderMessage, client, CONFIG)
+        values = [OrderMessage(**each) for each in values]
     elif form == "avro":
         write = AvroSerializer(client, json.dumps(ORDER), conf=CONFIG)
     else:
@@ -40,7 +41,8 @@ def written(client: Any, form: str) -> Record:
     ("form", "schema"), [("avro", Avro(ORDER)), ("protobuf", Protobuf(OrderMessage)), ("json", JsonSchema(ORDER_JSON))]
 )
 async def test_handlers_and_streams_read_it(form: str, schema: Any) -> None:
-    app, seen = RedBroker(application_id="shop"), []
+    app = RedBroker(application_id="shop")
+    seen = []
     for name in ("orders", "copies"):
         app.topic(name, key=Order, value=Order, key_schema=schema, value_schema=schema, partitions=1)
     app.stream("orders", timestamp=lambda order: 1_700_000_000_000 + order.id).to("copies")
@@ -59,6 +61,7 @@ async def test_handlers_and_streams_read_it(form: str, schema: Any) -> None:
 
 async def test_commands_and_the_console_read_it() -> None:
     with http_registry() as registry:
-        record, values = written(registry.client, "protobuf"), SchemaValues(Settings(schema_registry_url=registry.url))
+        record = written(registry.client, "protobuf")
+        values = SchemaValues(Settings(schema_registry_url=registry.url))
         assert not await values.load([record])
     assert values.shown(record)[2:4] == (b'{"id":1,"cents":0}', b'{"id":2,"cents":5}')

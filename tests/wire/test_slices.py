@@ -32,8 +32,9 @@ RECORDS = st.lists(
 
 @given(RECORDS, st.sampled_from(["none", "gzip", "snappy", "lz4", "zstd"]), st.integers(0, 255), st.booleans())
 def test_the_new_batch_has_exactly_the_kept_records(rows: list[tuple], codec: str, mask: int, stamped: bool) -> None:
-    batch = build_batch([Record(i, *row) for i, row in enumerate(rows)], codec, producer_id=5, producer_epoch=1,
-                        base_sequence=9)  # fmt: skip
+    batch = build_batch(
+        [Record(i, *row) for i, row in enumerate(rows)], codec, producer_id=5, producer_epoch=1, base_sequence=9
+    )
     if stamped:
         batch = with_append_time(batch, 77)
     header = read_header(batch)

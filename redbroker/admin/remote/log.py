@@ -61,9 +61,13 @@ class RecordRequests:
 
     async def _fetch(self, reads: Sequence[Read], max_bytes: int, wait_ms: int) -> list[Any]:
         return await self.connection.ask_about(
-            FETCH, [part_of(each) for each in reads], max_wait_ms=wait_ms, min_bytes=1, max_bytes=max_bytes,
+            FETCH,
+            [part_of(each) for each in reads],
+            max_wait_ms=wait_ms,
+            min_bytes=1,
+            max_bytes=max_bytes,
             isolation_level=int(reads[0].committed),
-        )  # fmt: skip
+        )
 
 
 def _result(read: Read, found: Any) -> ReadResult | KafkaError:

@@ -21,9 +21,11 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 DESCRIBING = {
-    "consumer": ("consumer_group_describe", "group_ids"), "classic": ("describe_groups", "groups"),
-    "share": ("share_group_describe", "group_ids"), "streams": ("streams_group_describe", "group_ids"),
-}  # fmt: skip
+    "consumer": ("consumer_group_describe", "group_ids"),
+    "classic": ("describe_groups", "groups"),
+    "share": ("share_group_describe", "group_ids"),
+    "streams": ("streams_group_describe", "group_ids"),
+}
 """The API for each type of group, and its field for the names."""
 
 
@@ -45,7 +47,8 @@ class OnKafka(ThroughEngine):
         offsets = await self._offsets(name, type)
         if kind == "group.offsets":
             return {"share": type == "share", "offsets": [[*at, offset] for at, offset in offsets.items()]}
-        names, lag = {topic for topic, _ in offsets} | _topics_of(type, group), 0
+        names = {topic for topic, _ in offsets} | _topics_of(type, group)
+        lag = 0
         for topic in filter(None, map(self.topics().get, names)):
             for number, log in enumerate(await bounds_of(self, topic)):
                 lag += max(0, log.high_watermark - max(log.log_start_offset, offsets.get((topic.name, number), 0)))
@@ -90,8 +93,10 @@ class OnKafka(ThroughEngine):
         found = await self._ask_group("describe_share_group_offsets", name, groups=[{"group_id": name}])
         return {
             (topic.topic_name, each.partition_index): each.start_offset
-            for topic in found.topics for each in topic.partitions if checked(each).start_offset >= 0
-        }  # fmt: skip
+            for topic in found.topics
+            for each in topic.partitions
+            if checked(each).start_offset >= 0
+        }
 
     async def _ask_group(self, api: str, name: str, /, **fields: Any) -> Any:
         brokers = self.engine.brokers

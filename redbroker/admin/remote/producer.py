@@ -50,7 +50,10 @@ class PortProducer:
     """
 
     def __init__(self, port: ThroughPort, *, acks: str = "all", codec: str = "auto", skips: bool = False) -> None:
-        self._port, self._acks, self._codec, self._skips = port, -1 if acks == "all" else 1, codec, skips
+        self._port = port
+        self._acks = -1 if acks == "all" else 1
+        self._codec = codec
+        self._skips = skips
         self._waiting = defaultdict[tuple[str, int], list[Waiting]](list)
         self._compression = defaultdict[tuple[str, int], AutoCompression](AutoCompression)
         self._sequences = Counter[tuple[str, int]]()
@@ -58,7 +61,8 @@ class PortProducer:
         self._spread = random.randrange(1 << 16)  # it selects the partition of records without a key
         self._spread_bytes = 0
         self._warned = False
-        self._stored, self._failed = Counter[str](), Counter[str]()
+        self._stored = Counter[str]()
+        self._failed = Counter[str]()
         self._flushing = asyncio.Lock()
 
     async def __aenter__(self) -> PortProducer:
@@ -72,13 +76,21 @@ class PortProducer:
         return dict(self._stored), dict(self._failed)
 
     def send_nowait(
-        self, topic: str, value: bytes | None, *, key: bytes | None, headers: Sequence[tuple[str, bytes | None]],
-        partition: int | None = None, timestamp_ms: int | None = None,
-    ) -> asyncio.Future[None]:  # fmt: skip
+        self,
+        topic: str,
+        value: bytes | None,
+        *,
+        key: bytes | None,
+        headers: Sequence[tuple[str, bytes | None]],
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> asyncio.Future[None]:
         """Add a record for a topic that `port.find_topic` has found. The future ends when it is stored."""
         time_ms = time.time_ns() // 1_000_000 if timestamp_ms is None else timestamp_ms
-        record, known = Record(0, time_ms, key, value, headers), self._port.topics()[topic]
-        count, limit = known.partitions, known.max_message_bytes
+        record = Record(0, time_ms, key, value, headers)
+        known = self._port.topics()[topic]
+        count = known.partitions
+        limit = known.max_message_bytes
         if 2 * _size(record) + HEADER_BYTES > limit and (nbytes := len(build_batch([record]))) > limit:
             raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, limit, topic))
         if known.compacted and key is None:
@@ -93,9 +105,14 @@ class PortProducer:
         return delivery
 
     async def send(
-        self, topic: str, value: bytes | None, *, key: bytes | None, headers: Sequence[tuple[str, bytes | None]],
+        self,
+        topic: str,
+        value: bytes | None,
+        *,
+        key: bytes | None,
+        headers: Sequence[tuple[str, bytes | None]],
         partition: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Send a record, together with those of other tasks."""
         delivery = self.send_nowait(topic, value, key=key, headers=headers, partition=partition)
         await asyncio.sleep(0)
@@ -105,7 +122,8 @@ class PortProducer:
     async def flush(self) -> None:
         """Send all records. After an error that may not last, the others fail with it, too."""
         async with self._flushing:
-            waiting, self._waiting = self._waiting, defaultdict(list)
+            waiting = self._waiting
+            self._waiting = defaultdict(list)
             self._spread += 1
             outage: KafkaError | None = None
             for place, entries in waiting.items():
@@ -160,7 +178,8 @@ class PortProducer:
                 delivery.exception()  # a caller stops at the first one; asyncio would log the others
 
     async def _append(self, place: tuple[str, int], records: list[Record]) -> None:
-        connection, topic = self._port.connection, self._port.topics()[place[0]]
+        connection = self._port.connection
+        topic = self._port.topics()[place[0]]
         if self._producer is None:
             response = await connection.ask("init_producer_id", transactional_id=None)
             if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
@@ -170,10 +189,17 @@ class PortProducer:
         numbered = (record._replace(offset=number) for number, record in enumerate(records))
         payload, count, _, first_ms, max_ms = join_records(numbered, 0)
         batch = compressed_batch(
-            payload, count, first_ms, max_ms, topic, self._compression[place], self._codec,
-            producer_id=self._producer.producer_id, producer_epoch=self._producer.producer_epoch,
+            payload,
+            count,
+            first_ms,
+            max_ms,
+            topic,
+            self._compression[place],
+            self._codec,
+            producer_id=self._producer.producer_id,
+            producer_epoch=self._producer.producer_epoch,
             base_sequence=self._sequences[place] % SEQUENCES,
-        )  # fmt: skip
+        )
         parts = [(topic, place[1], {"records": [batch]})]
         [result] = await connection.ask_about(PRODUCE, parts, acks=self._acks, timeout_ms=10_000)
         if isinstance(result, KafkaError):

@@ -61,12 +61,17 @@ class PortSecurity(ClusterSecurity):
     async def acls(self) -> list[AclBinding]:
         return [
             AclBinding(
-                ResourceType(each.resource_type), PatternType(each.pattern_type), each.resource_name, acl.principal,
-                acl.host, Operation(acl.operation), Permission(acl.permission_type),
+                ResourceType(each.resource_type),
+                PatternType(each.pattern_type),
+                each.resource_name,
+                acl.principal,
+                acl.host,
+                Operation(acl.operation),
+                Permission(acl.permission_type),
             )
             for each in checked(await self._connection.ask("describe_acls", **_filter(AclFilter()))).resources
             for acl in each.acls
-        ]  # fmt: skip
+        ]
 
     async def add_acls(self, acls: Collection[AclBinding]) -> None:
         names = ("resource_type", "resource_pattern_type", "resource_name", "principal", "host", "operation")

@@ -87,7 +87,8 @@ class ThroughEngine(ThroughPort):
 
     async def _known(self, name: str, has_change: Callable[[Topic | None], object]) -> None:
         """Wait for a stored change. It raises nothing: another client may have changed the topic again."""
-        end_s, backoff = time.monotonic() + 2 * SPREAD_S, Backoff(0.02, 0.25)
+        end_s = time.monotonic() + 2 * SPREAD_S
+        backoff = Backoff(0.02, 0.25)
         while time.monotonic() < end_s:
             with suppress(KafkaError):
                 await self.engine.topics.reload()

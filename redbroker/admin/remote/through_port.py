@@ -28,7 +28,8 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
 
     def __init__(self, settings: Settings, connection: PortConnection) -> None:
         super().__init__(connection)
-        self.settings, self.caller = settings, Caller()
+        self.settings = settings
+        self.caller = Caller()
 
     @classmethod
     @asynccontextmanager
@@ -71,9 +72,13 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         return await self.connection.ask_once(api, **fields)
 
     async def move_offsets(
-        self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None], *,
+        self,
+        name: str,
+        offsets: Mapping[TopicPartition, int],
+        planned: Mapping[TopicPartition, int | None],
+        *,
         share: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """If the user may not read one of the topics, none is moved."""
         topics = {at.topic: self._topics[at.topic] for at in offsets}
         for each in topics:

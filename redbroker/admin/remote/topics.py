@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(logger_name(__name__))
 
 THROTTLED_MAX = 10
-SET, DELETE = 0, 1  # in IncrementalAlterConfigs
+# in IncrementalAlterConfigs
+SET = 0
+DELETE = 1
 
 
 class TopicRequests:
@@ -54,7 +56,8 @@ class TopicRequests:
             raise await self.connection.refusal(Right.READ_TOPIC, name)
 
     async def reload_topics(self) -> None:
-        self._topics, self._found = {}, set()
+        self._topics = {}
+        self._found = set()
         for each in await self._metadata(None):
             self._put(checked(each))
 
@@ -94,11 +97,14 @@ class TopicRequests:
         self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
     ) -> Topic:
         check_name(name)
-        parsed, count = parse_configs(configs), -1 if partitions is None else partitions
+        parsed = parse_configs(configs)
+        count = -1 if partitions is None else partitions
         topic = {
-            "name": name, "num_partitions": min(count, 2**31 - 1), "replication_factor": -1,
+            "name": name,
+            "num_partitions": min(count, 2**31 - 1),
+            "replication_factor": -1,
             "configs": [{"name": key, "value": value} for key, value in parsed.items()],
-        }  # fmt: skip
+        }
         result = await self._change("create_topics", "topics", topics=[topic], validate_only=validate_only)
         count = result.num_partitions
         if count < 0:  # as in Kafka, only those who may see configs get the number
@@ -141,17 +147,16 @@ class TopicRequests:
         await self._change("delete_topics", "responses", topics=[{"name": name}])
 
     async def add_partitions(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
-        topic, wanted = await self._existing(name), {"name": name, "count": min(to, 2**31 - 1), "assignments": None}
+        topic = await self._existing(name)
+        wanted = {"name": name, "count": min(to, 2**31 - 1), "assignments": None}
         await self._change("create_partitions", "results", topics=[wanted], validate_only=validate_only)
         return replace(topic, partitions=to)
 
     async def alter_configs(
         self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
     ) -> Topic:
-        topic, changes = (
-            await self._existing(name),
-            dict.fromkeys(unset) | {key: as_text(value) for key, value in put.items()},
-        )
+        topic = await self._existing(name)
+        changes = dict.fromkeys(unset) | {key: as_text(value) for key, value in put.items()}
         configs = [
             {"name": key, "config_operation": DELETE if value is None else SET, "value": value}
             for key, value in changes.items()

@@ -133,17 +133,22 @@ def _partitions(behind: Mapping[TopicPartition, Lag | KafkaError], held: Mapping
     """A row for each partition that the group reads; `held` has the member of `topic:partition`."""
     rows = []
     for at, found in behind.items():
-        lag, member = raised(found), held.get(f"{at.topic}:{at.partition}")
+        lag = raised(found)
+        member = held.get(f"{at.topic}:{at.partition}")
         rows.append(
             {
-                "topic": at.topic, "partition": at.partition,
+                "topic": at.topic,
+                "partition": at.partition,
                 "committed": lag.committed.offset if lag.committed.offset >= 0 else None,
-                "end": lag.high_watermark, "lag": lag.records, "lag_s": round(lag.seconds, 1),
-                "member": member.id if member else None, "client": member.client_id if member else None,
+                "end": lag.high_watermark,
+                "lag": lag.records,
+                "lag_s": round(lag.seconds, 1),
+                "member": member.id if member else None,
+                "client": member.client_id if member else None,
                 "host": member.client_host if member else None,
                 **{name: getattr(lag.backlog, name, None) for name in BACKLOG},
             }
-        )  # fmt: skip
+        )
     return rows
 
 

@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     from redbroker.streams.description import Application
 
 OUTBOX = "(outbox)"
-SCANNED_MAX, PAGE_KEYS, PARTITIONS_FEW = 20_000, 250, 1_000
+SCANNED_MAX = 20_000
+PAGE_KEYS = 250
+PARTITIONS_FEW = 1_000
 KINDS = {
     "records": ("records", "Tiered storage moves older records to a bucket."),
     "jobs": ("jobs", "Finished jobs stay for keep=, a day by default: lower it. If many wait, start more processes."),
@@ -60,7 +62,8 @@ async def report(engine: Engine, asked: Question) -> dict[str, Any]:
 
     The parts add up to `used_bytes`. Without the right to describe the cluster, that is None, and all parts have names.
     """
-    sees_all, notes = asked.allows(Right.DESCRIBE_CLUSTER, CLUSTER_NAME), list[str]()
+    sees_all = asked.allows(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
+    notes = list[str]()
     try:
         await usage(engine.storage, [TaskKeys(engine.settings.key_prefix, "", "", 0).task])
     except KafkaError as error:
@@ -76,16 +79,20 @@ async def report(engine: Engine, asked: Question) -> dict[str, Any]:
             before = merged.get(key := (each.kind, each.name, each.store), Part("", None, 0))
             nbytes = before.memory_bytes + round(each.memory_bytes)
             merged[key] = each._replace(memory_bytes=nbytes, estimated=before.estimated or each.estimated)
-    parts, used, limit = [*merged.values()], None, None
+    parts = [*merged.values()]
+    used = None
+    limit = None
     if sees_all:
         infos = [*map(parse_info, await asyncio.gather(*engine.storage.each_master("INFO", "memory").values()))]
         fields = ("used_memory", "used_memory_overhead", "maxmemory")
         used, overhead, limit = (sum(int(info.get(field, 0)) for info in infos) for field in fields)
         parts = _with_rest(parts, used, overhead)
     return {
-        "used_bytes": used, "max_bytes": limit or None, "notes": [*dict.fromkeys(map(asked.shown, notes))],
+        "used_bytes": used,
+        "max_bytes": limit or None,
+        "notes": [*dict.fromkeys(map(asked.shown, notes))],
         "parts": [each._asdict() for each in sorted(parts, key=lambda each: -each.memory_bytes) if each.memory_bytes],
-    }  # fmt: skip
+    }
 
 
 def _with_rest(parts: list[Part], used: int, overhead: int) -> list[Part]:
@@ -98,7 +105,8 @@ def _with_rest(parts: list[Part], used: int, overhead: int) -> list[Part]:
         share = max(0, used - overhead - sure) / (measured - sure)
         shrunk = (each for each in parts if not kept or each.estimated)
         parts = kept + [each._replace(memory_bytes=int(each.memory_bytes * share), estimated=True) for each in shrunk]
-    rest, estimated = used - sum(each.memory_bytes for each in parts), any(each.estimated for each in parts)
+    rest = used - sum(each.memory_bytes for each in parts)
+    estimated = any(each.estimated for each in parts)
     own = min(rest, overhead)
     return [*parts, Part("redis", None, own, own < overhead), Part("unknown", None, rest - own, estimated)]
 
@@ -108,7 +116,8 @@ async def _named(engine: Engine, asked: Question, notes: list[str], sees_all: bo
     from redbroker.streams.description import read_application
 
     await engine.topics.reload()
-    storage, prefix = engine.storage, engine.settings.key_prefix
+    storage = engine.storage
+    prefix = engine.settings.key_prefix
     topics = [each for each in engine.topics.all().values() if sees_all or asked.sees_topic(each.name)]
     shared = await engine.groups.list(types=("share",))
     queues = {name for each in shared if asked.sees_group(each.name) for name in level_names(each.name)}
@@ -131,7 +140,8 @@ async def _named(engine: Engine, asked: Question, notes: list[str], sees_all: bo
 
 async def sampled(engine: Engine, kinds: Container[str], most: int, notes: list[str]) -> list[Part]:
     """The parts that nothing lists, from about `most` keys of all masters. `notes` receives what is not measured."""
-    storage, prefix = engine.storage, re.escape(engine.settings.key_prefix)
+    storage = engine.storage
+    prefix = re.escape(engine.settings.key_prefix)
     kind_of = re.compile(
         rf"{prefix}:\{{(?:[\w.-]+:\d+\}}:(?:{'|'.join(PartitionKeys.__slots__)})(?::.*)?|r:.*\}}:(?P<results>result)"
         rf"|g:(?P<groups>.*)\}}:.*|(?P<transactions>x):.*|s:.*)"
@@ -170,7 +180,9 @@ async def sampled(engine: Engine, kinds: Container[str], most: int, notes: list[
 
 async def _scan(engine: Engine, master: bytes, most: int) -> tuple[list[bytes], float]:
     """Some names on the master of a key, and for how many keys each of them stands."""
-    storage, cursor, names = engine.storage, b"0", dict[bytes, None]()
+    storage = engine.storage
+    cursor = b"0"
+    names = dict[bytes, None]()
     for _ in range(0, most, PAGE_KEYS):
         cursor, found = await storage.call(master, "SCAN", cursor, "COUNT", PAGE_KEYS)
         names |= dict.fromkeys(found)
@@ -196,7 +208,11 @@ async def store_sizes(engine: Engine, application: Application) -> list[dict[str
         own.append(await measure(storage, "HLEN", [keys.task for keys in tasks]))
         own.append(await measure(storage, "LLEN", [keys.outbox for keys in tasks]))
     return [
-        {"store": name, "keys": None if name == OUTBOX else size.entries, "memory_bytes": size.nbytes,
-         "estimated": size.estimated}
+        {
+            "store": name,
+            "keys": None if name == OUTBOX else size.entries,
+            "memory_bytes": size.nbytes,
+            "estimated": size.estimated,
+        }
         for name, size in zip([*stores, OUTBOX], map(total, [*stores.values(), own]), strict=True)
-    ]  # fmt: skip
+    ]

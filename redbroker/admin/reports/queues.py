@@ -37,7 +37,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 AT_ONCE = 50
-DELAYED_SHOWN, SHOWN_BYTES = 10, 65_536
+DELAYED_SHOWN = 10
+SHOWN_BYTES = 65_536
 NUMBERS = (*groups.BACKLOG, "dead_letters", "workers", "oldest_s")
 
 
@@ -96,11 +97,16 @@ async def snapshot(engine: Engine, asked: Question) -> dict[str, Any] | None:
     ]
     reads = all(asked.allows(Right.READ_TOPIC, topic.name) for topic in topics)
     configs = dict(sorted(engine.topics.configs.of_group(name).items()))
-    return seen | await _row(engine, seen, asked) | {
-        "schedules": schedules, "functions": await functions_of(engine, name),
-        "configs": configs if asked.allows(Right.DESCRIBE_CONFIGS_GROUP, name) else None,
-        "next_delayed": await _next_delayed(engine, topics) if reads else None,
-    }  # fmt: skip
+    return (
+        seen
+        | await _row(engine, seen, asked)
+        | {
+            "schedules": schedules,
+            "functions": await functions_of(engine, name),
+            "configs": configs if asked.allows(Right.DESCRIBE_CONFIGS_GROUP, name) else None,
+            "next_delayed": await _next_delayed(engine, topics) if reads else None,
+        }
+    )
 
 
 async def jobs(engine: Engine, asked: Question) -> dict[str, Any] | None:
@@ -122,7 +128,8 @@ async def _next_delayed(engine: Engine, topics: Collection[Topic]) -> list[dict[
     times = await values(engine.delayed.after(*each, 0, "", DELAYED_SHOWN) for each in partitions)
     known = [(at, some) for at, some in enumerate(times) if not isinstance(some, KafkaError)]
     first = sorted((job, at, skip) for at, some in known for skip, job in enumerate(some))[:DELAYED_SHOWN]
-    rows, most = list[dict[str, Any]](), SHOWN_BYTES if engine.workers.node_id >= 0 else None
+    rows = list[dict[str, Any]]()
+    most = SHOWN_BYTES if engine.workers.node_id >= 0 else None
     for (_, id), at, skip in first:
         with contextlib.suppress(KafkaError):
             rows += [
@@ -144,9 +151,11 @@ async def _row(engine: Engine, seen: Mapping[str, Any], asked: Question) -> dict
         "queue": name,
         **{state: sum(row[state] for row in seen["partitions"]) for state in groups.BACKLOG},
         "dead_letters": await _dead_letters(engine, dlq) if asked.sees_topic(dlq) else None,
-        "workers": len(seen["members"]), "oldest_s": seen["lag_s"], "paused": engine.topics.configs.is_paused(name),
+        "workers": len(seen["members"]),
+        "oldest_s": seen["lag_s"],
+        "paused": engine.topics.configs.is_paused(name),
         "error": None,
-    }  # fmt: skip
+    }
 
 
 async def _dead_letters(engine: Engine, name: str) -> int:

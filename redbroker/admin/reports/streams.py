@@ -35,22 +35,31 @@ async def snapshot(engine: Engine, application: Application) -> Snapshot:
 
     group = await engine.groups.get(application.id)
     assigned = owners_of(group) if group else {}
-    tasks, dropped, is_known, is_whole = [], Counter[tuple[str, str]](), True, True
+    tasks = []
+    dropped = Counter[tuple[str, str]]()
+    is_known = True
+    is_whole = True
     for part in application.parts:
         for number, fields, inputs in await _tasks(engine, application, part):
-            own, time_ms = read_dropped(fields["dropped"]), int(fields["seen"] or -1)
+            own = read_dropped(fields["dropped"])
+            time_ms = int(fields["seen"] or -1)
             is_counting = fields["counting"] == fields["epoch"]
             is_known &= is_counting or not part.operations
             is_whole &= is_counting and not fields["uncounted"]
             is_owned = any(f"{topic}:{number}" in assigned for topic in part.topics)  # it keeps its last owner
             dropped += own
-            tasks.append({
-                "subtopology": part.name, "partition": number,
-                "owner": fields["owner"].decode() if fields["owner"] and is_owned else None,
-                "lag": sum(each["lag"] or 0 for each in inputs), "inputs": inputs,
-                "stream_time": _time(time_ms), "stream_time_ms": None if time_ms < 0 else time_ms,
-                **{event: _total(own, event) if is_counting else None for event in DROPPED},
-            })  # fmt: skip
+            tasks.append(
+                {
+                    "subtopology": part.name,
+                    "partition": number,
+                    "owner": fields["owner"].decode() if fields["owner"] and is_owned else None,
+                    "lag": sum(each["lag"] or 0 for each in inputs),
+                    "inputs": inputs,
+                    "stream_time": _time(time_ms),
+                    "stream_time_ms": None if time_ms < 0 else time_ms,
+                    **{event: _total(own, event) if is_counting else None for event in DROPPED},
+                }
+            )
     used = {each.topic for part in application.parts for each in part.operations if each.topic}
     return {
         "application": application.id,

@@ -68,7 +68,8 @@ async def bucket_bytes(engine: Engine, asked: Question) -> list[int] | None:
 
 async def partitions(engine: Engine, asked: Question) -> list[dict[str, Any]]:
     """{leader, memory}: the node id of the worker, or None without any, and the bytes in Redis, or None."""
-    topic, workers = await known_topic(engine, asked), engine.workers
+    topic = await known_topic(engine, asked)
+    workers = engine.workers
     try:
         sizes: Sequence[int | None] = await engine.log.memory(topic)
     except KafkaError as error:
@@ -76,10 +77,12 @@ async def partitions(engine: Engine, asked: Question) -> list[dict[str, Any]]:
             raise
         sizes = [None] * topic.partitions  # some providers refuse MEMORY USAGE
     return [
-        {"leader": workers.leader(topic.name, number, asked.listener).node_id if workers.live() else None,
-         "memory": memory}
+        {
+            "leader": workers.leader(topic.name, number, asked.listener).node_id if workers.live() else None,
+            "memory": memory,
+        }
         for number, memory in enumerate(sizes)
-    ]  # fmt: skip
+    ]
 
 
 async def resent(engine: Engine, asked: Question) -> list[str]:

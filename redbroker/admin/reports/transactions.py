@@ -47,7 +47,8 @@ async def abortable(engine: Engine, asked: Question) -> dict[str, Any]:
 
 
 def _visible(seen: dict[str, Any], asked: Question) -> dict[str, Any]:
-    topics, groups = filter(asked.sees_topic, seen["topics"]), filter(asked.sees_group, seen["groups"])
+    topics = filter(asked.sees_topic, seen["topics"])
+    groups = filter(asked.sees_group, seen["groups"])
     return seen | {"topics": [*topics], "groups": [*groups]}
 
 

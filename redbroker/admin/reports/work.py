@@ -29,13 +29,15 @@ async def work(engine: Engine, asked: Question) -> list[dict[str, Any]]:
 
     `delayed` jobs, also due ones, and `schedules` wait outside of the topic. They count for the whole partition.
     """
-    topic, found = await known_topic(engine, asked), list[dict[str, Any]]()
+    topic = await known_topic(engine, asked)
+    found = list[dict[str, Any]]()
     require_ranges(topic, asked)
     for kind, owner in await _owners(engine, topic.name):
         if not asked.sees_group(owner):
             found.append({"kind": kind, "owner": None})
             continue
-        counts, configs = Counter[str](), engine.topics.configs
+        counts = Counter[str]()
+        configs = engine.topics.configs
         bounds = await engine.log.bounds([(topic, number) for number, _, _ in asked.ranges], fail_fast=True)
         for (number, start, end), log in zip(asked.ranges, map(raised, bounds), strict=True):
             span = max(start, log.log_start_offset), min(end, log.high_watermark)
@@ -47,7 +49,8 @@ async def work(engine: Engine, asked: Question) -> list[dict[str, Any]]:
 
 async def hidden_retries(engine: Engine, asked: Question) -> dict[str, int]:
     """The records that wait in retry topics of a group and the option `topic`, and that its members may not read."""
-    source, found = asked.options.get("topic", ""), Counter[str]()
+    source = asked.options.get("topic", "")
+    found = Counter[str]()
     stems = retry_stems(source, asked.name) if asked.allows(Right.READ_TOPIC, source) else ()
     for name, topic in list(engine.topics.all().items()):
         if name.rpartition(".retry-")[0] in stems and not asked.allows(Right.READ_TOPIC, name):
@@ -88,7 +91,8 @@ async def _owners(engine: Engine, topic: str) -> list[tuple[str, str]]:
     elif not found and topic.endswith(("-changelog", "-repartition")):  # of Kafka Streams
         names = {each.name for each in await engine.groups.list() if topic.startswith(f"{each.name}-")}
         found += [("internal", name) for name in sorted(names, key=len)[-1:]]
-    configs, keys = engine.topics.configs, (DLQ, "errors.deadletterqueue.topic.name")
+    configs = engine.topics.configs
+    keys = (DLQ, "errors.deadletterqueue.topic.name")
     named = [("letters", name) for name in configs.groups() if topic in map(configs.of_group(name).get, keys)]
     return [*dict.fromkeys(found + named)]
 
@@ -99,7 +103,8 @@ async def _count(
     if kind == "letters":
         resent = (await load_resent(engine.storage, engine.log.partitions.get(topic, number))).count(start, end)
         return {"open": sum(await records_in_ranges(engine, topic, [(number, start, end)])) - resent}
-    share, at = engine.shares.of(topic, number, owner), TopicPartition(topic.name, number)
+    share = engine.shares.of(topic, number, owner)
+    at = TopicPartition(topic.name, number)
     if kind == "jobs":
         next_offset = (state := await share.describe()).next_offset
     else:
@@ -112,7 +117,9 @@ async def _count(
     cancelled = await share.count_cancelled(start, end - 1)
     passed = cancelled and await share.count_cancelled(start, min(end, next_offset) - 1)
     return {
-        "open": max(0, held + new - cancelled + passed), "done": max(0, read - held - passed),
-        "cancelled": cancelled, "delayed": state.later + state.late,
+        "open": max(0, held + new - cancelled + passed),
+        "done": max(0, read - held - passed),
+        "cancelled": cancelled,
+        "delayed": state.later + state.late,
         "schedules": 0 if number else await engine.delayed.count_schedules(topic),
-    }  # fmt: skip
+    }

@@ -49,19 +49,33 @@ class Chain:
     """
 
     def __init__(
-        self, topic: str, group: str, clock: Clock, is_cancelled: Callable[[], bool],
-        failures: list[tuple[ConsumerRecord, Exception]] | None, hooks: Sequence[Hook] = (),
-    ) -> None:  # fmt: skip
-        self._topic, self._group, self._clock, self._is_cancelled = topic, group, clock, is_cancelled
-        self._failures, self._hooks = failures, hooks
+        self,
+        topic: str,
+        group: str,
+        clock: Clock,
+        is_cancelled: Callable[[], bool],
+        failures: list[tuple[ConsumerRecord, Exception]] | None,
+        hooks: Sequence[Hook] = (),
+    ) -> None:
+        self._topic = topic
+        self._group = group
+        self._clock = clock
+        self._is_cancelled = is_cancelled
+        self._failures = failures
+        self._hooks = hooks
         self.threads = Threads()  # of all functions: each thread may have a connection to a database
         self._tracing = opentelemetry()
-        self.counts, self.tracebacks = Counts(), LoggedTracebacks()
+        self.counts = Counts()
+        self.tracebacks = LoggedTracebacks()
 
     async def attempt(
-        self, work: Callable[[T, Any], Awaitable[None]], subject: T, record: ConsumerRecord, number: int | None = None,
+        self,
+        work: Callable[[T, Any], Awaitable[None]],
+        subject: T,
+        record: ConsumerRecord,
+        number: int | None = None,
         batch: Sequence[ConsumerRecord] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Run `work(subject, span)` with the log fields of a record, and in its span, or in that of its `batch`.
 
         `number` is that of a job's attempt. Other records have it in their headers.
@@ -74,14 +88,25 @@ class Chain:
                 return await work(subject, span)
 
     def handler(
-        self, function: Callable[..., Any], timeout_s: float | None, kind: type, signature: Arguments | None = None,
+        self,
+        function: Callable[..., Any],
+        timeout_s: float | None,
+        kind: type,
+        signature: Arguments | None = None,
         in_child: InChild | None = None,
-    ) -> Handler:  # fmt: skip
+    ) -> Handler:
         """The rest of the chain for one function, whose context is a `kind`."""
         return Handler(
-            function, timeout_s, self._clock, self._is_cancelled, kind, signature=signature, hooks=self._hooks,
-            threads=None if in_child else self.threads, in_child=in_child,
-        )  # fmt: skip
+            function,
+            timeout_s,
+            self._clock,
+            self._is_cancelled,
+            kind,
+            signature=signature,
+            hooks=self._hooks,
+            threads=None if in_child else self.threads,
+            in_child=in_child,
+        )
 
     def failed(self, record: ConsumerRecord, error: Exception) -> None:
         """Show a failed attempt to the test, if one runs."""

@@ -22,7 +22,9 @@ class SendingContext:
     __slots__ = ("_send", "app", "group")
 
     def __init__(self, group: str, send: Callable[..., Awaitable[Sent]], app: Any) -> None:
-        self.group, self._send, self.app = group, send, app
+        self.group = group
+        self._send = send
+        self.app = app
 
     @property
     def _calls(self) -> AppLoop | None:
@@ -71,12 +73,20 @@ class Context(SendingContext):
     __slots__ = ("_stored", "_topic", "attempt", "origin", "record")
 
     def __init__(
-        self, record: ConsumerRecord, origin: History, group: str, send: Callable[..., Awaitable[Sent]],
+        self,
+        record: ConsumerRecord,
+        origin: History,
+        group: str,
+        send: Callable[..., Awaitable[Sent]],
         app: Any = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         SendingContext.__init__(self, group, send, app)
-        self.record, self.origin, self.attempt = record, origin, origin.attempts + 1
-        self._stored, self._topic = record, origin.topic  # for the inbox: the bytes, and the subscription's topic
+        self.record = record
+        self.origin = origin
+        self.attempt = origin.attempts + 1
+        # for the inbox: the bytes, and the subscription's topic
+        self._stored = record
+        self._topic = origin.topic
 
     @property
     def key(self) -> Any:

@@ -59,7 +59,8 @@ def _close_old() -> None:
 
 def _close_broken() -> None:
     for each in _unused():
-        each.health_check_enabled, each.health_check_done = True, False
+        each.health_check_enabled = True
+        each.health_check_done = False
         if each.errors_occurred:  # others may be in use by another call
             each.close_if_unusable_or_obsolete()
 
@@ -72,5 +73,6 @@ def _unused() -> list[Any]:
 
 def _connections() -> Any:
     """Django's connections, or None if this process does not use Django with a database."""
-    django, conf = sys.modules.get("django.db"), sys.modules.get("django.conf")
+    django = sys.modules.get("django.db")
+    conf = sys.modules.get("django.conf")
     return django.connections if django is not None and conf is not None and conf.settings.configured else None

@@ -70,18 +70,29 @@ class Handler:
     """
 
     def __init__(
-        self, function: Callable[..., Any], timeout_s: float | None = None, clock: Clock | None = None,
-        is_cancelled: Callable[[], bool] = lambda: True, kind: type = Context, *, signature: Arguments | None = None,
-        hooks: Sequence[Hook] = (), threads: Threads | None = None, in_child: InChild | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        function: Callable[..., Any],
+        timeout_s: float | None = None,
+        clock: Clock | None = None,
+        is_cancelled: Callable[[], bool] = lambda: True,
+        kind: type = Context,
+        *,
+        signature: Arguments | None = None,
+        hooks: Sequence[Hook] = (),
+        threads: Threads | None = None,
+        in_child: InChild | None = None,
+    ) -> None:
         self.name = getattr(function, "__qualname__", type(function).__qualname__)
         if not callable(function):
             raise TypeError(f"{function!r} is not a handler: it cannot be called.")
         layers = layers_of(function, decorated=False)  # only a call shows whether a decorator runs what it wraps
         if any(map(yields, layers)):
             raise TypeError(f"{self.name} yields, so calling it runs nothing. Fix: return, or `await ctx.send(…)`.")
-        self._function, self._timeout_s, self._clock = function, timeout_s, clock or Clock()
-        self._is_cancelled, self._kind = is_cancelled, kind
+        self._function = function
+        self._timeout_s = timeout_s
+        self._clock = clock or Clock()
+        self._is_cancelled = is_cancelled
+        self._kind = kind
         self.is_async = any(map(inspect.iscoroutinefunction, layers))  # then it runs in the event loop
         self._awaiting = set[asyncio.Task[Any] | None]()  # they await what a plain function has returned
         self.value_type: Any = Parameter.empty
@@ -97,7 +108,8 @@ class Handler:
         self._loop_hooks = [each for each in hooks if self.is_async or each.is_async]
         self._plain_hooks = [each for each in hooks if each not in self._loop_hooks]
         self._is_bare = not (timeout_s or self._loop_hooks)  # then a call needs no context managers
-        self._threads, self._in_child = threads or Threads(), in_child
+        self._threads = threads or Threads()
+        self._in_child = in_child
 
     def can_stop(self, task: asyncio.Task[Any]) -> bool:
         """Whether a cancellation of this task would stop its call now."""
@@ -188,8 +200,10 @@ class Handler:
 
     async def _call_in_child(self, function: InChild, context: Any) -> Any:
         """The time limit does not include the start of a child: its hooks may take longer than a call."""
-        call, loop = CURRENT.get(), asyncio.get_running_loop()
-        limit, left_s = None if call is None else call.limit, 0.0
+        call = CURRENT.get()
+        loop = asyncio.get_running_loop()
+        limit = None if call is None else call.limit
+        left_s = 0.0
         if limit is not None:
             left_s = (limit.when() or 0) - loop.time()
             limit.reschedule(None)
@@ -203,7 +217,8 @@ class Handler:
         try:
             return await work
         except asyncio.CancelledError as error:
-            call, task = CURRENT.get(), asyncio.current_task()
+            call = CURRENT.get()
+            task = asyncio.current_task()
             if call and call.limit and call.limit.expired() and task and task.cancelling() == 1:
                 raise self._too_late(error) from None
             raise

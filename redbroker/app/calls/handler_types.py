@@ -67,9 +67,14 @@ class UnchangedWorker(Generic[V, C]):
     def __call__(self, function: H, /) -> H: ...
     @overload
     def __call__(
-        self, /, *, concurrency: int = ..., timeout_s: Duration | None = None, drain_s: Duration = ...,
+        self,
+        /,
+        *,
+        concurrency: int = ...,
+        timeout_s: Duration | None = None,
+        drain_s: Duration = ...,
         own_process: bool = False,
-    ) -> Decorator[V, C]: ...  # fmt: skip
+    ) -> Decorator[V, C]: ...
     def __call__(self, *function: Any, **arguments: Any) -> Any: ...
 
 

@@ -34,7 +34,8 @@ class Hook:
             raise TypeError(
                 f"The hook {name} has no `yield`, or an async decorator. Fix: `yield` between start and end."
             )
-        self._function, self.is_async = function, inspect.isasyncgenfunction(generator)
+        self._function = function
+        self.is_async = inspect.isasyncgenfunction(generator)
         signature = signature_of(function)
         parameters = list(signature.parameters.values())
         self._count = min(len(takes), sum(each.kind < each.KEYWORD_ONLY for each in parameters))

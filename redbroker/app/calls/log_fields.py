@@ -42,7 +42,9 @@ class LogFields:
     __slots__ = ("_token", "arguments", "describe", "has_ended")
 
     def __init__(self, describe: Callable[..., dict[str, Any]], *arguments: Any) -> None:
-        self.describe, self.arguments, self.has_ended = describe, arguments, False
+        self.describe = describe
+        self.arguments = arguments
+        self.has_ended = False
 
     def __enter__(self) -> None:
         self._token = CURRENT.set(self)
@@ -86,7 +88,8 @@ def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
 @functools.cache
 def wrap_logging() -> None:
     """Let log records and formats have the fields from now on."""
-    make_record, format_record = logging.Logger.makeRecord, logging.PercentStyle.format
+    make_record = logging.Logger.makeRecord
+    format_record = logging.PercentStyle.format
 
     @functools.wraps(make_record)
     def with_fields(*args: Any, **kwargs: Any) -> logging.LogRecord:

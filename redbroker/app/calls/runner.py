@@ -19,7 +19,8 @@ class Runner(ABC):
     """
 
     def __init__(self, member: AbstractAsyncContextManager[Any] | None = None) -> None:
-        self._member, self._supervisor = nullcontext() if member is None else member, Supervisor()
+        self._member = nullcontext() if member is None else member
+        self._supervisor = Supervisor()
         self.is_stopping = False
         self.threads: Threads | None = None
 

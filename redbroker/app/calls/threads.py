@@ -51,7 +51,8 @@ class Threads:
 
     def __init__(self) -> None:
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
-        self._started = self._idle = 0
+        self._started = 0
+        self._idle = 0
         self.late = 0
         """Calls that still run although the task that waited for them was cancelled."""
 
@@ -62,7 +63,8 @@ class Threads:
         in_context = functools.partial(contextvars.copy_context().run, call, *args, **kwargs)
 
         def job() -> bool:
-            result, error = None, None
+            result = None
+            error = None
             try:
                 result = in_context()
             except BaseException as raised:
@@ -88,7 +90,8 @@ class Threads:
 
     async def run_with_loop(self, finish: Callable[[Any], Awaitable[Any]], call: Callable[..., Any], *args: Any) -> Any:
         """`run`, with a function as last argument. It waits while this task runs `finish` in the thread's context."""
-        loop, outcome = asyncio.get_running_loop(), Future[Any]()
+        loop = asyncio.get_running_loop()
+        outcome = Future[Any]()
         asked: asyncio.Future[Any] = loop.create_future()
 
         def wait(work: Any) -> Any:

@@ -20,6 +20,7 @@ def command(target: str) -> None:
     with contextlib.redirect_stdout(sys.stderr):  # the module may print
         declared = load_app(target)._declared
     module = sys.modules[target.partition(":")[0]]
-    title, version = declared.config.application_id or module.__name__, str(getattr(module, "__version__", "0"))
+    title = declared.config.application_id or module.__name__
+    version = str(getattr(module, "__version__", "0"))
     text = json.dumps(Document(declared).as_json(title, version, inspect.getdoc(module)))
     print(json.dumps(json.loads(text, parse_constant=lambda _: None), indent=2))  # JSON has no NaN

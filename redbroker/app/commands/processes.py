@@ -52,7 +52,8 @@ class Child:
     """One of the processes, also while it waits for its next start."""
 
     def __init__(self, number: int) -> None:
-        self.number, self.deaths = number, Deaths()
+        self.number = number
+        self.deaths = Deaths()
         self.process: subprocess.Popen[bytes] | None = None
         self.pipe: int | None = None  # while it shall run
         self.start_s = 0.0
@@ -65,7 +66,8 @@ class Child:
         self.start_s = time.monotonic()
 
     def stop(self) -> None:
-        pipe, self.pipe = self.pipe, None
+        pipe = self.pipe
+        self.pipe = None
         if pipe is not None:
             os.close(pipe)
 
@@ -74,9 +76,11 @@ class Processes:
     """Runs `redbroker` with these `words`, `count` times."""
 
     def __init__(self, words: list[str], count: int, *, reload: bool) -> None:
-        self._words, self._reload = words, reload
+        self._words = words
+        self._reload = reload
         self._children = [Child(number + 1) for number in range(count)]
-        self._signal_s, self._exit_code = 0.0, 0
+        self._signal_s = 0.0
+        self._exit_code = 0
 
     def run(self) -> int:
         """Run until a signal, or without `reload` until a child fails. Return the exit code."""
@@ -111,7 +115,8 @@ class Processes:
                 child.process.kill()
 
     def _on_end(self, child: Child, code: int) -> None:
-        was_stopped, child.process = child.pipe is None, None
+        was_stopped = child.pipe is None
+        child.process = None
         child.stop()
         ended = f"Process {child.number} has ended ({end_of(code)})."
         if was_stopped:
@@ -145,9 +150,13 @@ def _changes() -> Iterator[str]:
     is_code = PythonFilter()  # as `watch_filter`, it would yield nothing while a log file keeps changing
     known: dict[str, int] = {}  # an app can write the same code at each start, as with protoc
     for changes in watch(
-        ".", watch_filter=None, debounce=3 * CHECK_MS, rust_timeout=CHECK_MS, yield_on_timeout=True,
+        ".",
+        watch_filter=None,
+        debounce=3 * CHECK_MS,
+        rust_timeout=CHECK_MS,
+        yield_on_timeout=True,
         ignore_permission_denied=True,
-    ):  # fmt: skip
+    ):
         found = {name: _hash_of(name) for kind, path in changes if is_code(kind, name := os.path.relpath(path))}
         yield min((name for name in found if found[name] != known.get(name)), default="")
         known |= found

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from redbroker.app.values.encoding import Encoding
 
 Json = dict[str, Any]
-BINARY, JSON = "application/octet-stream", "application/json"
+BINARY = "application/octet-stream"
+JSON = "application/json"
 AVRO = "application/vnd.apache.avro+json;version=1.9.0"
 
 
@@ -43,9 +44,12 @@ class Document:
     def as_json(self, title: str, version: str, description: str | None) -> Json:
         """The whole document."""
         return {
-            "asyncapi": "3.0.0", "info": _present(title=title, version=version, description=description),
-            "channels": self._channels, "operations": self._operations, "components": {"schemas": self._schemas},
-        }  # fmt: skip
+            "asyncapi": "3.0.0",
+            "info": _present(title=title, version=version, description=description),
+            "channels": self._channels,
+            "operations": self._operations,
+            "components": {"schemas": self._schemas},
+        }
 
     def _add_topics(self, declared: Declarations) -> None:
         for name, topic in declared.topics.items():
@@ -124,9 +128,12 @@ class Document:
         message = self._messages.get((topic, kind))
         self._unused.discard(topic)
         self._operations[_new_key(f"receive.{topic}.{group}{name}", self._operations)] = _present(
-            action="receive", channel={"$ref": f"#/channels/{topic}"}, messages=message and [message],
-            description=function and _docstring(function), bindings=_kafka(groupId={"type": "string", "enum": [group]}),
-        )  # fmt: skip
+            action="receive",
+            channel={"$ref": f"#/channels/{topic}"},
+            messages=message and [message],
+            description=function and _docstring(function),
+            bindings=_kafka(groupId={"type": "string", "enum": [group]}),
+        )
 
     def _send(self, *topics: str | None) -> None:
         for topic in filter(None, topics):

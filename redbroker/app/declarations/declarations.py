@@ -50,7 +50,8 @@ class Declarations:
     def add_subscription(self, subscription: Subscription) -> None:
         """Add a handler."""
         self.check_not_running("a handler", "subscribe")
-        topic, group = subscription.topic, subscription.group
+        topic = subscription.topic
+        group = subscription.group
         if any((each.topic, each.group) == (topic, group) for each in self.subscriptions):
             raise ValueError(f"Group {group!r} has a handler for topic {topic.name!r} already. Fix: use another group.")
         self.subscriptions.append(subscription)
@@ -88,7 +89,8 @@ class Declarations:
 
     def serdes(self, topic: str) -> tuple[Serde, Serde]:
         """How `Stream.to` encodes keys and values for a topic."""
-        declared, results = self.topics.get(topic), self.topology.types.value.for_others()
+        declared = self.topics.get(topic)
+        results = self.topology.types.value.for_others()
         if declared is None:
             return undeclared_serdes(results)
         key, value = declared.serdes

@@ -72,9 +72,16 @@ class StreamSources(ABC):
         self, topic: str, *, key: Any = ..., value: Any = ..., **options: Unpack[StreamOptions]
     ) -> Stream[Any, Any]: ...
     def stream(
-        self, topic: str, *, key: Any = str, value: Any = Any, timestamp: Callable[[Any], int | datetime] | None = None,
-        partitions: int | None = None, on_failure: OnFailure | None = None, dlq: str | None = None,
-    ) -> Stream[Any, Any]:  # fmt: skip
+        self,
+        topic: str,
+        *,
+        key: Any = str,
+        value: Any = Any,
+        timestamp: Callable[[Any], int | datetime] | None = None,
+        partitions: int | None = None,
+        on_failure: OnFailure | None = None,
+        dlq: str | None = None,
+    ) -> Stream[Any, Any]:
         """Return the records of a topic as a stream, for `filter`, `group_by`, joins and more.
 
         key, value  their types, as for `topic`. Default: keys are text, and values JSON or text
@@ -100,11 +107,19 @@ class StreamSources(ABC):
         self, topic: str, *, key: Any = ..., value: Any = ..., **options: Unpack[TableOptions]
     ) -> Table[Any, Any]: ...
     def table(
-        self, topic: str, *, key: Any = str, value: Any = Any, store: str | None = None,
-        timestamp: Callable[[Any], int | datetime] | None = None, partitions: int | None = None,
-        on_failure: OnFailure | None = None, dlq: str | None = None, ttl: Span | None = None,
+        self,
+        topic: str,
+        *,
+        key: Any = str,
+        value: Any = Any,
+        store: str | None = None,
+        timestamp: Callable[[Any], int | datetime] | None = None,
+        partitions: int | None = None,
+        on_failure: OnFailure | None = None,
+        dlq: str | None = None,
+        ttl: Span | None = None,
         history: Span | None = None,
-    ) -> Table[Any, Any]:  # fmt: skip
+    ) -> Table[Any, Any]:
         """Return the latest value of each key of a topic, for joins, `filter`, `group_by` and more.
 
         A record whose value is None deletes its key. If the topic does not exist, it is created as a compacted one.
@@ -134,10 +149,17 @@ class StreamSources(ABC):
         self, topic: str, *, key: Any = ..., value: Any = ..., **options: Unpack[GlobalTableOptions]
     ) -> GlobalTable[Any, Any]: ...
     def global_table(
-        self, topic: str, *, key: Any = str, value: Any = Any, store: str | None = None,
-        timestamp: Callable[[Any], int | datetime] | None = None, partitions: int | None = None,
-        on_failure: OnFailure | None = None, dlq: str | None = None,
-    ) -> GlobalTable[Any, Any]:  # fmt: skip
+        self,
+        topic: str,
+        *,
+        key: Any = str,
+        value: Any = Any,
+        store: str | None = None,
+        timestamp: Callable[[Any], int | datetime] | None = None,
+        partitions: int | None = None,
+        on_failure: OnFailure | None = None,
+        dlq: str | None = None,
+    ) -> GlobalTable[Any, Any]:
         """Return a table that streams can join with any key, not only their own. The arguments are those of `table`.
 
         countries = app.global_table("countries")
@@ -148,10 +170,18 @@ class StreamSources(ABC):
         return GlobalTable(topic, store or topic)
 
     def _source(
-        self, topic: str, key: Any, value: Any, partitions: int | None,
-        timestamp: Callable[[Any], int | datetime] | None, on_failure: OnFailure | None, dlq: str | None, *,
-        is_table: bool = False, is_global: bool = False,
-    ) -> Stream[Any, Any]:  # fmt: skip
+        self,
+        topic: str,
+        key: Any,
+        value: Any,
+        partitions: int | None,
+        timestamp: Callable[[Any], int | datetime] | None,
+        on_failure: OnFailure | None,
+        dlq: str | None,
+        *,
+        is_table: bool = False,
+        is_global: bool = False,
+    ) -> Stream[Any, Any]:
         from redbroker.app.streams import runner, topics  # noqa: F401 - only apps with streams, and before their start
 
         failures = check_failures(topic, on_failure, dlq)
@@ -165,7 +195,9 @@ class StreamSources(ABC):
         else:
             add_source(self._declared, topic, key, value, name=topic, timestamp=timestamp, is_table=is_table)
             source = self.topology.sources[topic]
-            source.on_failure, source.dlq, source.is_global = failures, dlq, is_global
+            source.on_failure = failures
+            source.dlq = dlq
+            source.is_global = is_global
         key, value = declared.state_serdes  # if these keys have other bytes, they belong to other partitions
         key = checked(key, f"key of {topic}") if encoding(key) == "json" else key
         if declared.is_untyped:

@@ -121,14 +121,21 @@ class TypedTopic(Generic[K, V]):
     ) -> None:
         check_topic_argument("name", name)
         partitions = None if partitions is None else whole_number("partitions", partitions)
-        self._owner, self._sender, self._calls = owner, owner.sender, owner.sender.calls
-        self.app, self.name, self.partitions, self.configs = owner.sender.app, name, partitions, without_units(configs)
+        self._owner = owner
+        self._sender = owner.sender
+        self._calls = owner.sender.calls
+        self.app = owner.sender.app
+        self.name = name
+        self.partitions = partitions
+        self.configs = without_units(configs)
         self.new_partitions = partitions  # if the app creates the topic. None: as the settings say
         self.types = key, value
         is_unknown = value is bytes and (value_encoding.deserializer or value_encoding.schema)  # `value` is not set
         self.value_type: Any = Any if is_unknown else value  # what handlers receive
-        keys, values = serdes_of(name, "key", key, key_encoding), serdes_of(name, "value", value, value_encoding)
-        self._key, self._value = keys.in_topic, values.in_topic
+        keys = serdes_of(name, "key", key, key_encoding)
+        values = serdes_of(name, "value", value, value_encoding)
+        self._key = keys.in_topic
+        self._value = values.in_topic
         self.schemas = [each.schema for each in (keys, values) if each.schema is not None]
         self._encodings = key_encoding, value_encoding
         self.has_schemas = bool(self.schemas)
@@ -148,9 +155,14 @@ class TypedTopic(Generic[K, V]):
 
     @sends
     async def send(
-        self, value: V | None, *, key: K | None = None, headers: Any = (), partition: int | None = None,
+        self,
+        value: V | None,
+        *,
+        key: K | None = None,
+        headers: Any = (),
+        partition: int | None = None,
         timestamp_ms: int | None = None,
-    ) -> Sent:  # fmt: skip
+    ) -> Sent:
         """Send one record, wait until it is stored, and return its offset. Raises DeliveryError if that fails.
 
         sent = await orders.send(Order(id=1), key="42")

@@ -30,7 +30,10 @@ class BatchRecord:
     __slots__ = ("_group", "_stored", "_topic", "error", "has_ended", "record")
 
     def __init__(self, record: ConsumerRecord, topic: str, group: str) -> None:
-        self.record, self._topic, self._group, self._stored = record, topic, group, record
+        self.record = record
+        self._topic = topic
+        self._group = group
+        self._stored = record
         self.error: Exception | None = None
         """Why the record has failed, if it has."""
         self.has_ended = False
@@ -119,8 +122,11 @@ class BatchContext(SendingContext):
     __slots__ = ("records",)
 
     def __init__(
-        self, records: Sequence[BatchRecord], group: str, send: Callable[..., Awaitable[Sent]],
+        self,
+        records: Sequence[BatchRecord],
+        group: str,
+        send: Callable[..., Awaitable[Sent]],
         app: Any = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(group, send, app)
         self.records = records

@@ -29,19 +29,31 @@ class BatchExecutor(Generic[R]):
     """
 
     def __init__(
-        self, handle: Callable[[list[R]], Coroutine[Any, Any, None]], *, size: int, wait_ms: int, most: int,
-        concurrency: int, alone_to: Callable[[TopicPartition], int], on_room: Callable[[TopicPartition], None],
+        self,
+        handle: Callable[[list[R]], Coroutine[Any, Any, None]],
+        *,
+        size: int,
+        wait_ms: int,
+        most: int,
+        concurrency: int,
+        alone_to: Callable[[TopicPartition], int],
+        on_room: Callable[[TopicPartition], None],
         clock: Clock,
-    ) -> None:  # fmt: skip
-        self._size, self._wait_ms, self._most = size, wait_ms, most
-        self._alone_to, self._on_room, self._clock = alone_to, on_room, clock
+    ) -> None:
+        self._size = size
+        self._wait_ms = wait_ms
+        self._most = most
+        self._alone_to = alone_to
+        self._on_room = on_room
+        self._clock = clock
         self._batches = KeyedExecutor(handle, parallel=1, most=1, concurrency=concurrency, on_room=self._ended)
         self._waiting: dict[TopicPartition, deque[tuple[int, float, R]]] = {}  # offset, time of arrival, record
         self._begun: dict[TopicPartition, int] = {}  # size of the batch that `_batches` has
         self._timers: dict[TopicPartition, asyncio.Task[None]] = {}  # of partitions with waiting records and no batch
         self._removing: set[TopicPartition] = set()
         self.full: set[TopicPartition] = set()
-        self.has_cancelled, self.committable = self._batches.has_cancelled, self._batches.committable
+        self.has_cancelled = self._batches.has_cancelled
+        self.committable = self._batches.committable
         self.wait_for_failure = self._batches.wait_for_failure
 
     @property

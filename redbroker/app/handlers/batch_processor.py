@@ -34,7 +34,8 @@ class BatchProcessor(RecordProcessor):
 
     async def process_batch(self, records: list[ConsumerRecord]) -> None:
         """Return when all these records of one partition are done. Raises if the subscription must stop."""
-        first, subscription = records[0], self._subscription
+        first = records[0]
+        subscription = self._subscription
         if len(records) == 1:  # `delivery_limit` applies only to a record that is alone
             await self.process(first)
             return
@@ -77,7 +78,8 @@ class BatchProcessor(RecordProcessor):
 
     async def _call(self, batch: list[Decoded], span: Any) -> list[Decoded]:
         """Call the handler once. Returns the records for which the call must be repeated."""
-        topic, group = self._subscription.topic.name, self._subscription.group
+        topic = self._subscription.topic.name
+        group = self._subscription.group
         records = tuple(BatchRecord(decoded, topic, group) for _, decoded in batch)
         for record, (stored, _) in zip(records, batch, strict=True):
             record._stored = stored
@@ -97,9 +99,10 @@ class BatchProcessor(RecordProcessor):
         except Exception as error:
             raised = error
         failed = [
-            (stored, record.attempt, failure) for (stored, _), record in zip(batch, records, strict=True)
+            (stored, record.attempt, failure)
+            for (stored, _), record in zip(batch, records, strict=True)
             if (failure := raised if record.error is None else record.error) is not None
-        ]  # fmt: skip
+        ]
         if failed:
             await self._retry_all(failed)
             record_error(span, failed[0][2])

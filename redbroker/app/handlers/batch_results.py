@@ -28,7 +28,8 @@ class BatchResults(Results):
 
     def __init__(self, app: Encoder, buffer: ResultBuffer, batch: Sequence[BatchRecord]) -> None:
         super().__init__(app, f"{buffer.source_of(batch[0].record)}/batch")
-        self._buffer, self._batch = buffer, batch
+        self._buffer = buffer
+        self._batch = batch
         self._of_records: dict[BatchRecord, Results | None] = dict.fromkeys(batch)
 
     def of(self, record: BatchRecord) -> Results:

@@ -77,12 +77,22 @@ class SubscriptionCommits:
     """
 
     def __init__(
-        self, consumer: Consumer, done: Callable[[], Mapping[TopicPartition, int]], exclusive: asyncio.Lock, *,
-        counting: bool, buffer: ResultBuffer | None = None, batch: int = 1,
+        self,
+        consumer: Consumer,
+        done: Callable[[], Mapping[TopicPartition, int]],
+        exclusive: asyncio.Lock,
+        *,
+        counting: bool,
+        buffer: ResultBuffer | None = None,
+        batch: int = 1,
         starts: dict[TopicPartition, OffsetAndMetadata] | None = None,
-    ) -> None:  # fmt: skip
-        self._consumer, self._done, self._exclusive, self._counting = consumer, done, exclusive, counting
-        self._buffer, self._counted_offsets = buffer, max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
+    ) -> None:
+        self._consumer = consumer
+        self._done = done
+        self._exclusive = exclusive
+        self._counting = counting
+        self._buffer = buffer
+        self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
         self._starts = {} if starts is None else starts
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
         self._committing = asyncio.Lock()
@@ -183,9 +193,12 @@ class SubscriptionCommits:
             owned.batch_to = -1
 
     async def commit(
-        self, offsets: Mapping[TopicPartition, int], timeout_ms: float | None = None,
-        *, closing: Collection[TopicPartition] = (),
-    ) -> None:  # fmt: skip
+        self,
+        offsets: Mapping[TopicPartition, int],
+        timeout_ms: float | None = None,
+        *,
+        closing: Collection[TopicPartition] = (),
+    ) -> None:
         """Commit the offsets that have changed. `closing` partitions are given back to the group.
 
         Partitions that this member no longer owns are left out, because the group would reject their commit.
@@ -198,7 +211,8 @@ class SubscriptionCommits:
                 for partition, offset in offsets.items()
                 if self.partitions.get(partition) is owned_before.get(partition)
             }
-            assigned, positions = self._consumer.assignment(), self._consumer.commits.first_positions()
+            assigned = self._consumer.assignment()
+            positions = self._consumer.commits.first_positions()
             first = {each: positions[each] for each in positions.keys() & assigned}
             due = {each: (first[each], "") for each in first.keys() - self.partitions.keys()}
             offsets = {**first, **offsets}

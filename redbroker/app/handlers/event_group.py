@@ -22,7 +22,8 @@ class EventGroup:
     """A group with a handler for each type of event. `TypedTopic.group` creates it. See docs/guides/events.md."""
 
     def __init__(self, types: EventTypes, before_handler: Callable[[EventGroup], None]) -> None:
-        self._types, self._before_handler = types, before_handler
+        self._types = types
+        self._before_handler = before_handler
         self._handlers: dict[Any, Callable[..., Any]] = {}
 
     @overload
@@ -37,7 +38,8 @@ class EventGroup:
         if kind is not None and kind not in self._types.members:
             known = ", ".join(map(text_of, self._types.members))
             raise TypeError(f"{text_of(kind)} is not a type of this topic. Fix: call on(…) with one of {known}.")
-        member, name = kind or NoneType, text_of(kind)
+        member = kind or NoneType
+        name = text_of(kind)
 
         def register(function: Callable[..., Any]) -> Callable[..., Any]:
             handler = Handler(function)

@@ -33,7 +33,9 @@ class FinishedRetries:
     """Deletes what one subscription has done. Each member of the group does it for its partitions."""
 
     def __init__(self, engine: ClientEngine, consumer: Consumer, subscription: Subscription) -> None:
-        self._engine, self._consumer, self._subscription = engine, consumer, subscription
+        self._engine = engine
+        self._consumer = consumer
+        self._subscription = subscription
         self._deleted: dict[TopicPartition, int] = {}
 
     async def run(self) -> None:

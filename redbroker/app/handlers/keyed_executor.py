@@ -74,18 +74,28 @@ class KeyedQueue(Generic[R]):
     """The records in flight of one partition, queued per key."""
 
     __slots__ = (
-        "in_flight", "last_started", "offsets", "partition", "queues", "released", "running", "scheduled",
-        "sequential_to", "startable",
-    )  # fmt: skip
+        "in_flight",
+        "last_started",
+        "offsets",
+        "partition",
+        "queues",
+        "released",
+        "running",
+        "scheduled",
+        "sequential_to",
+        "startable",
+    )
 
     def __init__(self, partition: TopicPartition, sequential_to: int) -> None:
-        self.partition, self.offsets = partition, OffsetTracker()
+        self.partition = partition
+        self.offsets = OffsetTracker()
         self.in_flight = 0
         self.sequential_to = sequential_to  # one record at a time until this offset is done
         self.last_started = -1  # highest offset whose handler has started
         self.queues: dict[Hashable, deque[Item[R]]] = {}  # by key, also of keys whose handler runs
         self.startable: deque[Hashable] = deque()  # keys with a record and no running handler
-        self.running = self.released = 0
+        self.running = 0
+        self.released = 0
         self.scheduled = False  # whether the executor's `_partitions` contains it
 
     def drop_after(self, offset: int) -> int:
@@ -114,14 +124,25 @@ class KeyedExecutor(Generic[R]):
     """
 
     def __init__(
-        self, handle: Callable[[R], Coroutine[Any, Any, None]], *, parallel: int, most: int,
-        concurrency: int | None = None, sequential_to: Callable[[TopicPartition], int] = lambda _: -1,
-        on_room: Callable[[TopicPartition], None] = lambda _: None, now_s: Callable[[], float] = time.monotonic,
-    ) -> None:  # fmt: skip
+        self,
+        handle: Callable[[R], Coroutine[Any, Any, None]],
+        *,
+        parallel: int,
+        most: int,
+        concurrency: int | None = None,
+        sequential_to: Callable[[TopicPartition], int] = lambda _: -1,
+        on_room: Callable[[TopicPartition], None] = lambda _: None,
+        now_s: Callable[[], float] = time.monotonic,
+    ) -> None:
         if parallel < 1 or most < parallel:
             raise ValueError(f"parallel = {parallel} and most = {most} are wrong: 1 <= parallel <= most.")
-        self._handle, self._parallel, self._most, self._now_s = handle, parallel, most, now_s
-        self._concurrency, self._sequential_to, self._on_room = concurrency or most, sequential_to, on_room
+        self._handle = handle
+        self._parallel = parallel
+        self._most = most
+        self._now_s = now_s
+        self._concurrency = concurrency or most
+        self._sequential_to = sequential_to
+        self._on_room = on_room
         self._queues: dict[TopicPartition, KeyedQueue[R]] = {}
         self._partitions: deque[KeyedQueue[R]] = deque()  # may start a handler; each starts one in turn
         self._running: dict[asyncio.Task[None], tuple[KeyedQueue[R], Hashable, float]] = {}  # oldest first
@@ -182,8 +203,9 @@ class KeyedExecutor(Generic[R]):
         """The offset to commit per partition: every record below it is done."""
         return {
             partition: queue.offsets.committable
-            for partition, queue in self._queues.items() if queue.offsets.committable >= 0
-        }  # fmt: skip
+            for partition, queue in self._queues.items()
+            if queue.offsets.committable >= 0
+        }
 
     def all_done(self, partition: TopicPartition) -> bool:
         """Whether every submitted record of this partition is done."""
@@ -219,8 +241,9 @@ class KeyedExecutor(Generic[R]):
             self.full.discard(partition)
         return {
             partition: queue.offsets.committable
-            for partition, queue in removed.items() if queue.offsets.committable >= 0
-        }  # fmt: skip
+            for partition, queue in removed.items()
+            if queue.offsets.committable >= 0
+        }
 
     async def close(self, drain_s: float) -> dict[TopicPartition, int]:
         """`remove` all partitions."""

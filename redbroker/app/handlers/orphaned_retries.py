@@ -50,8 +50,11 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
                 log.warning(
                     "Group %r has no members, and %d records of %s wait for a retry in it. If the group was renamed,"
                     " no service handles them. Fix: run the service with group=%r until they are handled.",
-                    group, waiting, source, group,
-                )  # fmt: skip
+                    group,
+                    waiting,
+                    source,
+                    group,
+                )
 
 
 async def _unread(engine: ClientEngine, group: str, topic: Topic) -> int:
@@ -61,5 +64,6 @@ async def _unread(engine: ClientEngine, group: str, topic: Topic) -> int:
     logs = await engine.log.bounds([(topic, each.partition) for each in partitions], fail_fast=True)
     return sum(
         each.high_watermark - first_unread(committed[partition], each)
-        for partition, each in zip(partitions, logs, strict=True) if isinstance(each, Bounds)
-    )  # fmt: skip
+        for partition, each in zip(partitions, logs, strict=True)
+        if isinstance(each, Bounds)
+    )

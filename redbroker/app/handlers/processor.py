@@ -53,11 +53,21 @@ class RecordProcessor:
     """Processes the records of one subscription. With a `buffer`, results wait there for a transaction."""
 
     def __init__(
-        self, subscription: Subscription, consumer: Consumer, commits: SubscriptionCommits, sender: Sender,
-        chain: Chain, buffer: ResultBuffer | None,
-    ) -> None:  # fmt: skip
-        self._subscription, self._consumer, self._commits = subscription, consumer, commits
-        self._sender, self._chain, self._buffer, self._counts = sender, chain, buffer, chain.counts
+        self,
+        subscription: Subscription,
+        consumer: Consumer,
+        commits: SubscriptionCommits,
+        sender: Sender,
+        chain: Chain,
+        buffer: ResultBuffer | None,
+    ) -> None:
+        self._subscription = subscription
+        self._consumer = consumer
+        self._commits = commits
+        self._sender = sender
+        self._chain = chain
+        self._buffer = buffer
+        self._counts = chain.counts
         self._handlers = {
             kind: chain.handler(each, subscription.timeout_s, subscription.context)
             for kind, each in subscription.functions.items()
@@ -88,7 +98,8 @@ class RecordProcessor:
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _deliver_counted(self, record: ConsumerRecord, span: Any) -> None:
-        partition, limit = TopicPartition(record.topic, record.partition), self._subscription.delivery_limit
+        partition = TopicPartition(record.topic, record.partition)
+        limit = self._subscription.delivery_limit
         async with self._commits.delivery(partition, record.offset, limit) as allowed:
             if allowed:
                 await self._deliver(record, span)
@@ -102,11 +113,13 @@ class RecordProcessor:
         if found is None:
             return
         handler, decoded = found
-        origin, results = earlier_attempts(record, subscription.topic.name), None
+        origin = earlier_attempts(record, subscription.topic.name)
+        results = None
         if self._buffer is not None:
             results = self._buffer.begin(record, None if record.topic == subscription.topic.name else origin)
         context = Context(decoded, origin, subscription.group, (results or self._sender).send, self._sender.app)
-        context._stored, context._topic = record, subscription.topic.name
+        context._stored = record
+        context._topic = subscription.topic.name
         try:
             result = await handler.run(decoded.value, context, results)
             if subscription.to is not None and result is not None:
@@ -150,8 +163,10 @@ class RecordProcessor:
             log.log(
                 logging.WARNING if isinstance(kind, str) else logging.INFO,
                 "Group %r has no handler for the type %s of %s. Such records are counted as unhandled.",
-                self._subscription.group, name, self._name(record),
-            )  # fmt: skip
+                self._subscription.group,
+                name,
+                self._name(record),
+            )
         return None
 
     async def _confirm_session(self) -> None:
@@ -166,7 +181,8 @@ class RecordProcessor:
 
     async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
         """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error."""
-        subscription, retry = self._subscription, self._subscription.retry
+        subscription = self._subscription
+        retry = self._subscription.retry
         self._chain.failed(record, error)
         if retry.again(attempt, error):
             due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
@@ -176,10 +192,15 @@ class RecordProcessor:
             await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
             self._counts.retried += 1
             log.info(
-                "%s: attempt %d of %d failed, the next one is in %s s: %s%s", self._name(record), attempt,
-                retry.attempts, retry.pause_s(attempt), cause_of(error), line_of(error),
+                "%s: attempt %d of %d failed, the next one is in %s s: %s%s",
+                self._name(record),
+                attempt,
+                retry.attempts,
+                retry.pause_s(attempt),
+                cause_of(error),
+                line_of(error),
                 exc_info=self._chain.tracebacks.new(error),
-            )  # fmt: skip
+            )
         elif subscription.dlq is not None:
             await self._send_to_dlq(record, error)
         else:
@@ -202,7 +223,8 @@ class RecordProcessor:
     async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
         assert self._subscription.dlq is not None
-        before, group = earlier_attempts(record, self._subscription.topic.name), self._subscription.group
+        before = earlier_attempts(record, self._subscription.topic.name)
+        group = self._subscription.group
         await send_to_dlq(self._sender_of(record), self._subscription.dlq, record, error, group, before)
         self._counts.dead += 1
 

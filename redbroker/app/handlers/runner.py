@@ -68,11 +68,22 @@ class SubscriptionRunner(Runner, RebalanceListener):
     """
 
     def __init__(
-        self, subscription: Subscription, instance: Running, sender: Sender, settings: Mapping[str, Any],
-        exclusive: asyncio.Lock, hooks: Sequence[Hook], starts: dict[TopicPartition, OffsetAndMetadata],
-    ) -> None:  # fmt: skip
-        connection, producer, clock = instance.connection, instance.producer, sender.clock
-        self.subscription, self._connection, self._clock, self._starts = subscription, connection, clock, starts
+        self,
+        subscription: Subscription,
+        instance: Running,
+        sender: Sender,
+        settings: Mapping[str, Any],
+        exclusive: asyncio.Lock,
+        hooks: Sequence[Hook],
+        starts: dict[TopicPartition, OffsetAndMetadata],
+    ) -> None:
+        connection = instance.connection
+        producer = instance.producer
+        clock = sender.clock
+        self.subscription = subscription
+        self._connection = connection
+        self._clock = clock
+        self._starts = starts
         if wrong := subscription.check_handler():
             log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, wrong)
         self.postponed: dict[TopicPartition, asyncio.Task[None]] = {}
@@ -81,10 +92,12 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """The end and the time of the last poll that had a retry with a timestamp in the future."""
         self._discard: set[TopicPartition] = set()  # skip their records of the current poll: they are read again
         self.consumer = Consumer(
-            storage=connection, group_id=subscription.group, enable_auto_commit=False,
+            storage=connection,
+            group_id=subscription.group,
+            enable_auto_commit=False,
             undecodable="skip" if subscription.when_undecodable == "skip" else "raise",  # for broken batches
             **{"auto_offset_reset": "earliest", **settings, **subscription.settings},
-        )  # fmt: skip
+        )
         self.consumer.commits.restarts_after_truncation = True
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
@@ -92,7 +105,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if subscription.exactly_once:
             of_member = MemberTransactions(self.consumer.config, self.consumer.commits, producer)
             self.buffer = ResultBuffer(sender, self.consumer, of_member, producer.config.buffer_bytes)
-        parallel, batch = subscription.parallel_by_key, subscription.batch or 1
+        parallel = subscription.parallel_by_key
+        batch = subscription.batch or 1
         self.commits = SubscriptionCommits(
             self.consumer,
             self._done,
@@ -107,22 +121,34 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self.processor = (RecordProcessor if subscription.batch is None else BatchProcessor)(
             subscription, self.consumer, self.commits, sender, self._chain, self.buffer
         )
-        most, concurrency = max(IN_FLIGHT, 2 * parallel * batch), subscription.concurrency or max(CONCURRENCY, parallel)
+        most = max(IN_FLIGHT, 2 * parallel * batch)
+        concurrency = subscription.concurrency or max(CONCURRENCY, parallel)
         self.executor: KeyedExecutor[ConsumerRecord] | BatchExecutor[ConsumerRecord]
         if isinstance(self.processor, BatchProcessor):
             self.executor = BatchExecutor(
-                self.processor.process_batch, size=batch, wait_ms=subscription.batch_wait_ms or 0, most=most,
-                concurrency=concurrency, alone_to=self.commits.delivered_to, on_room=self._resume, clock=clock,
-            )  # fmt: skip
+                self.processor.process_batch,
+                size=batch,
+                wait_ms=subscription.batch_wait_ms or 0,
+                most=most,
+                concurrency=concurrency,
+                alone_to=self.commits.delivered_to,
+                on_room=self._resume,
+                clock=clock,
+            )
         else:
             self.executor = KeyedExecutor(
-                self.processor.process, parallel=parallel, most=most, concurrency=concurrency,
-                sequential_to=self.commits.delivered_to, on_room=self._resume,
-            )  # fmt: skip
+                self.processor.process,
+                parallel=parallel,
+                most=most,
+                concurrency=concurrency,
+                sequential_to=self.commits.delivered_to,
+                on_room=self._resume,
+            )
             if producer.config.enable_idempotence:  # otherwise a retry could change the order
                 self.processor.on_result = self.executor.release
         self._poll_records = max(self.consumer.config.max_poll_records, batch)
-        self.counts, self.threads = self._chain.counts, self._chain.threads
+        self.counts = self._chain.counts
+        self.threads = self._chain.threads
         self._polled: list[ConsumerRecord] = []
         self._finished = FinishedRetries(connection.engine, self.consumer, subscription)
         self._task: asyncio.Task[Any] | None = None  # of `run`
@@ -139,7 +165,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     def health(self) -> dict[str, Any]:
         """One entry of `RedBroker.health()["subscriptions"]`."""
-        consumer, counts = self.consumer.health(), self.counts
+        consumer = self.consumer.health()
+        counts = self.counts
         stuck = min(self.executor.oldest_s, self._waits.free_s) > self.subscription.stuck_after_s
         return {
             "topic": self.subscription.topic.name,
@@ -188,7 +215,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
-        topic, group = self.subscription.topic.name, self.subscription.group
+        topic = self.subscription.topic.name
+        group = self.subscription.group
         self.consumer.subscribe([topic], pattern=retry_pattern(topic, group), listener=self)
         steps = self._read(), self._commit_regularly(), self.executor.wait_for_failure(), self._finished.run()
         return [self._supervisor.start(each) for each in steps]
@@ -282,7 +310,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
         Otherwise it would hold up all later retries of the partition.
         """
-        now_ms, retry = self._clock.now_ms(), self.subscription.retry
+        now_ms = self._clock.now_ms()
+        retry = self.subscription.retry
         end, read_s = self._read_early.get(partition, (0, 0.0))
         if record.offset >= end:
             if record.timestamp_ms <= now_ms:

@@ -23,7 +23,9 @@ class Host:
     """Has the declarations of `app`, and at most one instance that runs. `is_shared`: as for `Instance`."""
 
     def __init__(self, app: Any, config: AppConfig, connection: Connection, is_shared: bool) -> None:
-        self.config, self._connection, self._shared = config, connection, connection if is_shared else None
+        self.config = config
+        self._connection = connection
+        self._shared = connection if is_shared else None
         self.calls = AppLoop(self, config.max_block_ms / 1000 if "max_block_ms" in config.model_fields_set else None)
         self.declared = Declarations(app, config, self.calls)
         self.instance = self.new_instance()
@@ -74,7 +76,8 @@ class Host:
         before = self.instance, self._connection
         self._connection = Connection(self._connection.settings, client_id=self._connection.client_id)
         self._shared = None
-        self.instance, self.declared.sender.instance = self.new_instance(), None
+        self.instance = self.new_instance()
+        self.declared.sender.instance = None
         return before
 
     def stores(self) -> StoreReads:

@@ -64,11 +64,20 @@ class Instance:
     topics: AppTopics
 
     def __init__(
-        self, declared: Declarations, connection: Connection, *, is_shared: bool = False,
-        only_queues: Collection[str] | None = None, failures: list[tuple[ConsumerRecord, Exception]] | None = None,
-    ) -> None:  # fmt: skip
-        self._declared, self._sender, self.connection, self.failures = declared, declared.sender, connection, failures
-        self._is_shared, self._only_queues = is_shared, only_queues
+        self,
+        declared: Declarations,
+        connection: Connection,
+        *,
+        is_shared: bool = False,
+        only_queues: Collection[str] | None = None,
+        failures: list[tuple[ConsumerRecord, Exception]] | None = None,
+    ) -> None:
+        self._declared = declared
+        self._sender = declared.sender
+        self.connection = connection
+        self.failures = failures
+        self._is_shared = is_shared
+        self._only_queues = only_queues
         self._processes = OwnProcesses(declared.hooks)
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
@@ -118,7 +127,9 @@ class Instance:
 
     async def start(self, *, only_sends: bool, for_thread: bool) -> None:
         """Start in this event loop, which the caller has claimed. `for_thread`: try only once to reach Redis."""
-        declared, sender, settings = self._declared, self._sender, self.connection.settings
+        declared = self._declared
+        sender = self._sender
+        settings = self.connection.settings
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(sender.calls.stopped)
             if declared.topology.nodes and is_kafka(settings.storage_url) and not self.under_test:
@@ -157,7 +168,8 @@ class Instance:
 
     async def stop(self) -> None:
         """Finish what has begun, commit, and leave the groups. It does nothing if the instance does not run."""
-        stack, self._stack = self._stack, None
+        stack = self._stack
+        self._stack = None
         if stack is not None:
             await stack.aclose()
 
@@ -193,7 +205,8 @@ class Instance:
         So commands and metrics show a queue whose workers have never run, and workers with a Kafka client also begin
         with its first job.
         """
-        declared, engine = self._declared, self.connection.engine
+        declared = self._declared
+        engine = self.connection.engine
         if declared.topology.nodes:
             from redbroker.app.streams.topics import create_joined, prepare
 
@@ -205,7 +218,9 @@ class Instance:
             await prepare(on_redis(engine), declared.application_id, declared.topology)
 
     def _start_runners(self) -> None:
-        declared, sender, exclusive = self._declared, self._sender, asyncio.Lock()
+        declared = self._declared
+        sender = self._sender
+        exclusive = asyncio.Lock()
         settings = declared.config.given(ConsumerConfig)
         if any(each.exactly_once for each in declared.subscriptions):
             keep_context(asyncio.get_running_loop())
@@ -221,10 +236,17 @@ class Instance:
         if declared.topology.nodes:
             from redbroker.app.streams.runner import StreamRunner
 
-            makers.append(lambda: StreamRunner(
-                declared.topology, declared.application_id, self.connection, sender.clock, declared.config, settings,
-                self._create_topics,
-            ))  # fmt: skip
+            makers.append(
+                lambda: StreamRunner(
+                    declared.topology,
+                    declared.application_id,
+                    self.connection,
+                    sender.clock,
+                    declared.config,
+                    settings,
+                    self._create_topics,
+                )
+            )
         self._kept = [Restarts(each) for each in makers]
         work = [((each if self.restarts else each.runner).run(), each.runner.failure_message) for each in self._kept]
         scheduled = [each for each in declared.queues.values() if each.schedules]
@@ -246,11 +268,13 @@ class Instance:
 
     async def _stop_runners(self) -> None:
         await self.supervisor.stop()
-        self.supervisor.failure, self._kept = self.failure, []
+        self.supervisor.failure = self.failure
+        self._kept = []
 
     async def _finish_sending(self) -> None:
         """Let calls of other threads and records that are not stored finish within the longest `drain_s`."""
-        drains_s, calls = [each.drain_s for each in self._declared.subscriptions], self._sender.calls
+        drains_s = [each.drain_s for each in self._declared.subscriptions]
+        calls = self._sender.calls
         drains_s += [worker.drain_s for queue in self._declared.queues.values() for worker in queue.workers]
         await self.producer.close(await calls.finish_calls(max(drains_s, default=DRAIN_S)))
         await calls.cancel_calls()

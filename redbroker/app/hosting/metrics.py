@@ -160,7 +160,13 @@ def function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
 def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:
     """The health of a queue like that of a subscription to its topic, so that both have the same metrics."""
     return {
-        **queue, "topic": queue["queue"], "group": queue["queue"], "skipped": 0, "lag_records": queue["waiting"],
-        "lag_s": queue["oldest_waiting_s"], "in_flight": queue["running"], "oldest_s": queue["oldest_running_s"],
+        **queue,
+        "topic": queue["queue"],
+        "group": queue["queue"],
+        "skipped": 0,
+        "lag_records": queue["waiting"],
+        "lag_s": queue["oldest_waiting_s"],
+        "in_flight": queue["running"],
+        "oldest_s": queue["oldest_running_s"],
         "unhandled": 0,
-    }  # fmt: skip
+    }

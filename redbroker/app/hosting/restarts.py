@@ -15,23 +15,30 @@ from redbroker.base.error_text import cause_of
 
 log = logging.getLogger(logger_name("redbroker.app.app"))
 
-PAUSE_S, PAUSE_S_MAX = 1.0, 60.0
-LOOK_S, WORKED_S, JOINING = 0.5, 1.0, ("joining", "rebalancing")
+PAUSE_S = 1.0
+PAUSE_S_MAX = 60.0
+LOOK_S = 0.5
+WORKED_S = 1.0
+JOINING = ("joining", "rebalancing")
 
 
 class Restarts:
     """Has the `runner` that `make` has made last, and the `failure` of an earlier one until this one works."""
 
     def __init__(self, make: Callable[[], Runner]) -> None:
-        self._make, self.runner = make, make()
+        self._make = make
+        self.runner = make()
         self.failure: Exception | None = None
 
     async def run(self) -> None:
         """Run until cancelled. Raises if too many threads of the runners hang: each new one would add more."""
-        task, now_s = asyncio.current_task(), asyncio.get_running_loop().time
-        backoff, threads = Backoff(PAUSE_S, PAUSE_S_MAX), list[Threads]()
+        task = asyncio.current_task()
+        now_s = asyncio.get_running_loop().time
+        backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
+        threads = list[Threads]()
         while True:
-            began_s, watching = now_s(), asyncio.create_task(self._forget_failure())
+            began_s = now_s()
+            watching = asyncio.create_task(self._forget_failure())
             try:
                 return await self.runner.run()
             except Exception as error:

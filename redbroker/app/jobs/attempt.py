@@ -37,12 +37,18 @@ class Attempt:
     """One attempt. While Redis is unreachable, `begin`, `failed` and `end` are repeated until they are cancelled."""
 
     def __init__(self, store: QueueStore, queue: QueueOptions, record: ConsumerRecord) -> None:
-        self._store, self._queue = store, queue
-        self._id, self._keep_ms, self._topic = state_id(id_of(record)), result_ms(record), record.topic
-        self._loop, self._tasks = asyncio.get_running_loop(), Tasks()
+        self._store = store
+        self._queue = queue
+        self._id = state_id(id_of(record))
+        self._keep_ms = result_ms(record)
+        self._topic = record.topic
+        self._loop = asyncio.get_running_loop()
+        self._tasks = Tasks()
         self._progress: bytes | None = None  # the last report; any thread sets it
         self._stored: bytes | None = None
-        self._is_running = self._is_storing = self._is_renewing = False
+        self._is_running = False
+        self._is_storing = False
+        self._is_renewing = False
         self.is_cancelled = False
 
     async def begin(self, attempt: int) -> bool:
@@ -92,8 +98,10 @@ class Attempt:
 
     async def failed(self, error: str, pause_ms: int | None) -> bool:
         """The attempt has failed, and another one follows after `pause_ms`, or none. False if the job was cancelled."""
-        progress, error = self._last_progress, error[:ERROR_CHARACTERS].encode(errors="replace").decode()
-        lock_ms, self._stored = -1 if pause_ms is None else 0, self._progress
+        progress = self._last_progress
+        error = error[:ERROR_CHARACTERS].encode(errors="replace").decode()
+        lock_ms = -1 if pause_ms is None else 0
+        self._stored = self._progress
         return not await repeated(lambda: self._store.note(self._id, lock_ms, pause_ms or 0, error, progress))
 
     async def end(self, result: bytes | None) -> None:

@@ -29,7 +29,10 @@ class AwaitedJob:
     """
 
     def __init__(self, app: Sender, queue: str, place: Place, *, is_new: bool) -> None:
-        self._app, self._queue, self._place, self._is_known = app, queue, place, is_new
+        self._app = app
+        self._queue = queue
+        self._place = place
+        self._is_known = is_new
 
     async def instead(self) -> bytes | None:
         """The error to return instead of a result; None if a result can still come. Raises KafkaError."""

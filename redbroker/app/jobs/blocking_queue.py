@@ -49,7 +49,8 @@ class BlockingQueue(Generic[V]):
     """
 
     def __init__(self, queue: AsyncQueue[V], app: Sender) -> None:
-        self._queue, self._app = queue, app
+        self._queue = queue
+        self._app = app
 
     def send(self, value: V, **options: Unpack[SendOptions]) -> BlockingSentJob:
         """Send a job, and return when it is stored; see `Queue.send`."""

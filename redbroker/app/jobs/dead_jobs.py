@@ -31,14 +31,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name(__name__))
 
-READ_BYTES, READ_S = 1 << 20, 10.0
+READ_BYTES = 1 << 20
+READ_S = 10.0
 
 
 class DeadJobs:
     """Makes dead letters in the background."""
 
     def __init__(self, log: ClientLog, store: QueueStore, decoder: BatchDecoder, processor: JobProcessor) -> None:
-        self._log, self._store, self._decoder, self._processor = log, store, decoder, processor
+        self._log = log
+        self._store = store
+        self._decoder = decoder
+        self._processor = processor
         self._tasks = Tasks()
 
     def __len__(self) -> int:
@@ -62,7 +66,8 @@ class DeadJobs:
             log.warning("%s: dead letters of jobs will be stored later: %s", TopicPartition(topic.name, number), error)
 
     async def _bury_range(self, share: Share, dead: AcquiredRange) -> None:
-        (topic, number), offset = share.topic_partition, dead.first_offset
+        topic, number = share.topic_partition
+        offset = dead.first_offset
         while offset <= dead.last_offset:
             read = partial(self._read, Read(topic, number, offset, READ_BYTES, committed=True))
             if (result := await Backoff(0.01, 0.1).retry(read, within_s=READ_S)) is None:

@@ -64,7 +64,8 @@ class FunctionDeclaration:
     """
 
     def __init__(self, queue: DeclaringQueue, add: Callable[[str, Target], None]) -> None:
-        self._queue, self._add = queue, add
+        self._queue = queue
+        self._add = add
 
     @overload
     def __call__(self, function: Callable[Concatenate[Unannotated, P], Any], /) -> JobFunction[..., Any, Any]: ...
@@ -78,15 +79,32 @@ class FunctionDeclaration:
     def __call__(self, function: Callable[P, R], /) -> JobFunction[P, R, R]: ...
     @overload
     def __call__(
-        self, /, *, name: str | None = None, retry: Retry | None = None, timeout_s: Duration | None = None,
-        priority: Priority = "normal", result: bool | Duration = False, every: Duration | None = None, tz: str = "UTC",
+        self,
+        /,
+        *,
+        name: str | None = None,
+        retry: Retry | None = None,
+        timeout_s: Duration | None = None,
+        priority: Priority = "normal",
+        result: bool | Duration = False,
+        every: Duration | None = None,
+        tz: str = "UTC",
         own_process: bool = False,
-    ) -> Decorator: ...  # fmt: skip
+    ) -> Decorator: ...
     def __call__(
-        self, function: Callable[..., Any] | None = None, /, *, name: str | None = None, retry: Retry | None = None,
-        timeout_s: Duration | None = None, priority: Priority = "normal", result: bool | Duration = False,
-        every: Duration | None = None, tz: str = "UTC", own_process: bool = False,
-    ) -> Any:  # fmt: skip
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        retry: Retry | None = None,
+        timeout_s: Duration | None = None,
+        priority: Priority = "normal",
+        result: bool | Duration = False,
+        every: Duration | None = None,
+        tz: str = "UTC",
+        own_process: bool = False,
+    ) -> Any:
         """Declare a function whose calls are jobs of this queue. A first parameter `job: Job` gets the attempt.
 
         name        in its jobs. Default: that of the function, without its module

@@ -24,12 +24,16 @@ class FinishedJobs:
     """Deletes the finished jobs of one queue, `keep_ms` after they were sent."""
 
     def __init__(self, store: QueueStore, clock: Clock, membership: ShareMembership, keep_ms: int) -> None:
-        self._store, self._clock, self._membership, self._keep_ms = store, clock, membership, keep_ms
+        self._store = store
+        self._clock = clock
+        self._membership = membership
+        self._keep_ms = keep_ms
         self.busy = False
 
     async def run(self) -> None:
         """Run until cancelled. A tenth of `keep_ms` is between two checks, so that each one deletes few jobs."""
-        pause_s, delete = random.uniform(0, CHECK_S_MIN), self._store.delete_finished
+        pause_s = random.uniform(0, CHECK_S_MIN)
+        delete = self._store.delete_finished
         while True:
             await self._clock.sleep_at_least(pause_s)
             self.busy = True
@@ -38,4 +42,5 @@ class FinishedJobs:
                     await delete(topic, number, self._keep_ms, self._clock.now_ms())
                 except KafkaError as error:
                     log.info("%s:%d: finished jobs will be deleted later: %s", topic.name, number, error)
-            self.busy, pause_s = False, max(CHECK_S_MIN, self._keep_ms / 10_000)
+            self.busy = False
+            pause_s = max(CHECK_S_MIN, self._keep_ms / 10_000)

@@ -43,7 +43,9 @@ class FunctionSender(Generic[P, R]):
     """Sends jobs that call a function with the parameters P and the result R."""
 
     def __init__(self, queue: FunctionQueue, signature: Signature, options: Mapping[str, Any]) -> None:
-        self.queue, self.signature, self._options = queue, signature, options
+        self.queue = queue
+        self.signature = signature
+        self._options = options
         self._blocking = BlockingFunction[P, R](
             BlockingQueue(queue, queue.sender), signature, options
         )  # tests patch it
@@ -73,7 +75,9 @@ class BlockingFunction(Generic[P, R]):
     """A function of a queue without async. Any thread can use it."""
 
     def __init__(self, queue: BlockingQueue[Any], signature: Signature, options: Mapping[str, Any]) -> None:
-        self._queue, self._signature, self._options = queue, signature, options
+        self._queue = queue
+        self._signature = signature
+        self._options = options
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingSentJob[R]:
         """Send a job, and return when it is stored; see `JobFunction.send`."""
@@ -84,12 +88,17 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
     """A function of a queue. A direct call returns T: the result R, or a coroutine with it."""
 
     def __init__(
-        self, queue: FunctionQueue, function: Callable[..., Any], name: str, signature: Signature,
+        self,
+        queue: FunctionQueue,
+        function: Callable[..., Any],
+        name: str,
+        signature: Signature,
         options: Mapping[str, Any],
-    ) -> None:  # fmt: skip
+    ) -> None:
         functools.update_wrapper(self, function, updated=())
         super().__init__(queue, signature, options)
-        self.name, self._function = name, function
+        self.name = name
+        self._function = function
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the function here and now, without hooks, retries and time limit. Its `Job` is in its first attempt."""

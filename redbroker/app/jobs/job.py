@@ -41,7 +41,9 @@ class Job:
     __slots__ = ("attempt", "followed", "function", "record")
 
     def __init__(self, record: ConsumerRecord, attempt: int, function: str = "") -> None:
-        self.record, self.attempt, self.function = record, attempt, function
+        self.record = record
+        self.attempt = attempt
+        self.function = function
         self.followed: Followed | None = None
 
     @property

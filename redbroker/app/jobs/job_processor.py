@@ -50,7 +50,8 @@ log = logging.getLogger(logger_name(__name__))
 
 DEPLOY_MS = 3_600_000
 """For so long, a job waits for a process that knows its function and arguments. Then it fails."""
-UNKNOWN_PAUSE_MS, UNKNOWN_PAUSE_MS_MAX = 5_000, 60_000
+UNKNOWN_PAUSE_MS = 5_000
+UNKNOWN_PAUSE_MS_MAX = 60_000
 """Then it is offered again. Each returned job adds a millisecond, so that very many leave time for the others."""
 UNKNOWN_REASONS_MAX = 100
 
@@ -83,22 +84,36 @@ class JobProcessor:
     """Processes the jobs of one queue."""
 
     def __init__(
-        self, queue: QueueOptions, worker: Worker, sender: Sender, store: QueueStore, chain: Chain,
-        processes: OwnProcesses, reporter: Reporter,
-    ) -> None:  # fmt: skip
-        self._queue, self._sender, self._store, self._chain = queue, sender, store, chain
-        self._counts, self._tracebacks = chain.counts, chain.tracebacks
-        self._reporter, self._now_s, self._callees = reporter, sender.clock.now_s, dict[str, Callee]()
+        self,
+        queue: QueueOptions,
+        worker: Worker,
+        sender: Sender,
+        store: QueueStore,
+        chain: Chain,
+        processes: OwnProcesses,
+        reporter: Reporter,
+    ) -> None:
+        self._queue = queue
+        self._sender = sender
+        self._store = store
+        self._chain = chain
+        self._counts = chain.counts
+        self._tracebacks = chain.tracebacks
+        self._reporter = reporter
+        self._now_s = sender.clock.now_s
+        self._callees = dict[str, Callee]()
         for name, each in worker.targets.items():
             in_child = processes.functions.get((queue.name, name))
             handler = chain.handler(each.function, each.timeout_s, Job, each.signature, in_child)
             encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
-            can_stop, ended = (lambda _: True) if each.own_process else handler.can_stop, reporter.attempts[name]
+            can_stop = (lambda _: True) if each.own_process else handler.can_stop
+            ended = reporter.attempts[name]
             self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop, ended)
         self._by_head = {each.signature.head: each for each in self._callees.values() if each.signature}
         self._only = self._callees.get(ONLY)
         self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
-        self._returned, self._returned_ms = 0, 0
+        self._returned = 0
+        self._returned_ms = 0
         self.attempts = set[Attempt]()
         """Those at jobs with `result=` that run now."""
 
@@ -194,7 +209,9 @@ class JobProcessor:
 
     async def _failed(self, job: LockedJob, followed: Attempt | None, retry: Retry, error: Exception) -> None:
         """Release a failed job for its next attempt, or make it a dead letter."""
-        attempt, record, pause_ms = job.attempt, job.record, None
+        attempt = job.attempt
+        record = job.record
+        pause_ms = None
         if isinstance(error, TryAgain) and attempt < retry.attempts:
             pause_ms = error.delay_ms
         elif retry.again(attempt, error) and not isinstance(error, BrokenBatchError):
@@ -213,10 +230,15 @@ class JobProcessor:
         job.finish("release", pause_ms)
         self._counts.retried += 1
         log.info(
-            "%s: attempt %d of %d failed, the next one is in %g s: %s%s", job.name, attempt, retry.attempts,
-            pause_ms / 1000, cause_of(error), line_of(error),
+            "%s: attempt %d of %d failed, the next one is in %g s: %s%s",
+            job.name,
+            attempt,
+            retry.attempts,
+            pause_ms / 1000,
+            cause_of(error),
+            line_of(error),
             exc_info=None if isinstance(error, TryAgain) else self._tracebacks.new(error),
-        )  # fmt: skip
+        )
 
     async def bury(self, record: ConsumerRecord, attempts: int, error: Exception) -> None:
         """Store a job in the dead-letter topic, after its last attempt. Without one, log it.
@@ -236,9 +258,11 @@ class JobProcessor:
         else:
             log.error(
                 "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",
-                record_name(before.topic, before.partition, before.offset), cause_of(error), line_of(error),
+                record_name(before.topic, before.partition, before.offset),
+                cause_of(error),
+                line_of(error),
                 exc_info=error,
-            )  # fmt: skip
+            )
         if wants_result(record):
             await Attempt(self._store, self._queue, record).end(encode_error(error))
         self._counts.dead += 1

@@ -32,7 +32,8 @@ log = logging.getLogger(logger_name(__name__))
 
 GAP_S = 0.005
 """Time between the beginnings of two calls, so that under load each one is for many jobs."""
-RETRY_S, RETRY_S_MAX = 0.1, 2.0
+RETRY_S = 0.1
+RETRY_S_MAX = 2.0
 DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 
 Ending = Literal["accept", "release", "return"]
@@ -47,7 +48,8 @@ class Ended(NamedTuple):
     delay_ms: int = 0
 
 
-ACCEPTED, RENEWED = Ended("accept"), Ended("renew")
+ACCEPTED = Ended("accept")
+RENEWED = Ended("renew")
 
 
 class LockedJob:
@@ -59,7 +61,10 @@ class LockedJob:
     __slots__ = ("attempt", "partition", "record", "since_s", "task")
 
     def __init__(self, partition: LockedPartition, record: ConsumerRecord, attempt: int, since_s: float) -> None:
-        self.partition, self.record, self.attempt, self.since_s = partition, record, attempt, since_s
+        self.partition = partition
+        self.record = record
+        self.attempt = attempt
+        self.since_s = since_s
         self.task: asyncio.Task[None] | None = None
 
     @property
@@ -91,9 +96,13 @@ class LockedPartition:
     """
 
     def __init__(self, share: Share, member: str, limits: ShareLimits, clock: Clock, lost: Lost) -> None:
-        self.share, self.jobs = share, dict[int, LockedJob]()
+        self.share = share
+        self.jobs = dict[int, LockedJob]()
         self._name = TopicPartition(share.topic_partition[0].name, share.topic_partition[1])
-        self._member, self._limits, self._clock, self._lost = member, limits, clock, lost
+        self._member = member
+        self._limits = limits
+        self._clock = clock
+        self._lost = lost
         self._finished: dict[int, Ended] = {}  # by offset, until the end is acknowledged
         self._settled: dict[int, Ended] = {}  # those whose acknowledgements were sent since `begin_read`
         self._reads = 0
@@ -150,27 +159,31 @@ class LockedPartition:
 
     async def renew(self) -> None:
         """Begin the locks of all jobs again."""
-        began_s, renewals = self._clock.now_s(), joined(dict.fromkeys(self.jobs, RENEWED))
+        began_s = self._clock.now_s()
+        renewals = joined(dict.fromkeys(self.jobs, RENEWED))
         lost = await self.share.acknowledge(self._member, self._limits, renewals)
         parts = [
             Acknowledgement("renew", offset, offset)
-            for index in lost for offset in range(renewals[index].first_offset, renewals[index].last_offset + 1)
+            for index in lost
+            for offset in range(renewals[index].first_offset, renewals[index].last_offset + 1)
             if offset in self.jobs
-        ]  # fmt: skip
+        ]
         for index in await self.share.acknowledge(self._member, self._limits, parts) if parts else ():
             if (job := self.jobs.pop(parts[index].first_offset, None)) is not None:
                 self._lost(job.name, job.task, self._renewed_s)
         self._renewed_s = began_s
 
     async def _send(self) -> None:
-        now_s, backoff = asyncio.get_running_loop().time, Backoff(RETRY_S, RETRY_S_MAX)
+        now_s = asyncio.get_running_loop().time
+        backoff = Backoff(RETRY_S, RETRY_S_MAX)
         try:
             while self._finished:
                 if (pause_s := self._next_s - now_s()) > 0:
                     await asyncio.sleep(pause_s)
                     continue  # a job may be locked again now
                 self._next_s = now_s() + GAP_S
-                finished, reads = self._finished.copy(), self._reads
+                finished = self._finished.copy()
+                reads = self._reads
                 try:
                     await self._acknowledge(joined(finished), repeated=backoff.failures > 0)
                     backoff.failures = 0
@@ -181,8 +194,10 @@ class LockedPartition:
                     if not backoff.failures:
                         log.warning(
                             "%s: %d finished jobs are not acknowledged yet. That is repeated: %s",
-                            self._name, len(finished), error,
-                        )  # fmt: skip
+                            self._name,
+                            len(finished),
+                            error,
+                        )
                     self._next_s = now_s() + backoff.next_s()
                     continue
                 if reads == self._reads:  # otherwise, Redis has run this call before the read
@@ -204,7 +219,8 @@ class LockedPartition:
 def joined(endings: Mapping[int, Ended]) -> list[Acknowledgement]:
     """Acknowledgements in order, from ends by offset. Neighbouring jobs with the same one share an acknowledgement."""
     found: list[Acknowledgement] = []
-    first, last = -1, -1
+    first = -1
+    last = -1
     before: tuple[Kind, int] | None = None
     for offset in sorted(endings):
         ending = endings[offset][:2]
@@ -213,7 +229,9 @@ def joined(endings: Mapping[int, Ended]) -> list[Acknowledgement]:
             continue
         if before is not None:
             found.append(Acknowledgement(before[0], first, last, before[1]))
-        first, last, before = offset, offset, ending
+        first = offset
+        last = offset
+        before = ending
     if before is not None:
         found.append(Acknowledgement(before[0], first, last, before[1]))
     return found

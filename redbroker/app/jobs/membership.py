@@ -40,11 +40,20 @@ class ShareMembership:
     """One member of a share group. `changed` is called when `partitions` is another list."""
 
     def __init__(
-        self, engine: ClientEngine, store: QueueStore, group: str, topics: Sequence[str], client_id: str,
+        self,
+        engine: ClientEngine,
+        store: QueueStore,
+        group: str,
+        topics: Sequence[str],
+        client_id: str,
         changed: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._engine, self.group, self._topics, self._client_id = engine, group, tuple(topics), client_id
-        self._store, self._changed = store, changed
+    ) -> None:
+        self._engine = engine
+        self.group = group
+        self._topics = tuple(topics)
+        self._client_id = client_id
+        self._store = store
+        self._changed = changed
         self.member_id = str(uuid4())
         self.partitions: list[tuple[Topic, int]] = []
         """All partitions of the topics, as soon as the group has accepted this member."""
@@ -93,11 +102,15 @@ class ShareMembership:
                 log.info("Group %r: the request to leave failed: %s", self.group, error)
 
     async def _send_heartbeat(self) -> Wait:
-        topics, joins = self._engine.topics, self._epoch == JOIN
+        topics = self._engine.topics
+        joins = self._epoch == JOIN
         heartbeat = ShareHeartbeat(
-            self.member_id, self._epoch, topics=self._topics if joins else None, client_id=self._client_id,
+            self.member_id,
+            self._epoch,
+            topics=self._topics if joins else None,
+            client_id=self._client_id,
             client_host=socket.gethostname(),
-        )  # fmt: skip
+        )
         self._epoch, topic_ids, wait = await self._store.heartbeat(heartbeat)
         if any(topics.by_id(UUID(topic_id)) is None for topic_id in topic_ids):
             await topics.reload()  # another process has just created the topic

@@ -50,14 +50,17 @@ class ChildFunction:
     variables: Variables | None = None
 
     def __init__(self, queue: QueueOptions, name: str, target: Target, hooks: Sequence[Hook]) -> None:
-        self._queue, self._name, self._signature = queue, name, target.signature
+        self._queue = queue
+        self._name = name
+        self._signature = target.signature
         self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
         self._result_type = result_type(target.function)
 
     def __call__(self, report: Callable[[bytes], None], record: ConsumerRecord, attempt: int, changed: Any) -> bytes:
         if self.variables is not None:
             self.variables.set(changed)
-        signature, job = self._signature, Job(record, attempt, self._name)
+        signature = self._signature
+        job = Job(record, attempt, self._name)
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
         job.followed = Reporter(report) if wants_result(record) else None
         with child_sends():

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.worker import Worker
     from redbroker.jobs.store import QueueStore
 
-DELIVERIES, DELIVERIES_MIN = "share.delivery.count.limit", 10
+DELIVERIES = "share.delivery.count.limit"
+DELIVERIES_MIN = 10
 """After so many, Kafka skips a job. By default, it allows no more."""
 
 

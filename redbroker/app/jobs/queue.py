@@ -103,7 +103,10 @@ class Queue(Generic[V]):
     def __init__(
         self, sender: Sender, options: QueueOptions, concurrency: int | None, drain_s: Duration | None
     ) -> None:
-        self.app, self.sender, self._calls, self.options = sender.app, sender, sender.calls, options
+        self.app = sender.app
+        self.sender = sender
+        self._calls = sender.calls
+        self.options = options
         self._functions = Worker(
             CONCURRENCY if concurrency is None else concurrency,
             DRAIN_S if drain_s is None else in_seconds("drain_s", drain_s),
@@ -122,9 +125,15 @@ class Queue(Generic[V]):
 
     @checks_values
     def worker(
-        self, function: Callable[..., Any] | None = None, /, *, concurrency: int = CONCURRENCY,
-        timeout_s: Duration | None = None, drain_s: Duration = DRAIN_S, own_process: bool = False,
-    ) -> Any:  # fmt: skip
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        concurrency: int = CONCURRENCY,
+        timeout_s: Duration | None = None,
+        drain_s: Duration = DRAIN_S,
+        own_process: bool = False,
+    ) -> Any:
         """Register a function for jobs. It is called with the value, and with a `Job` if it has such a parameter.
 
         If it returns, the job is finished. If it raises, the job is tried again as `retry` of the queue says.
@@ -199,10 +208,19 @@ class Queue(Generic[V]):
 
     @sends
     async def send(
-        self, value: V, *, key: str | bytes | None = None, headers: Any = (), delay: Duration | None = None,
-        at: datetime | None = None, unique: str | None = None, priority: Priority = "normal",
-        result: bool | Duration = False, every: Duration | None = None, tz: str = "UTC",
-    ) -> SentJob:  # fmt: skip
+        self,
+        value: V,
+        *,
+        key: str | bytes | None = None,
+        headers: Any = (),
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        unique: str | None = None,
+        priority: Priority = "normal",
+        result: bool | Duration = False,
+        every: Duration | None = None,
+        tz: str = "UTC",
+    ) -> SentJob:
         """Send a job, and return when it is stored. Raises `DeliveryError` if that fails.
 
         key, headers  of the job's record. Its function gets them, too
@@ -238,12 +256,14 @@ class Queue(Generic[V]):
             )
             return SentJob(unique)
         due_ms, delay_ms = self._when(delay, at)
-        is_later, results = due_ms > 0 or delay_ms > 0, self.sender.results
+        is_later = due_ms > 0 or delay_ms > 0
+        results = self.sender.results
         if not (is_later or unique or result or results):
             sent = await self._store(topic, value, key, headers)
             return SentJob(record_name(sent.topic, sent.partition, sent.offset))
         id = new_id() if results is None else results.new_job()
-        added, origin = [(ID, id)], None
+        added = [(ID, id)]
+        origin = None
         if result:
             keep_ms = result_keep_ms(result)
             added.append((RESULT, "" if keep_ms == TTL_MS else str(keep_ms)))
@@ -278,9 +298,16 @@ class Queue(Generic[V]):
         )
 
     def every(
-        self, every: Duration, value: V, *, unique: str, tz: str = "UTC", key: str | bytes | None = None,
-        headers: Any = (), priority: Priority = "normal",
-    ) -> None:  # fmt: skip
+        self,
+        every: Duration,
+        value: V,
+        *,
+        unique: str,
+        tz: str = "UTC",
+        key: str | bytes | None = None,
+        headers: Any = (),
+        priority: Priority = "normal",
+    ) -> None:
         """Declare a job that is sent again and again. The app stores this schedule when it starts.
 
         every    as for cron, "0 3 * * *" for each day at 3:00, or an interval, such as "15m"
@@ -305,10 +332,15 @@ class Queue(Generic[V]):
         self.sender.to_bytes(self.options.level(priority), None, value)  # raises if it has another type
         self.schedules.append(
             {
-                "value": value, "key": key, "headers": headers, "priority": priority, "every": every, "tz": tz,
+                "value": value,
+                "key": key,
+                "headers": headers,
+                "priority": priority,
+                "every": every,
+                "tz": tz,
                 "unique": unique,
             }
-        )  # fmt: skip
+        )
 
     @sends
     async def cancel(self, unique: str) -> bool:
@@ -329,7 +361,8 @@ class Queue(Generic[V]):
 
     async def create(self) -> None:
         """Create the share group, and store `keep` for `redbroker worker`. That of a process with workers wins."""
-        store, keep = self._waiting.store, str(self.options.keep_ms)
+        store = self._waiting.store
+        keep = str(self.options.keep_ms)
         stored = (await store.configs()).get(KEEP)
         if store.is_plain:
             await prepare_plain(store, self.options, self.workers, has_schedules=bool(self.schedules))
@@ -353,8 +386,11 @@ class Queue(Generic[V]):
             if name in self.sender.engine.topics.all():
                 log.warning(
                     "Queue %s: its jobs in the topic %s do not run, because the queue has no priorities. Fix:"
-                    " app.queue(%r, priorities=True). Delete the topic only if empty.", self.name, name, self.name,
-                )  # fmt: skip
+                    " app.queue(%r, priorities=True). Delete the topic only if empty.",
+                    self.name,
+                    name,
+                    self.name,
+                )
         for schedule in self.schedules:
             await self.send(**schedule)
         if (store := self._waiting.store).is_plain:
@@ -366,7 +402,8 @@ class Queue(Generic[V]):
 
     async def keep_schedules(self) -> None:
         """Store the schedules again when Redis has lost its data, or the topic was deleted. Runs until cancelled."""
-        topics, changed = self.sender.engine.topics, asyncio.Event()
+        topics = self.sender.engine.topics
+        changed = asyncio.Event()
         unwatch = topics.watch(changed.set)
         try:
             stored = self._topic_ids()
@@ -390,7 +427,8 @@ class Queue(Generic[V]):
 
     async def _warn_of_old_schedules(self) -> None:
         """A schedule stays if its function loses `every`, or is gone: during a deploy, another version may need it."""
-        functions, declared = self._functions.targets, {each["unique"] for each in self.schedules}
+        functions = self._functions.targets
+        declared = {each["unique"] for each in self.schedules}
         for topic in filter(None, map(self.sender.engine.topics.get, self.options.topics)) if functions else ():
             with contextlib.suppress(KafkaError):
                 for name, function in sorted((await self._waiting.store.scheduled(topic)).items()):
@@ -398,8 +436,13 @@ class Queue(Generic[V]):
                         problem = "has no every=" if name in functions else "is not in this process"
                         log.warning(
                             "Queue %s: the function %s %s, but its earlier schedule continues. Fix: redbroker queue"
-                            " cancel %s %s", self.name, function or name, problem, self.name, shlex.quote(name),
-                        )  # fmt: skip
+                            " cancel %s %s",
+                            self.name,
+                            function or name,
+                            problem,
+                            self.name,
+                            shlex.quote(name),
+                        )
 
     def _topic_ids(self) -> list[UUID | None]:
         found = map(self.sender.engine.topics.get, self.options.topics)

@@ -29,9 +29,12 @@ class BatchDecoder:
 
     def records(self, topic: str, number: int, delivery: Delivery) -> Iterator[tuple[ConsumerRecord, AcquiredRange]]:
         """The locked records with their ranges. Those of a batch that cannot be decoded have a `BrokenBatchError`."""
-        partition, ranges, at = TopicPartition(topic, number), delivery.ranges, 0
+        partition = TopicPartition(topic, number)
+        ranges = delivery.ranges
+        at = 0
         for stored in delivery.batches:
-            base, end = stored.base_offset, stored.next_offset
+            base = stored.base_offset
+            end = stored.next_offset
             while at < len(ranges) and ranges[at].last_offset < base:
                 at += 1
             records = self._decode(partition, stored)
@@ -39,7 +42,8 @@ class BatchDecoder:
             while here < len(ranges) and ranges[here].first_offset < end:
                 each = ranges[here]
                 here += 1
-                first, last = max(each.first_offset, base), min(each.last_offset, end - 1)
+                first = max(each.first_offset, base)
+                last = min(each.last_offset, end - 1)
                 if isinstance(records, BrokenBatchError):
                     locked = [
                         ConsumerRecord(*partition, offset, -1, None, records) for offset in range(first, last + 1)

@@ -28,9 +28,12 @@ log = logging.getLogger(__name__)
 
 BOUNDS_S = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
 """Of the histogram of durations."""
-EVERY_S, AGAIN_S = 2.0, 60.0
+EVERY_S = 2.0
+AGAIN_S = 60.0
 """How often changes are stored, and how often jobs that still run are stored again."""
-RUNNING_MAX, ERRORS_MAX, ERROR_CHARACTERS = 200, 1_000, 300
+RUNNING_MAX = 200
+ERRORS_MAX = 1_000
+ERROR_CHARACTERS = 300
 
 
 class Attempts:
@@ -39,7 +42,10 @@ class Attempts:
     __slots__ = ("durations", "failed", "longest_s", "total_s")
 
     def __init__(self) -> None:
-        self.durations, self.failed, self.total_s, self.longest_s = [0] * (len(BOUNDS_S) + 1), 0, 0.0, 0.0
+        self.durations = [0] * (len(BOUNDS_S) + 1)
+        self.failed = 0
+        self.total_s = 0.0
+        self.longest_s = 0.0
 
     def add(self, seconds: float, *, failed: bool = False) -> None:
         """Count one."""
@@ -59,18 +65,30 @@ class Reporter:
     """Reports on one queue. `running` are the jobs that run, and `is_busy` says whether the process has locked any."""
 
     def __init__(
-        self, store: QueueStore, clock: Clock, queue: str, member: str, functions: Iterable[str],
-        running: Collection[LockedJob], is_busy: Callable[[], bool],
-    ) -> None:  # fmt: skip
-        self._store, self._clock, self._queue, self._member = store, clock, queue, member
-        self._running, self._is_busy = running, is_busy
+        self,
+        store: QueueStore,
+        clock: Clock,
+        queue: str,
+        member: str,
+        functions: Iterable[str],
+        running: Collection[LockedJob],
+        is_busy: Callable[[], bool],
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._queue = queue
+        self._member = member
+        self._running = running
+        self._is_busy = is_busy
         self.attempts = {name: Attempts() for name in functions}
         self.locked = asyncio.Event()
         """Set it when jobs were locked."""
         self._counted = {name: each.totals for name, each in self.attempts.items()}
-        self._periods, self._has_counts = dict[tuple[str, int], Period](), False
+        self._periods = dict[tuple[str, int], Period]()
+        self._has_counts = False
         self._errors = dict[str, bytes]()
-        self._reported, self._reported_s = set[tuple[str, float]](), 0.0
+        self._reported = set[tuple[str, float]]()
+        self._reported_s = 0.0
         self._since_ms = clock.now_ms()
 
     def health(self) -> list[dict[str, Any]]:
@@ -119,7 +137,8 @@ class Reporter:
             jobs = {key: round((now_s - since_s) * 1000) for key, since_s in report}
             text = orjson.dumps({"process": f"{socket.gethostname()}:{os.getpid()}", "jobs": jobs}) if report else b""
             await self._store.report("running", {self._member: text})
-            self._reported, self._reported_s = report, now_s
+            self._reported = report
+            self._reported_s = now_s
 
     async def _store_functions(self) -> None:
         now_ms = self._clock.now_ms()
@@ -128,10 +147,14 @@ class Reporter:
             if (totals := each.totals) != (before := self._counted[name]):
                 period = self._periods.get((name, start_ms)) or Period(name, start_ms, self._since_ms)
                 self._periods[name, start_ms] = period._replace(
-                    succeeded=period.succeeded + totals[0] - before[0], failed=period.failed + totals[1] - before[1],
-                    total_s=period.total_s + totals[2] - before[2], longest_s=max(period.longest_s, each.longest_s),
-                )  # fmt: skip
-                self._counted[name], each.longest_s, self._has_counts = totals, 0.0, True
+                    succeeded=period.succeeded + totals[0] - before[0],
+                    failed=period.failed + totals[1] - before[1],
+                    total_s=period.total_s + totals[2] - before[2],
+                    longest_s=max(period.longest_s, each.longest_s),
+                )
+                self._counted[name] = totals
+                each.longest_s = 0.0
+                self._has_counts = True
         self._periods = {key: each for key, each in self._periods.items() if each.start_ms >= start_ms - HOUR_MS}
         if self._has_counts:
             text = orjson.dumps([*map(tuple, self._periods.values())])

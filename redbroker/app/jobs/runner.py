@@ -72,12 +72,22 @@ class QueueRunner(Runner):
     """Runs a worker until it is cancelled or fails."""
 
     def __init__(
-        self, queue: QueueOptions, worker: Worker, instance: Running, sender: Sender, hooks: Sequence[Hook],
+        self,
+        queue: QueueOptions,
+        worker: Worker,
+        instance: Running,
+        sender: Sender,
+        hooks: Sequence[Hook],
         processes: OwnProcesses,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
-        engine, clock, config = instance.connection.engine, sender.clock, sender.config
-        self.queue, self._worker, self._engine, self._clock = queue, worker, engine, clock
+        engine = instance.connection.engine
+        clock = sender.clock
+        config = sender.config
+        self.queue = queue
+        self._worker = worker
+        self._engine = engine
+        self._clock = clock
         self._store = store = store_of(sender, queue.name)
         if wrong := worker.check_annotation(queue.value_type):
             log.error("Queue %r: %s", queue.name, wrong)
@@ -89,9 +99,14 @@ class QueueRunner(Runner):
         self._waiting: deque[LockedJob] = deque()
         self._running: set[LockedJob] = set()
         self.reporter = Reporter(
-            store, clock, queue.name, self.membership.member_id, worker.targets, self._running,
+            store,
+            clock,
+            queue.name,
+            self.membership.member_id,
+            worker.targets,
+            self._running,
             lambda: bool(self._running or self._waiting),
-        )  # fmt: skip
+        )
         self.processor = JobProcessor(queue, worker, sender, store, self._chain, processes, self.reporter)
         self._limits = queue.limits(*worker.attempts)
         self._rules = ShareRules(self._limits, committed=True)
@@ -103,7 +118,9 @@ class QueueRunner(Runner):
         ]
         self._finished_jobs = FinishedJobs(store, clock, self.membership, queue.keep_ms)
         self._levels: list[list[tuple[Topic, int]]] = [[] for _ in queue.levels]  # the partitions of each priority
-        self._turns, self._reads = Turns(len(queue.levels)), Counter[int]()  # reads of each priority
+        # reads of each priority
+        self._turns = Turns(len(queue.levels))
+        self._reads = Counter[int]()
         self._partitions: dict[tuple[bytes, int], LockedPartition] = {}
         self._suspect: LockedJob | None = None
         """A job in its last attempt whose process has died before. It may kill this one, too: so until it is finished,
@@ -115,8 +132,11 @@ class QueueRunner(Runner):
         self._ended = 0  # jobs whose task has ended
         self._ahead = 0  # how many jobs may wait
         self._read_at = worker.concurrency - 1  # read again with so many locked jobs
-        self._room, self._locked = asyncio.Event(), asyncio.Event()
-        self._wakeup, self._locking, self._is_paused = Wakeup(), asyncio.Lock(), False
+        self._room = asyncio.Event()
+        self._locked = asyncio.Event()
+        self._wakeup = Wakeup()
+        self._locking = asyncio.Lock()
+        self._is_paused = False
         self._returning: asyncio.TimerHandle | None = None
         self._warned = False
         self.first_job: asyncio.Event | None = None  # in a test, it begins only then: most use few of the queues
@@ -127,7 +147,8 @@ class QueueRunner(Runner):
 
     def health(self) -> dict[str, Any]:
         """The state for `RedBroker.health`. `waiting`: jobs that can start, as far as this process knows."""
-        counts, waiting_ms = self._chain.counts, self._reader.oldest_ms
+        counts = self._chain.counts
+        waiting_ms = self._reader.oldest_ms
         if self._waiting:
             waiting_ms = self._waiting[0].record.timestamp_ms
         running_s = min((each.since_s for each in self._running), default=self._now_s())
@@ -169,7 +190,8 @@ class QueueRunner(Runner):
         """When the next job of the queue can be locked. It may be in the past; None if there is none."""
         if self.first_job is not None and not self.membership.joined:
             return 0 if self.first_job.is_set() else None
-        found, names = list[int](), {topic.name for topic, _ in self.membership.partitions}
+        found = list[int]()
+        names = {topic.name for topic, _ in self.membership.partitions}
         if names != set(self.queue.topics):
             return 0
         if (engine := on_redis(self._engine)).shares.is_paused(self.queue.name):
@@ -208,15 +230,20 @@ class QueueRunner(Runner):
 
     async def _read(self) -> None:
         """Lock jobs whenever there is room for some."""
-        counted, counted_s, lately, lately_s = 0, self._now_s(), 0.0, self._now_s()
+        counted = 0
+        counted_s = self._now_s()
+        lately = 0.0
+        lately_s = self._now_s()
         while not self.is_stopping:
             now_s = self._now_s()
             if now_s > counted_s and not self._store.is_plain:  # for Kafka, a job that is returned has had an attempt
                 ended = self._ended - counted
                 # The newest rate alone is not enough: one job that ends just after a read makes it very high.
-                lately, lately_s = ended + lately * math.exp((lately_s - now_s) / SOON_S), now_s
+                lately = ended + lately * math.exp((lately_s - now_s) / SOON_S)
+                lately_s = now_s
                 self._ahead = int(min(AHEAD_MAX, lately, ended / (now_s - counted_s) * SOON_S))
-                counted, counted_s = self._ended, now_s
+                counted = self._ended
+                counted_s = now_s
             self._read_at = self._worker.concurrency + self._ahead - max(1, self._ahead // 2)
             held = len(self._running) + len(self._waiting)
             if held > self._read_at or (self._suspect is not None and self._suspect.is_locked):
@@ -244,7 +271,8 @@ class QueueRunner(Runner):
 
     async def _lock(self, most: int) -> bool:
         """Lock up to `most` jobs, and start them. Returns whether there can be more."""
-        found, errors = 0, list[KafkaError]()
+        found = 0
+        errors = list[KafkaError]()
         for each in self._partitions.values():
             each.begin_read()
         unknown = self.processor.unknown_jobs  # they must neither use up the room for jobs in flight, nor all reads
@@ -278,7 +306,8 @@ class QueueRunner(Runner):
 
     def _take(self, topic: Topic, number: int, delivery: Delivery) -> int:
         """Queue jobs that this process has locked, and return their number."""
-        partition, now_s = self._partition(topic, number), self._now_s()
+        partition = self._partition(topic, number)
+        now_s = self._now_s()
         for record, each in self._decoder.records(topic.name, number, delivery):
             job = partition.lock(record, each.attempts, now_s, expired=each.expired)
             if job is None:
@@ -318,8 +347,10 @@ class QueueRunner(Runner):
 
     def _start(self) -> None:
         """Start jobs that wait, as many as may run at once."""
-        waiting, running = self._waiting, self._running
-        create_task, now_s = self._loop.create_task, self._now_s()
+        waiting = self._waiting
+        running = self._running
+        create_task = self._loop.create_task
+        now_s = self._now_s()
         while waiting and len(running) < self._worker.concurrency:
             job = waiting.popleft()
             if job.is_locked:
@@ -352,7 +383,8 @@ class QueueRunner(Runner):
 
     async def _was_cancelled(self, job: LockedJob) -> bool:
         """Whether `Queue.cancel` has cancelled a job that can start now. From now on, it cannot."""
-        record, partition = job.record, job.partition.share.topic_partition
+        record = job.record
+        partition = job.partition.share.topic_partition
         if not is_unique(record):
             return False
         id, unique = (each[:UNIQUE_KEY_BYTES_MAX] for each in (id_of(record), unique_of(record)))
@@ -382,7 +414,8 @@ class QueueRunner(Runner):
 
     async def _renew_regularly(self) -> None:
         """Renew the locks of running and waiting jobs."""
-        lock_s, failed = self.queue.lock_ms / 1000, False
+        lock_s = self.queue.lock_ms / 1000
+        failed = False
         while True:
             await self._locked.wait()
             await self._clock.sleep(lock_s / (20 if failed else 3))
@@ -403,15 +436,19 @@ class QueueRunner(Runner):
             self._cancel(task)
         if not self._warned:
             self._warned = True
-            lock_s, silent_s = self.queue.lock_ms / 1000, self._clock.now_s() - renewed_s
+            lock_s = self.queue.lock_ms / 1000
+            silent_s = self._clock.now_s() - renewed_s
             reason = "a person has moved the group, or Redis has lost the lock in a failover"
             if silent_s > lock_s:
                 fix = "run blocking code in a function that is not async, or set a longer lock"
                 reason = self._engine.groups.pauses.reason(silent_s, fix)
             log.warning(
                 "Queue %s: the lock of job %s (%g s) has ended before the job, so it may run twice. Reason: %s.",
-                self.queue.name, name, lock_s, reason,
-            )  # fmt: skip
+                self.queue.name,
+                name,
+                lock_s,
+                reason,
+            )
 
     def _cancel(self, task: asyncio.Task[None]) -> None:
         self._cancelled.keep(task).cancel()
@@ -453,14 +490,18 @@ class QueueRunner(Runner):
             if late:
                 log.warning(
                     "Queue %s: %d jobs still ran after drain_s (%g s). They are returned, and run again.",
-                    self.queue.name, len(late), self._worker.drain_s,
-                )  # fmt: skip
+                    self.queue.name,
+                    len(late),
+                    self._worker.drain_s,
+                )
                 _, stuck = await asyncio.wait(late, timeout=LAST_CALLS_S)
                 if stuck:
                     log.warning(
                         "Queue %s: %d jobs still run, because the function ignores that it is cancelled. They run again"
-                        " when their locks end. Fix: raise CancelledError again.", self.queue.name, len(stuck),
-                    )  # fmt: skip
+                        " when their locks end. Fix: raise CancelledError again.",
+                        self.queue.name,
+                        len(stuck),
+                    )
         with contextlib.suppress(TimeoutError):
             async with timeout(LAST_CALLS_S):
                 for each in self._partitions.values():

@@ -34,7 +34,9 @@ class Scheduler:
     """Sends the scheduled jobs of one topic. `topic` returns None until the worker has joined."""
 
     def __init__(self, store: QueueStore, clock: Clock, topic: Callable[[], Topic | None]) -> None:
-        self._store, self._clock, self._topic = store, clock, topic
+        self._store = store
+        self._clock = clock
+        self._topic = topic
         self._changed = asyncio.Event()
 
     def repartitioned(self) -> None:

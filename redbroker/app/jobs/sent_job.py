@@ -87,11 +87,22 @@ class SentJob(Generic[R]):
     __slots__ = ("_app", "_awaited", "_call", "_function", "_queue", "id", "is_new")
 
     def __init__(
-        self, id: str, app: Sender | None = None, queue: str = "", function: str = "", *, is_new: bool = True,
+        self,
+        id: str,
+        app: Sender | None = None,
+        queue: str = "",
+        function: str = "",
+        *,
+        is_new: bool = True,
         awaited: AwaitedJob | None = None,
-    ) -> None:  # fmt: skip
-        self.id, self.is_new, self._call = id, is_new, ""
-        self._app, self._queue, self._function, self._awaited = app, queue, function, awaited
+    ) -> None:
+        self.id = id
+        self.is_new = is_new
+        self._call = ""
+        self._app = app
+        self._queue = queue
+        self._function = function
+        self._awaited = awaited
 
     async def result(self, timeout_s: Duration = 30.0) -> R:
         """What the job's function returned. Raises JobError if the job failed for the last time, or TimeoutError.
@@ -161,7 +172,8 @@ class SentJob(Generic[R]):
             return None
         origin = Origin.of(job)
         self._call = origin.call
-        self._queue, self._function = self._queue or job.queue, self._function or origin.function
+        self._queue = self._queue or job.queue
+        self._function = self._function or origin.function
         if job.cancel and job.value is None and not job.is_running:  # its process has stopped, and no other begins it
             job = job._replace(value=no_result(self.id, self._queue, "cancelled"))
         if job.sent:
@@ -234,8 +246,10 @@ class BlockingSentJob(Generic[R]):
     """A job that is stored, for code without async; see `SentJob`."""
 
     def __init__(self, app: Sender, job: SentJob[R]) -> None:
-        self._app, self._job = app, job
-        self.id, self.is_new = job.id, job.is_new
+        self._app = app
+        self._job = job
+        self.id = job.id
+        self.is_new = job.is_new
 
     def result(self, timeout_s: Duration = 30.0) -> R:
         """What the job's function returned, as `SentJob.result`."""

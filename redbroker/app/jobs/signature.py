@@ -37,14 +37,16 @@ class Signature:
     """The parameters of the function with this `name`. Raises TypeError if one of them cannot be part of a job."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
-        self._function, self._name = function, name
+        self._function = function
+        self._name = name
         self.head = f'{{"function":"{name}"'.encode()
         """The value of its jobs up to the first comma, as `encode` writes it."""
         self._parameters = list(signature_of(function).parameters.values())
         self._job = next((each.name for each in self._parameters if is_job(each.annotation)), None)
         self._sent = inspect.Signature([each for each in self._parameters if each.name != self._job])
         kinds = {each.kind: each.name for each in self._parameters}
-        self._more_args, self._more_kwargs = kinds.get(Parameter.VAR_POSITIONAL), kinds.get(Parameter.VAR_KEYWORD)
+        self._more_args = kinds.get(Parameter.VAR_POSITIONAL)
+        self._more_kwargs = kinds.get(Parameter.VAR_KEYWORD)
         self._positions = [each.name for each in self._sent.parameters.values() if each.kind < Parameter.VAR_POSITIONAL]
         self._needs_positions = Parameter.POSITIONAL_ONLY in kinds or self._more_args is not None
         self._by_position = [each for each in self._parameters if each.kind < Parameter.VAR_POSITIONAL]
@@ -82,7 +84,9 @@ class Signature:
         arguments = dict(zip(self._positions, args, strict=False), **kwargs)
         if len(arguments) != len(args) + len(kwargs) or self._more_kwargs or self._needs_positions:
             arguments = self.named(args, kwargs)
-        call, adapter, first = {"function": self._name, "arguments": arguments}, self._adapter, None
+        call = {"function": self._name, "arguments": arguments}
+        adapter = self._adapter
+        first = None
         for by_alias, round_trip in (True, False), (True, True), (False, True):
             try:
                 value = adapter.serializer.to_json(call, by_alias=by_alias, warnings=False, round_trip=round_trip)
@@ -126,7 +130,9 @@ class Signature:
     @functools.cached_property
     def _adapter(self) -> TypeAdapter[Any]:
         def schema(_: Any, handler: Any) -> core_schema.CoreSchema:
-            fields, more, now = {}, None, signature_of(self._function).parameters
+            fields = {}
+            more = None
+            now = signature_of(self._function).parameters
             for each in self._sent.parameters.values():
                 kind = now[each.name].annotation
                 kind = Any if kind is Parameter.empty or isinstance(kind, str) else kind

@@ -41,7 +41,8 @@ class WaitingJobs:
     """The waiting jobs and the schedules of one queue."""
 
     def __init__(self, app: Sender, options: QueueOptions) -> None:
-        self._app, self._options = app, options
+        self._app = app
+        self._options = options
         self._store_s = store_s(app)
 
     async def add(
@@ -74,11 +75,18 @@ class WaitingJobs:
     async def register(self, id: str, origin: Origin, place: Place | None) -> None:
         """Store what `app.job(id)` needs. The job is stored already, so an error is only logged."""
         where = place or (None, 0, id, -1, "")
-        delay_ms, queue = max(0, origin.due_ms - self._app.clock.now_ms()), self._options.name
+        delay_ms = max(0, origin.due_ms - self._app.clock.now_ms())
+        queue = self._options.name
         note = partial(
-            self.store.register, *where, function=origin.function, keep_ms=origin.keep_ms, due_ms=origin.due_ms,
-            delay_ms=delay_ms, durable=self._app.config.acks == -1, data=origin.call.encode(),
-        )  # fmt: skip
+            self.store.register,
+            *where,
+            function=origin.function,
+            keep_ms=origin.keep_ms,
+            due_ms=origin.due_ms,
+            delay_ms=delay_ms,
+            durable=self._app.config.acks == -1,
+            data=origin.call.encode(),
+        )
         try:
             await repeated(note, self._store_s)
         except KafkaError as error:
@@ -86,7 +94,8 @@ class WaitingJobs:
 
     async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
         """Store a schedule. It replaces one with the same name, of any priority."""
-        text, batch = text_of(every, tz), batch_of(record, 0)
+        text = text_of(every, tz)
+        batch = batch_of(record, 0)
 
         async def store() -> bool:
             return await self.store.schedule(await self._app.existing_topic(record.topic), unique, text, batch)

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.signature import Signature
 
 
-CONCURRENCY, CONCURRENCY_MAX = 16, 10_000
+CONCURRENCY = 16
+CONCURRENCY_MAX = 10_000
 DRAIN_S = 10.0
 ONLY = ""
 """The name of the function of `@queue.worker`."""

@@ -20,7 +20,9 @@ from redbroker.app.calls.threads import Threads
 from redbroker.base.timeouts import timeout
 
 Rows = list[Any]
-STATEMENT_S, CLOSE_S, HANGING_MAX = 30.0, 1.0, 8
+STATEMENT_S = 30.0
+CLOSE_S = 1.0
+HANGING_MAX = 8
 DIALECTS = {
     "postgresql": ("CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)", "= ANY(?)"),
     "sqlite": ("CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)", "IN (SELECT value FROM json_each(?))"),
@@ -38,7 +40,8 @@ class Database:
     """`source` is an engine of SQLAlchemy, or the alias of one of Django's databases."""
 
     def __init__(self, source: Any) -> None:
-        self.source, self.is_django = source, isinstance(source, str)
+        self.source = source
+        self.is_django = isinstance(source, str)
         if self.is_django and "://" in source:
             raise TypeError("A URL is no database. Fix: pass sqlalchemy.create_engine(url).")
         if self.is_django:
@@ -87,7 +90,9 @@ class Statements:
     """Runs one statement at a time. None leaves a lock or other state, so a frozen process delays no other one."""
 
     def __init__(self, database: Database) -> None:
-        self._alias, self._threads, self._lock = database.source, Threads(), asyncio.Lock()
+        self._alias = database.source
+        self._threads = Threads()
+        self._lock = asyncio.Lock()
         self._engine: Any = None
         if not database.is_django:
             self._engine = database.source.execution_options(isolation_level="AUTOCOMMIT")
@@ -145,7 +150,8 @@ def _place(url: Any) -> str:
 
 def _before_commit(db: Any, *call: Any) -> Any:
     """The coroutine of `db.run_sync`. If it is not awaited, the commit fails: it would store rows without events."""
-    events, is_session = import_module("sqlalchemy.event"), hasattr(db, "sync_session")
+    events = import_module("sqlalchemy.event")
+    is_session = hasattr(db, "sync_session")
     commit = (db.sync_session, "before_commit") if is_session else (db.sync_connection, "commit")
 
     def refuse(plain: Any) -> None:
@@ -183,5 +189,6 @@ def _translated(sql: str, dialect: str, style: str) -> str:
     if dialect not in DIALECTS:
         raise ValueError(f"The outbox and the inbox do not support {dialect}. Fix: use PostgreSQL or SQLite.")
     now, among = DIALECTS[dialect]
-    mark, numbers = {"qmark": "?", "numeric_dollar": "${}"}.get(style, "%s"), itertools.count(1)
+    mark = {"qmark": "?", "numeric_dollar": "${}"}.get(style, "%s")
+    numbers = itertools.count(1)
     return re.sub(r"\?", lambda _: mark.format(next(numbers)), sql.replace("NOW_MS", now).replace("IN ?", among))

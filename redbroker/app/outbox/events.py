@@ -56,24 +56,38 @@ def of_record(topic: TypedTopic[Any, Any], value: Any, *, key: Any = None, heade
 
 
 def of_job(
-    queue: Queue[Any], value: Any, *, key: str | bytes | None = None, headers: Any = (), delay: Duration | None = None,
-    at: datetime | None = None, unique: str | None = None, priority: Priority = "normal",
-    result: bool | Duration = False, **others: Any,
-) -> Event:  # fmt: skip
+    queue: Queue[Any],
+    value: Any,
+    *,
+    key: str | bytes | None = None,
+    headers: Any = (),
+    delay: Duration | None = None,
+    at: datetime | None = None,
+    unique: str | None = None,
+    priority: Priority = "normal",
+    result: bool | Duration = False,
+    **others: Any,
+) -> Event:
     """The arguments are those of `Queue.send`."""
     if others:
         raise TypeError(f"A job in the outbox cannot have {min(others)}=. Fix: remove it.")
-    id, topic, (due_ms, delay_ms) = new_id(), queue.options.level(priority), queue._when(delay, at)
-    headers, keep_ms = [*own_headers(headers or ()), (ID, id)], result_keep_ms(result) if result else 0
+    id = new_id()
+    topic = queue.options.level(priority)
+    due_ms, delay_ms = queue._when(delay, at)
+    headers = [*own_headers(headers or ()), (ID, id)]
+    keep_ms = result_keep_ms(result) if result else 0
     if result:
         headers.append((RESULT, str(keep_ms)))
     if unique is not None:
         check_unique(unique)
         headers.append((UNIQUE, unique))
     job = {
-        "queue": queue.name, "function": queue._function_of(value), "unique": unique or "", "keep_ms": keep_ms,
+        "queue": queue.name,
+        "function": queue._function_of(value),
+        "unique": unique or "",
+        "keep_ms": keep_ms,
         "due_ms": due_ms or (delay_ms and queue.sender.clock.now_ms() + delay_ms),
-    }  # fmt: skip
+    }
     return _event(id, topic, key, queue.sender.to_bytes(topic, None, value)[1], headers, job=job)
 
 
@@ -88,7 +102,8 @@ def _event(id: str, topic: str, key: Any, value: bytes | None, headers: Any, **d
 
 async def send(declared: Declarations, event: Event) -> None:
     """Return when the event is stored in its topic."""
-    details, topic = json.loads(event.details), declared.topics.get(event.topic)
+    details = json.loads(event.details)
+    topic = declared.topics.get(event.topic)
     schemas = details.get("schemas", {})
     if topic is None or schemas.keys() - {each.part for each in topic.schemas}:
         raise LookupError(f"The process that sends does not declare {event.topic}, or its schema. Fix: import it there")
@@ -97,11 +112,13 @@ async def send(declared: Declarations, event: Event) -> None:
     for each in topic.schemas:
         if each.part in parts and each.part in schemas:
             parts[each.part] = await each.head_for(schemas[each.part], REGISTRY_S) + parts[each.part]
-    sender, record = declared.sender, (event.topic, parts.get("value"), parts.get("key"), headers)
+    sender = declared.sender
+    record = (event.topic, parts.get("value"), parts.get("key"), headers)
     if (job := details.get("job")) is None:
         await sender.store(*record)
         return
-    queue, id = declared.queues[job["queue"]], event.event_id
+    queue = declared.queues[job["queue"]]
+    id = event.event_id
     origin = Origin(job["function"], job["keep_ms"], job["due_ms"]) if job["keep_ms"] else None
     if (origin or job["due_ms"] or job["unique"]) and queue._waiting.store.is_plain:
         raise refusal(queue.name, "delay=, at=, unique= or result=")

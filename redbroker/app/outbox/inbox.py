@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-ROWS_MAX, EXPIRE_S = 5_000, 60.0
+ROWS_MAX = 5_000
+EXPIRE_S = 60.0
 INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING RETURNING id"
 EXPIRE = f"""DELETE FROM redbroker_inbox WHERE expires_ms < NOW_MS AND id IN (
     SELECT id FROM redbroker_inbox WHERE expires_ms < NOW_MS ORDER BY expires_ms LIMIT {ROWS_MAX}
@@ -35,7 +36,8 @@ class Inbox:
 
     def __init__(self, declared: Declarations, database: Any, keep: Duration) -> None:
         declared.check_not_running("an inbox", "declare it")
-        self._database, self._keep_ms = Database(database), in_ms("keep", keep, least_ms=1_000, most_ms=LONGEST_MS)
+        self._database = Database(database)
+        self._keep_ms = in_ms("keep", keep, least_ms=1_000, most_ms=LONGEST_MS)
         self._declared = declared
         declared.inboxes.append(self._expire)
 
@@ -88,10 +90,15 @@ def _identity(of: Context | BatchRecord | Job, declared: Declarations) -> bytes:
     Both are in headers, which a handler may copy to other events. So topic, key and value count, too.
     """
     if isinstance(of, Job):
-        group, origin, topic, record = "", origin_of(of.record), of.record.topic, of.record
+        group = ""
+        origin = origin_of(of.record)
+        topic = of.record.topic
+        record = of.record
     elif isinstance(of, Context | BatchRecord):
-        group, origin = of.group if isinstance(of, Context) else of._group, of.origin
-        topic, record = of._topic, of._stored
+        group = of.group if isinstance(of, Context) else of._group
+        origin = of.origin
+        topic = of._topic
+        record = of._stored
     else:
         raise TypeError(f"A {type(of).__name__} is no event. Fix: pass the Context, the Job, or one of ctx.records.")
     if origin.offset < 0:  # a direct call of a job function

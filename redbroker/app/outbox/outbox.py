@@ -34,8 +34,11 @@ class Outbox:
             raise ValueError("The app has an outbox already. Fix: declare it once, and import it.")
         if (acks := declared.config.acks) in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
-        poll_ms, lock_ms = in_ms("poll", poll, least_ms=1), in_ms("lock", lock, least_ms=1_000)
-        self._declared, self._database, self._is_used = declared, Database(database), False
+        poll_ms = in_ms("poll", poll, least_ms=1)
+        lock_ms = in_ms("lock", lock, least_ms=1_000)
+        self._declared = declared
+        self._database = Database(database)
+        self._is_used = False
         declared.relay = lambda: Relay(declared, self._database, poll_ms, lock_ms, self._used)
 
     @overload

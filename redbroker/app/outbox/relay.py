@@ -30,8 +30,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-ROWS_MAX, BYTES_MAX = 1_000, 8 << 20
-RETRY_MS, LOOK_S, LOG_S, DRAIN_S = 5_000, 1.0, 30.0, 3.0
+ROWS_MAX = 1_000
+BYTES_MAX = 8 << 20
+RETRY_MS = 5_000
+LOOK_S = 1.0
+LOG_S = 30.0
+DRAIN_S = 3.0
 COUNTED_PER_S = 50_000
 """A larger backlog is counted less often."""
 
@@ -61,14 +65,22 @@ class Relay(Runner):
         self, declared: Declarations, database: Database, poll_ms: int, lock_ms: int, used: Callable[[bool], bool]
     ) -> None:
         super().__init__()
-        self._declared, self._sql, self._used = declared, Statements(database), used
-        self._poll_s, self._lock_ms, self._owner = poll_ms / 1000, lock_ms, secrets.token_hex(8)
+        self._declared = declared
+        self._sql = Statements(database)
+        self._used = used
+        self._poll_s = poll_ms / 1000
+        self._lock_ms = lock_ms
+        self._owner = secrets.token_hex(8)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
         self._locked_until_s = math.inf if self._under_test else -math.inf
-        self._retried_s = self._logged_s = -math.inf
+        self._retried_s = -math.inf
+        self._logged_s = -math.inf
         self._problems: dict[object, str] = {}  # of the database, by step
         self._backlog: dict[str, Any] = {"waiting": 0, "failed": 0, "oldest_s": 0.0, "error": None}
-        self._sent, self._steps, self._stopped, self._settling = 0, Tasks(), asyncio.Event(), asyncio.Lock()
+        self._sent = 0
+        self._steps = Tasks()
+        self._stopped = asyncio.Event()
+        self._settling = asyncio.Lock()
 
     @property
     def failure_message(self) -> str:
@@ -117,7 +129,9 @@ class Relay(Runner):
 
     async def _lock(self) -> float:
         """Take or renew the lock. A process that cannot reach Redis leaves it to others."""
-        began_s, lock_s, is_reachable = time.monotonic(), self._lock_ms / 1000, False
+        began_s = time.monotonic()
+        lock_s = self._lock_ms / 1000
+        is_reachable = False
         with contextlib.suppress(TimeoutError):
             async with timeout(lock_s / 2):
                 is_reachable = await self._declared.sender.engine.is_reachable()
@@ -139,7 +153,9 @@ class Relay(Runner):
 
     async def _relay(self, query: str) -> bool:
         """Send the rows of a query, and return whether it had any."""
-        by_key, failed, stored = defaultdict[int, Rows](list), defaultdict[str, Rows](list), Rows()
+        by_key = defaultdict[int, Rows](list)
+        failed = defaultdict[str, Rows](list)
+        stored = Rows()
         for id, *columns in await self._sql.run(query):
             event = Event(*columns)
             by_key[event.key_hash].append((id, event))

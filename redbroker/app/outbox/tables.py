@@ -15,13 +15,22 @@ from typing import Any
 
 TABLES = {
     "redbroker_outbox": {
-        "id": "serial", "event_id": "text", "topic": "text", "key_hash": "number", "key": "bytes", "value": "bytes",
-        "details": "text", "added_ms": "number", "retry_ms": "number", "error": "text",
+        "id": "serial",
+        "event_id": "text",
+        "topic": "text",
+        "key_hash": "number",
+        "key": "bytes",
+        "value": "bytes",
+        "details": "text",
+        "added_ms": "number",
+        "retry_ms": "number",
+        "error": "text",
     },
     "redbroker_relay": {"id": "text", "owner": "text", "until_ms": "number"},
     "redbroker_inbox": {"id": "text", "expires_ms": "number"},
-}  # fmt: skip
-OPTIONAL, INDEXED = ("key", "value", "retry_ms", "error"), ("retry_ms", "expires_ms")
+}
+OPTIONAL = ("key", "value", "retry_ms", "error")
+INDEXED = ("retry_ms", "expires_ms")
 
 
 def outbox_tables(models: Any) -> None:
@@ -40,7 +49,8 @@ def _for_django(module: str, table: str, columns: dict[str, str]) -> None:
         name: kinds[kind](primary_key=name == "id", null=name in OPTIONAL, db_index=name in INDEXED)
         for name, kind in columns.items()
     }
-    name, meta = table.title().replace("_", ""), type("Meta", (), {"db_table": table, "default_permissions": ()})
+    name = table.title().replace("_", "")
+    meta = type("Meta", (), {"db_table": table, "default_permissions": ()})
     setattr(sys.modules[module], name, type(name, (db.Model,), {"__module__": module, "Meta": meta, **fields}))
 
 

@@ -96,7 +96,8 @@ class SendingApp:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await stop(self._opening)
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         if running is not None:
             await running.__aexit__(kind, error, trace)
 
@@ -118,7 +119,8 @@ class AppLoop:
     """Runs calls of other threads in the event loop of an app."""
 
     def __init__(self, app: ThreadedApp, patience_s: float | None) -> None:
-        self._app, self._patience_s = app, patience_s
+        self._app = app
+        self._patience_s = patience_s
         self.thread = SendingThread(app)
         self._reset()
         APPS.add(self)
@@ -131,7 +133,8 @@ class AppLoop:
         self._thread = 0  # of `home`. With gevent, each greenlet has a number of its own
         self._changed = threading.Condition()
         self._user: Literal["app", "thread"] | None = None
-        self._closing = self._opening = False
+        self._closing = False
+        self._opening = False
         self._tasks = Tasks()  # the calls that run
         self._unfinished = 0  # calls that a stop waits for, also those that have not begun to run
         self._failures = 0
@@ -154,7 +157,8 @@ class AppLoop:
         while True:
             with self._changed:
                 if self._user is None:
-                    self._user, self._closing = "thread" if for_thread else "app", False
+                    self._user = "thread" if for_thread else "app"
+                    self._closing = False
                     self.home, self._thread = asyncio.get_running_loop(), threading.get_ident()
                     return
                 if self._user == "app" or for_thread:
@@ -186,7 +190,9 @@ class AppLoop:
     def stopped(self) -> None:
         """The app has stopped, or could not start."""
         with self._changed:
-            self.loop = self.home = self._user = None
+            self.loop = None
+            self.home = None
+            self._user = None
             self._thread = 0
             self._changed.notify_all()
 
@@ -275,7 +281,8 @@ class AppLoop:
         self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool
     ) -> tuple[Future[T], threading.Event]:
         """`_begin` when the app runs. Starts it in a thread if it does not run."""
-        began_s, error = time.monotonic(), None
+        began_s = time.monotonic()
+        error = None
         patience_s = PATIENCE_S if self._patience_s is None else self._patience_s
         with self._changed:
             if threading.get_ident() == self._thread and self.home is not None and self.home.is_running():
@@ -286,7 +293,8 @@ class AppLoop:
             while self.loop is None or self._closing:
                 waited_s = time.monotonic() - began_s
                 if self._failures > seen:
-                    seen, error = self._failures, self._error
+                    seen = self._failures
+                    error = self._error
                 if error is not None and (waited_s >= patience_s or not is_temporary(error)):
                     raise error.with_traceback(None)
                 if waited_s >= max(START_S, patience_s):
@@ -312,7 +320,8 @@ class AppLoop:
             self._opening = False
             error = None if attempt.cancelled() else attempt.exception()
             if error is not None and not isinstance(error, RunningError):
-                self._failures, self._error = self._failures + 1, error
+                self._failures = self._failures + 1
+                self._error = error
             self._changed.notify_all()
 
 

@@ -32,7 +32,8 @@ class BlockingApp:
     """Sends to topics by name, without async. Any thread can use it."""
 
     def __init__(self, calls: AppLoop, sender: AsyncSender) -> None:
-        self._calls, self._sender = calls, sender
+        self._calls = calls
+        self._sender = sender
 
     def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
         """Send a record, and return when it is stored. See `send` of the object that has this `blocking`."""
@@ -43,12 +44,18 @@ class BlockingTopic(Generic[K, V]):
     """A topic without async. Any thread can use it."""
 
     def __init__(self, calls: AppLoop, topic: AsyncSender) -> None:
-        self._calls, self._topic = calls, topic
+        self._calls = calls
+        self._topic = topic
 
     def send(
-        self, value: V | None, *, key: K | None = None, headers: Any = (), partition: int | None = None,
+        self,
+        value: V | None,
+        *,
+        key: K | None = None,
+        headers: Any = (),
+        partition: int | None = None,
         timestamp_ms: int | None = None,
-    ) -> Sent:  # fmt: skip
+    ) -> Sent:
         """Send a record, and return when it is stored; see `TypedTopic.send`."""
         fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": timestamp_ms}
         return self._calls.run(lambda: self._topic.send(value, **fields))

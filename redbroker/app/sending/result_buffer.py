@@ -66,7 +66,9 @@ class Results:
     """
 
     def __init__(self, app: Encoder, source: str) -> None:
-        self._app, self.engine, self._source = app, app.engine, source
+        self._app = app
+        self.engine = app.engine
+        self._source = source
         self.records: list[EncodedRecord] = []
         self.jobs: list[DelayedJob] = []
         self.ids: set[str] = set()
@@ -129,7 +131,9 @@ class ResultBuffer:
     """
 
     def __init__(self, app: Encoder, consumer: Consumer, transactions: MemberTransactions, buffer_bytes: int) -> None:
-        self._app, self._consumer, self._transactions = app, consumer, transactions
+        self._app = app
+        self._consumer = consumer
+        self._transactions = transactions
         self._buffer_bytes = buffer_bytes
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
@@ -191,9 +195,11 @@ class ResultBuffer:
 
     async def _store(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
         due = [
-            (partition, offset, results) for partition, at in offsets.items()
-            for offset, results in sorted(self._results.get(partition, {}).items()) if offset < at.offset
-        ]  # fmt: skip
+            (partition, offset, results)
+            for partition, at in offsets.items()
+            for offset, results in sorted(self._results.get(partition, {}).items())
+            if offset < at.offset
+        ]
         for *_, results in due:
             await results.store_jobs()
         if any(self._results.get(partition, {}).get(offset) is not results for partition, offset, results in due):

@@ -54,11 +54,20 @@ class Sender:
     """
 
     def __init__(
-        self, app: Any, config: AppConfig, calls: AppLoop, topics: Mapping[str, DeclaredTopic],
-        queues: Mapping[str, JobQueue], to_bytes: Callable[[str, Any, Any], tuple[bytes | None, bytes | None]],
-    ) -> None:  # fmt: skip
-        self.app, self.config, self.calls = app, config, calls
-        self.topics, self.queues, self.to_bytes = topics, queues, to_bytes
+        self,
+        app: Any,
+        config: AppConfig,
+        calls: AppLoop,
+        topics: Mapping[str, DeclaredTopic],
+        queues: Mapping[str, JobQueue],
+        to_bytes: Callable[[str, Any, Any], tuple[bytes | None, bytes | None]],
+    ) -> None:
+        self.app = app
+        self.config = config
+        self.calls = calls
+        self.topics = topics
+        self.queues = queues
+        self.to_bytes = to_bytes
         self.schemas = AppSchemas(config.max_block_ms / 1000)
         self.clock = Clock()
         self.instance: Running | None = None
@@ -82,7 +91,8 @@ class Sender:
         call = CURRENT.get()
         if call is None or call.results is None or self.instance is None:
             return None
-        of_handler, engine = call.results.engine, self.engine
+        of_handler = call.results.engine
+        engine = self.engine
         same = of_handler is engine or (not self.instance.under_test and of_handler.cluster_id == engine.cluster_id)
         return call.results if same else None
 
@@ -102,9 +112,16 @@ class Sender:
         return await self.store(topic, value_bytes, key_bytes, headers, on_accepted=on_accepted)
 
     async def store(
-        self, topic: str, value: bytes | None, key: bytes | None, headers: Any, partition: int | None = None,
-        timestamp_ms: int | None = None, *, on_accepted: Callable[[], object] | None = None,
-    ) -> Sent:  # fmt: skip
+        self,
+        topic: str,
+        value: bytes | None,
+        key: bytes | None,
+        headers: Any,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+        *,
+        on_accepted: Callable[[], object] | None = None,
+    ) -> Sent:
         """Send a record, or add it to the transaction of the handler that runs.
 
         `on_accepted` is called if the record is valid and gets its place in the order of its partition at once.
@@ -136,9 +153,14 @@ class Sender:
         return await self.encode_bytes(topic, value_bytes, key_bytes, headers)
 
     async def encode_bytes(
-        self, topic: str, value: bytes | None, key: bytes | None = None, headers: Any = (),
-        partition: int | None = None, timestamp_ms: int | None = None,
-    ) -> EncodedRecord:  # fmt: skip
+        self,
+        topic: str,
+        value: bytes | None,
+        key: bytes | None = None,
+        headers: Any = (),
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> EncodedRecord:
         """The same with bytes."""
         producer = await self._producer_for(topic)
         stamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms

@@ -14,7 +14,8 @@ class DistantStores:
     """Reads in the event loop of the app, because its connections belong to that."""
 
     def __init__(self, stores: Stores, calls: AppLoop) -> None:
-        self._stores, self._calls = stores, calls
+        self._stores = stores
+        self._calls = calls
 
     async def call(self, *words: Any) -> Any:
         """The reply to a command of Redis."""

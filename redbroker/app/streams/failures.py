@@ -28,9 +28,19 @@ if TYPE_CHECKING:
 log = logging.getLogger(logger_name(__name__))
 
 ONE_TO_ONE = (
-    "source", "sink", "filter", "map", "map_async", "peek", "select_key", "merge", "branch", "table", "table_lookup",
+    "source",
+    "sink",
+    "filter",
+    "map",
+    "map_async",
+    "peek",
+    "select_key",
+    "merge",
+    "branch",
+    "table",
+    "table_lookup",
     "global_join",
-)  # fmt: skip
+)
 """Operations that have at most one result for each record, and count nothing."""
 
 
@@ -61,8 +71,10 @@ class StreamFailures(Failures):
     """Decides as the app has declared."""
 
     def __init__(self, topology: Topology, application_id: str, clock: Clock, after_max_ms: int) -> None:
-        self._topology, self._application_id = topology, application_id
-        self._clock, self.after_max_ms = clock, after_max_ms
+        self._topology = topology
+        self._application_id = application_id
+        self._clock = clock
+        self.after_max_ms = after_max_ms
         self.continues = any(each.on_failure != "raise" for each in topology.sources.values())
 
     def before(self, node: Node) -> dict[Node, Source | None]:

@@ -26,14 +26,16 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Topology
 
 
-POLLS, POLL_S = 50, 0.1
+POLLS = 50
+POLL_S = 0.1
 """How long running processes get for the records that are on their way."""
 SAMPLES = 100
 
 
 async def check_empty(engine: Engine, before: Application, name: str, needs_stop: bool) -> None:
     """Raise if records wait in an internal topic. `needs_stop`: or if processes run that can send more."""
-    problem, is_running = f"its internal topic {name} is removed or gets other records", False
+    problem = f"its internal topic {name} is removed or gets other records"
+    is_running = False
     try:
         await require_empty(engine.groups, engine.settings, before.id)
     except KafkaError as error:
@@ -45,7 +47,8 @@ async def check_empty(engine: Engine, before: Application, name: str, needs_stop
     if (topic := await engine.topics.find(name)) is None:
         return
     bounds = list(map(raised, await engine.log.bounds([(topic, number) for number in range(topic.partitions)])))
-    call, unsent = engine.storage.call, 0
+    call = engine.storage.call
+    unsent = 0
     for part in before.parts:
         if name in part.topics:
             readers = _tasks(engine, before, part)
@@ -61,9 +64,10 @@ async def check_empty(engine: Engine, before: Application, name: str, needs_stop
             return
         await asyncio.sleep(POLL_S * is_running)
     raise refused(
-        before.id, f"{problem}, while {count} records wait in it",
+        before.id,
+        f"{problem}, while {count} records wait in it",
         f"run the version before until it has no lag, or drop them with `redbroker topic delete {name}`, or ",
-    )  # fmt: skip
+    )
 
 
 class Sample(NamedTuple):
@@ -84,7 +88,8 @@ async def check_samples(engine: Engine, topology: Topology, before: Application,
             if form is None or (part := before.part_of(now.stored_as()[name])) is None:
                 continue
             keys = _same_keys(form.key, name)
-            found, count = Found(form.kind, keys, form.value, int, _tasks(engine, now, part)), 0
+            found = Found(form.kind, keys, form.value, int, _tasks(engine, now, part))
+            count = 0
             async for _ in Query(partial(Sample, engine.storage.call, found), name).items():
                 if (count := count + 1) == SAMPLES:
                     break
@@ -107,5 +112,6 @@ def _same_keys(keys: Serde, store: str) -> Serde:
 
 
 def _tasks(engine: Engine, app: Application, part: SubtopologyDescription) -> list[TaskKeys]:
-    prefix, stored_as = engine.settings.key_prefix, app.stored_as()
+    prefix = engine.settings.key_prefix
+    stored_as = app.stored_as()
     return [TaskKeys(prefix, app.id, part.name, number, stored_as) for number in range(part.partitions)]

@@ -39,9 +39,10 @@ def stream_metrics(health: Mapping[str, Any] | None) -> list[Metric]:
     }
     commits = CounterMetricFamily("redbroker_streams_commits", "Commits of tasks.", labels=("application",))
     times = GaugeMetricFamily(
-        "redbroker_streams_time_seconds", "The earliest stream time of the tasks of a subtopology, since 1970.",
+        "redbroker_streams_time_seconds",
+        "The earliest stream time of the tasks of a subtopology, since 1970.",
         labels=("application", "subtopology"),
-    )  # fmt: skip
+    )
     if health is not None:
         name = health["application"]
         commits.add_metric((name,), health["commits"])

@@ -55,13 +55,15 @@ log = logging.getLogger(logger_name(__name__))
 
 POLL_MS = 1_000
 COMMIT_S = 1.0
-UPSTREAM_S, UPSTREAM_IDLE_S = 0.1, 1.0
+UPSTREAM_S = 0.1
+UPSTREAM_IDLE_S = 1.0
 """How often to look how far the tasks upstream are: if something would be due, and otherwise."""
 PAUSE_S = 0.001
 """The pause after that, for each task upstream. So the requests need a small part of the time."""
 COMMIT_TIMEOUT_MS = 1_000
 RETRY_S = 0.1
-LOOK_S, REJECTED_S = 0.5, 5.0
+LOOK_S = 0.5
+REJECTED_S = 5.0
 """How often to look whether Redis rejects the writes of a task, and after how long the app is not healthy."""
 TaskName = tuple[str, int]
 
@@ -75,15 +77,26 @@ class StreamRunner(Runner, RebalanceListener):
     failure_message = "The streams failed and process no more records"
 
     def __init__(
-        self, topology: Topology, application_id: str, connection: Connection, clock: Clock, config: StreamsConfig,
-        settings: Mapping[str, Any], create_topics: Callable[[], Awaitable[None]],
-    ) -> None:  # fmt: skip
-        self.application_id, self._connection, self._clock = application_id, connection, clock
-        self._topology, self._create_topics, self._creating = topology, create_topics, asyncio.Lock()
+        self,
+        topology: Topology,
+        application_id: str,
+        connection: Connection,
+        clock: Clock,
+        config: StreamsConfig,
+        settings: Mapping[str, Any],
+        create_topics: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.application_id = application_id
+        self._connection = connection
+        self._clock = clock
+        self._topology = topology
+        self._create_topics = create_topics
+        self._creating = asyncio.Lock()
         subtopologies = topology.subtopologies()
         self._subtopologies = {source.topic: each for each in subtopologies for source in each.sources}
         self._internal = frozenset(topology.internal)
-        self._cache, self._turns = CacheLimit(config.state_cache_bytes), Turns()
+        self._cache = CacheLimit(config.state_cache_bytes)
+        self._turns = Turns()
         api = opentelemetry()
         self._spans = None if api is None else StreamSpans(api, application_id)
         self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
@@ -96,9 +109,11 @@ class StreamRunner(Runner, RebalanceListener):
         self._engine = on_redis(connection.engine)
         self._upstream = Upstream(self._engine, application_id, subtopologies, clock.now_ms)
         self.consumer = Consumer(
-            storage=connection, group_id=application_id, enable_auto_commit=False,
+            storage=connection,
+            group_id=application_id,
+            enable_auto_commit=False,
             **{"auto_offset_reset": "earliest", **settings, "group_remote_assignor": "range"},
-        )  # fmt: skip
+        )
         super().__init__(self.consumer)
         self.tasks: dict[TaskName, Task] = {}
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -122,7 +137,8 @@ class StreamRunner(Runner, RebalanceListener):
 
     def health(self) -> dict[str, Any]:
         """State, lag and counts of this process, without a request to Redis. The sizes of stores are samples."""
-        health, tasks = self.consumer.health(), list(self.tasks.values())
+        health = self.consumer.health()
+        tasks = list(self.tasks.values())
         times_ms: dict[str, int] = {}
         for each in tasks:
             if each.time.seen_ms >= 0:
@@ -186,14 +202,16 @@ class StreamRunner(Runner, RebalanceListener):
                 continue
             if not records:
                 continue
-            topic, partition = records[0].topic, records[0].partition
+            topic = records[0].topic
+            partition = records[0].partition
             task = self.tasks.get((self._subtopologies[topic].name, partition))
             if task is not None and not await self._waits_for_schemas(task, records) and not task.add(topic, records):
                 self.consumer.pause(TopicPartition(topic, partition), keep=True)
 
     async def _waits_for_schemas(self, task: Task, records: Sequence[ConsumerRecord]) -> bool:
         """Records whose times are in values with a missing schema have no order yet. Read them again later."""
-        first, source = records[0], task.inputs.by_topic[records[0].topic].source
+        first = records[0]
+        source = task.inputs.by_topic[records[0].topic].source
         if source.timestamp is None or not isinstance(values := source.value, SchemaSerde):
             return False
         if not values.schema.is_missing(records):
@@ -224,7 +242,8 @@ class StreamRunner(Runner, RebalanceListener):
 
     async def _follow_upstream(self) -> None:
         """Let tasks go on that wait for others: at once if they have records, and otherwise after a moment."""
-        loop, all_s = asyncio.get_running_loop(), 0.0
+        loop = asyncio.get_running_loop()
+        all_s = 0.0
         while True:
             began_s = loop.time()
             self._blocked.clear()
@@ -256,9 +275,11 @@ class StreamRunner(Runner, RebalanceListener):
             if error is None:
                 if self._problem is not None:
                     log.warning("The streams of %s continue.", self.application_id)
-                worked_s, self._problem = loop.time(), None
+                worked_s = loop.time()
+                self._problem = None
             elif loop.time() - worked_s >= REJECTED_S:
-                is_new, self._problem = self._problem is None, _problem_of(error, self.application_id)
+                is_new = self._problem is None
+                self._problem = _problem_of(error, self.application_id)
                 if is_new:
                     log.error("%s", self._problem)
 
@@ -276,8 +297,9 @@ class StreamRunner(Runner, RebalanceListener):
         """Commit to the group what the tasks have stored. Only its lag depends on this."""
         offsets = {
             TopicPartition(topic, task.partition): OffsetAndMetadata(position.offset)
-            for task in tasks for topic, position in task.commits.positions.items()
-        }  # fmt: skip
+            for task in tasks
+            for topic, position in task.commits.positions.items()
+        }
         if offsets:
             try:
                 await self.consumer.commit(offsets, timeout_ms=COMMIT_TIMEOUT_MS)
@@ -296,9 +318,17 @@ class StreamRunner(Runner, RebalanceListener):
         name = subtopology.name, partition
         while True:
             task = Task(
-                self._engine, self.application_id, subtopology, partition, self._clock, self.failures,
-                Counts(self._counts), self._cache, self._turns, self._spans,
-            )  # fmt: skip
+                self._engine,
+                self.application_id,
+                subtopology,
+                partition,
+                self._clock,
+                self.failures,
+                Counts(self._counts),
+                self._cache,
+                self._turns,
+                self._spans,
+            )
             try:
                 await self._require_topics()
                 await self._open(task)
@@ -326,7 +356,8 @@ class StreamRunner(Runner, RebalanceListener):
 
     async def _open(self, task: Task) -> None:
         """Take a task, and read its topics from where its last commit ends, whatever the group has committed."""
-        consumer, partition = self.consumer, task.partition
+        consumer = self.consumer
+        partition = task.partition
 
         def at_end(topic: str) -> bool:
             return consumer.at_end(TopicPartition(topic, partition))
@@ -347,8 +378,11 @@ class StreamRunner(Runner, RebalanceListener):
                 if self._topology.sources[topic].is_read_twice and any(starts[partition : partition + 1]):
                     log.warning(
                         "%s:%d is a stream and a table, and begins at offset %d after a reset. The table lacks earlier"
-                        " rows. Fix: reset the app to the start.", topic, partition, starts[partition],
-                    )  # fmt: skip
+                        " rows. Fix: reset the app to the start.",
+                        topic,
+                        partition,
+                        starts[partition],
+                    )
             else:
                 await consumer.seek_to_default(at)
                 if consumer.config.auto_offset_reset != "earliest":
@@ -390,7 +424,8 @@ class StreamRunner(Runner, RebalanceListener):
 
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
         """Store what the tasks have processed, and stop them. If that takes too long, the next owner repeats it."""
-        tasks, is_earlier = await self._stop(partitions), False
+        tasks = await self._stop(partitions)
+        is_earlier = False
         if any(each.awaited for each in tasks):
             with contextlib.suppress(KafkaError):
                 is_earlier = await has_earlier_version(self._engine, self.application_id)

@@ -29,7 +29,8 @@ class StreamSpans:
     """The spans of one application: see `redbroker.streams.tasks.task.Spans`."""
 
     def __init__(self, api: OpenTelemetry, application_id: str) -> None:
-        self._api, self._group = api, application_id
+        self._api = api
+        self._group = application_id
 
     @property
     def are_recorded(self) -> bool:
@@ -42,17 +43,20 @@ class StreamSpans:
 
         If a batch of several records fails, its parts are processed again. Its spans do not end, so none is exported.
         """
-        api, spans = self._api, list[Any]()
+        api = self._api
+        spans = list[Any]()
         names = api.propagate.get_global_textmap().fields
         traced = [
             (source, [self._continued(each, names, spans) if each.headers else each for each in records])
             for source, records in runs
         ]
-        count, first = sum(len(records) for _, records in runs), runs[0][1][0]
+        count = sum(len(records) for _, records in runs)
+        first = runs[0][1][0]
         if count > 1 or not spans:
             links = [api.trace.Link(each.get_span_context()) for each in spans[:LINKS_MAX]]
             spans.append(self._start(first, api.context.Context(), links, count))
-        token, is_final = api.context.attach(api.trace.set_span_in_context(spans[-1])), True
+        token = api.context.attach(api.trace.set_span_in_context(spans[-1]))
+        is_final = True
         try:
             yield traced
         except Exception as error:
@@ -66,7 +70,8 @@ class StreamSpans:
 
     def _continued(self, record: ConsumerRecord, names: set[str], spans: list[Any]) -> ConsumerRecord:
         """Add a span for a record if its trace is sampled, and return the record with the headers of that span."""
-        api, carrier = self._api, tracing.carrier_of([each for each in record.headers if each[0] in names])
+        api = self._api
+        carrier = tracing.carrier_of([each for each in record.headers if each[0] in names])
         if not carrier or carrier.get("traceparent", "").endswith("-00"):  # not sampled: `extract` takes 10 µs
             return record
         context = api.propagate.extract(carrier, api.context.Context())

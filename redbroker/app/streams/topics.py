@@ -53,8 +53,10 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
         for topic, needs_stop in changed.items():
             await check_empty(engine, before, topic, needs_stop)
         await check_samples(engine, topology, before, now)
-        topology.names, topology.stored = names, now
-        topology.stored.is_sorted, topology.stored.tables = True, tables
+        topology.names = names
+        topology.stored = now
+        topology.stored.is_sorted = True
+        topology.stored.tables = tables
         topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
         return topology.stored.stored()
 
@@ -95,8 +97,9 @@ def _check_sizes(topology: Topology, sizes: Mapping[str, int]) -> list[str]:
             )
     return [
         f"{topic} keeps its {sizes[topic]} partitions. It gets {wanted} when the app is reset."
-        for topic, (_, wanted) in topology.internal.items() if isinstance(wanted, int) and wanted != sizes[topic]
-    ]  # fmt: skip
+        for topic, (_, wanted) in topology.internal.items()
+        if isinstance(wanted, int) and wanted != sizes[topic]
+    ]
 
 
 async def _partitions(engine: Engine, topology: Topology) -> dict[str, int]:

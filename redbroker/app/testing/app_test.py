@@ -55,7 +55,8 @@ HANGING_STEP_S = 0.02
 """The same before the clock moves, and after a step in which a handler has taken longer."""
 CHECKS_MIN = 25
 POLL_S = 0.002
-ALL_BYTES, ALL_JOBS = 1 << 30, 1 << 20
+ALL_BYTES = 1 << 30
+ALL_JOBS = 1 << 20
 JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times)$")
 
 
@@ -72,7 +73,8 @@ class MemoryConnection(Connection):
         context = Engine.in_memory(self.settings, self.clock.now_ms)
         self._engine = await context.__aenter__()
         assert isinstance(self._engine.storage, MemoryStorage)
-        self._context, self.server = context, self._engine.storage.server
+        self.server = self._engine.storage.server
+        self._context = context
         self.server.added = self._added
         return self
 
@@ -109,7 +111,10 @@ class AppTest:
     """
 
     def __init__(self, hosts: list[Host], start: datetime | None = None, queues: Collection[str] | None = None) -> None:
-        self._hosts, self._host, self._sender, self._queues = hosts, hosts[0], hosts[0].declared.sender, queues
+        self._hosts = hosts
+        self._host = hosts[0]
+        self._sender = hosts[0].declared.sender
+        self._queues = queues
         if len({each.connection.settings.key_prefix for each in hosts}) > 1:
             raise ValueError("These apps have different values of key_prefix, so they share no topic. Fix: use one.")
         if start is not None and start.tzinfo is None:
@@ -135,12 +140,15 @@ class AppTest:
             await stack.enter_async_context(connection)
             self._server = connection.server
             for host in self._hosts:
-                sender, instance = host.declared.sender, new(host.declared)
+                sender = host.declared.sender
+                instance = new(host.declared)
                 if host is self._host:
                     instance.on_prepared = self._restore()
                 for owner, name in ((host, "under_test"), (sender, "clock"), (sender.schemas, "first")):
                     stack.callback(setattr, owner, name, getattr(owner, name))
-                host.under_test, sender.clock, sender.schemas.first = True, self.clock, self._sender.schemas
+                host.under_test = True
+                sender.clock = self.clock
+                sender.schemas.first = self._sender.schemas
                 await host.start(instance)
                 stack.push_async_callback(lambda of: of.instance.stop(), host)
                 for each in instance.jobs:  # their tasks have not begun yet
@@ -174,7 +182,8 @@ class AppTest:
         await app.sender.schemas.register(topic)
         declared = app.topics.get(topic)
         if declared is not None and declared.is_untyped and type(value) is str and reads_as_text(value):
-            key, value = declared.encode(key, None)[0], value.encode()
+            key = declared.encode(key, None)[0]
+            value = value.encode()
         else:
             key, value = app.to_bytes(topic, key, value)
         send = app.sender.app.send_bytes  # it works in any event loop
@@ -244,7 +253,9 @@ class AppTest:
 
     def _restore(self) -> Callable[[], None]:
         """Begin with the topics and groups that the last test has created. Returns what keeps them for the next one."""
-        host, declared, call = self._host, self._host.declared, self._server.command
+        host = self._host
+        declared = self._host.declared
+        call = self._server.command
         sizes = len(declared.subscriptions), len(declared.topology.nodes)
         key = host.connection.settings, self.clock.now_ms(), *declared.topics, sizes
         for each in host.test_data.get(key, ()):
@@ -262,7 +273,8 @@ class AppTest:
 
         There are at least `CHECKS_MIN` checks: on a busy machine, little happens within a short time.
         """
-        end_s, checks = time.monotonic() + step_s, 0
+        end_s = time.monotonic() + step_s
+        checks = 0
         with contextlib.suppress(TimeoutError):
             async with timeout(SETTLE_S):
                 while not await self._all_done():
@@ -275,7 +287,8 @@ class AppTest:
 
     async def _next_due_ms(self) -> int | None:
         """When the next time limit, retry or job on the way is due."""
-        found, later = [self.clock.next_due_ms], (self.clock.now_ms() + 1, APPENDED - 1, "WITHSCORES", "LIMIT", 0, 1)
+        found = [self.clock.next_due_ms]
+        later = (self.clock.now_ms() + 1, APPENDED - 1, "WITHSCORES", "LIMIT", 0, 1)
         for topic in self.engine.topics.all().values():
             for number in range(topic.partitions):
                 key = self.engine.log.partitions.get(topic, number).keys.delayed
@@ -315,7 +328,8 @@ class AppTest:
 
     async def _all(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
         """Whether all runners pass. The check awaits, so it counts only if no record has begun or ended meanwhile."""
-        before, runners = self._activity(), self._runners()
+        before = self._activity()
+        runners = self._runners()
         return all([await check(each) for each in runners]) and before == self._activity()
 
     def _activity(self) -> list[object]:
@@ -335,9 +349,16 @@ class AppTest:
             raise result
         return [
             ConsumerRecord(
-                topic.name, number, stored.base_offset + record.offset, record.timestamp, record.key, record.value,
-                record.headers, stored.leader_epoch,
+                topic.name,
+                number,
+                stored.base_offset + record.offset,
+                record.timestamp,
+                record.key,
+                record.value,
+                record.headers,
+                stored.leader_epoch,
             )
-            for stored in hide_aborted(result.batches, result.aborted) if not read_header(stored.batch).control
+            for stored in hide_aborted(result.batches, result.aborted)
+            if not read_header(stored.batch).control
             for record in iter_records(stored.batch)
-        ]  # fmt: skip
+        ]

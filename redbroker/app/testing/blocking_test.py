@@ -60,8 +60,10 @@ class BlockingAppTest:
         """Start the app."""
         if running_loop() is not None:
             raise RuntimeError("This would block the event loop of the test. Fix: `async with app.test() as t`.")
-        self._test, self._runners = test, runners
-        self.clock, self.failures = test.clock, test.failures
+        self._test = test
+        self._runners = runners
+        self.clock = test.clock
+        self.failures = test.failures
         self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()  # None: look at the result
         self._context = contextvars.copy_context()
         self._context.run(TEST_THREAD.set, self._calls.put)

@@ -40,7 +40,8 @@ class AppSchemas(dict[str, Sequence[Registered]]):
 
     def start(self, settings: Settings, *, under_test: bool) -> None:
         """The app starts. Nothing is requested yet."""
-        self._started, self._registry = (settings, under_test), None
+        self._started = (settings, under_test)
+        self._registry = None
         for schemas in self.values():
             for each in schemas:
                 each.connect(self.registry)
@@ -55,7 +56,8 @@ class AppSchemas(dict[str, Sequence[Registered]]):
         if self._registry is None:
             assert self._started is not None
             settings, under_test = self._started
-            url, timeout_s = settings.schema_registry_url, settings.schema_registry_timeout_ms / 1000
+            url = settings.schema_registry_url
+            timeout_s = settings.schema_registry_timeout_ms / 1000
             is_mock = url is not None and url.startswith("mock://")
             if url is None and not under_test:
                 raise SettingsError(

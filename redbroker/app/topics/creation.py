@@ -37,10 +37,16 @@ class AppTopics:
     """Creates the topics of a running app."""
 
     def __init__(
-        self, engine: ClientEngine, declared: Mapping[str, DeclaredTopic], subscriptions: Sequence[Subscriber],
+        self,
+        engine: ClientEngine,
+        declared: Mapping[str, DeclaredTopic],
+        subscriptions: Sequence[Subscriber],
         queues: Sequence[TopicReader],
-    ) -> None:  # fmt: skip
-        self._engine, self._declared, self._users, self._queues = engine, declared, [*subscriptions, *queues], queues
+    ) -> None:
+        self._engine = engine
+        self._declared = declared
+        self._users = [*subscriptions, *queues]
+        self._queues = queues
         self._spare = {name: spare for each in subscriptions for name, spare in each.spare_retry_topics().items()}
         self._creating = asyncio.Lock()
 
@@ -107,9 +113,11 @@ class AppTopics:
                 needed[name] = max(size[0], needed.get(name, size)[0]), max(size[1], needed.get(name, size)[1])
                 own[name] = for_dead_letters(source) if name == each.dlq else FOR_WORK
         for name, (partitions, nbytes) in needed.items():
-            configs, more = {**own[name], "max.message.bytes": max(nbytes, READABLE_BYTES)}, dict[str, ConfigValue]()
+            configs = {**own[name], "max.message.bytes": max(nbytes, READABLE_BYTES)}
+            more = dict[str, ConfigValue]()
             if declared := self._declared.get(name):
-                partitions, more = declared.partitions or partitions, dict(declared.configs)
+                partitions = declared.partitions or partitions
+                more = dict(declared.configs)
             if name in self._spare and (self._spare[name] in topics.all() or not await topics.may_write(name)):
                 name = self._spare[name]
             made = await topics.ensure(name, partitions, {**configs, **more})
@@ -117,30 +125,42 @@ class AppTopics:
             if made.max_message_bytes < nbytes and made.defaults is not HIDDEN_CONFIGS:
                 log.warning(
                     "Topic %s accepts records of up to %d bytes, but a failed record may be larger: set its"
-                    " max.message.bytes to %d.", name, made.max_message_bytes, nbytes,
-                )  # fmt: skip
+                    " max.message.bytes to %d.",
+                    name,
+                    made.max_message_bytes,
+                    nbytes,
+                )
 
 
 def _compare_partitions(declared: DeclaredTopic, found: Topic) -> None:
     """Warn if an existing topic has not as many partitions as it is declared with."""
-    name, wanted = found.name, declared.partitions or found.partitions
+    name = found.name
+    wanted = declared.partitions or found.partitions
     if wanted != found.partitions:
         log.warning(
-            "Topic %s has %d partitions, but the app declares partitions=%d. An existing topic is not changed."
-            " Fix: %s", name, found.partitions, wanted,
-            f"redbroker topic add-partitions {name} --to {wanted}" if wanted > found.partitions else
-            f"declare partitions={found.partitions}, because partitions cannot be removed",
-        )  # fmt: skip
+            "Topic %s has %d partitions, but the app declares partitions=%d. An existing topic is not changed. Fix: %s",
+            name,
+            found.partitions,
+            wanted,
+            f"redbroker topic add-partitions {name} --to {wanted}"
+            if wanted > found.partitions
+            else f"declare partitions={found.partitions}, because partitions cannot be removed",
+        )
 
 
 def _compare_configs(declared: DeclaredTopic, found: Topic) -> None:
     """Warn if an existing topic lacks declared configs."""
-    name, configs = found.name, declared.configs
+    name = found.name
+    configs = declared.configs
     with contextlib.suppress(KafkaError):  # show an invalid one as it was declared
         configs = parse_configs(configs)
     different = [f"{key}={value}" for key, value in configs.items() if found.configs.get(key) != value]
     if different and found.defaults is not HIDDEN_CONFIGS:
         log.warning(
             "Topic %s exists without the declared %s. An existing topic is not changed."
-            " Fix: redbroker topic config %s --set %s", name, ", ".join(different), name, " --set ".join(different),
-        )  # fmt: skip
+            " Fix: redbroker topic config %s --set %s",
+            name,
+            ", ".join(different),
+            name,
+            " --set ".join(different),
+        )

@@ -56,8 +56,9 @@ async def complete(topics: ClientTopics, topic: Topic, configs: Mapping[str, Con
         if text:
             log.info(
                 "Topic %s now has %s. With the defaults of the cluster, it could lose records that are needed.",
-                topic.name, text,
-            )  # fmt: skip
+                topic.name,
+                text,
+            )
     return topic
 
 
@@ -68,9 +69,12 @@ async def complete_for_work(topics: ClientTopics, topic: Topic) -> None:
     if others:
         log.warning(
             "Topic %s has %s, so records can be deleted before they are handled. Fix, unless you want that: redbroker"
-            " topic config %s --set %s", topic.name, _text(others), topic.name,
+            " topic config %s --set %s",
+            topic.name,
+            _text(others),
+            topic.name,
             " --set ".join(f"{name}={FOR_WORK[name]}" for name in others),
-        )  # fmt: skip
+        )
 
 
 def _text(configs: Mapping[str, ConfigValue]) -> str:

@@ -28,11 +28,14 @@ class ClassNames:
         self.declared = Declared([adapter.core_schema], by_ref)
         self._unions = [
             {
-                found["cls"] for choice in _dicts(each["choices"], _is_class)
-                for found in _dicts(by_ref.get(choice.get("schema_ref", ""), choice), _is_class) if _is_class(found)
+                found["cls"]
+                for choice in _dicts(each["choices"], _is_class)
+                for found in _dicts(by_ref.get(choice.get("schema_ref", ""), choice), _is_class)
+                if _is_class(found)
             }
-            for each in parts if each.get("type") == "union"
-        ]  # fmt: skip
+            for each in parts
+            if each.get("type") == "union"
+        ]
 
     def typed(self, plain: Any, adapter: TypeAdapter[Any] | None = None) -> Any:
         """Raises ValueError if the plain value does not fit, or would get the class of another record."""

@@ -52,9 +52,13 @@ def serdes_of(topic: str, part: str, kind: Any, encoding: Encoding) -> Serdes:
 
 
 def encode_parts(
-    topic: str, key: Any, value: Any, encode_key: Callable[[Any], bytes | None],
-    encode_value: Callable[[Any], bytes | None], failure: type[SerializationError],
-) -> tuple[bytes | None, bytes | None]:  # fmt: skip
+    topic: str,
+    key: Any,
+    value: Any,
+    encode_key: Callable[[Any], bytes | None],
+    encode_value: Callable[[Any], bytes | None],
+    failure: type[SerializationError],
+) -> tuple[bytes | None, bytes | None]:
     """Return key and value as bytes. Raises `failure`, which names the part that cannot be encoded."""
     part = "key"
     try:

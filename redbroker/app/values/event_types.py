@@ -35,7 +35,9 @@ class EventTypes:
         self, kind: Any, decode: Callable[[ConsumerRecord], ConsumerRecord], schema: TopicSchema | None, is_own: bool
     ) -> None:
         self.members = [each for each in members_of(kind, with_aliases=True) if each is not NoneType]
-        self._decode, self._schema, self._is_own = decode, schema, is_own
+        self._decode = decode
+        self._schema = schema
+        self._is_own = is_own
         self._classes = {each: class_of(each) or object for each in self.members}
         self._keys: tuple[str, ...] = ()
         self._by_name: dict[Any, Any] = {text_of(each): each for each in self.members}
@@ -92,7 +94,8 @@ class EventTypes:
 
 def _tags(members: list[Any]) -> tuple[tuple[str, ...], dict[Any, Any]]:
     """The alias and the name of the field that shows the member, and the member for each of its values."""
-    literals, found = [_literals(each) for each in members], {}
+    literals = [_literals(each) for each in members]
+    found = {}
     for keys in set(literals[0]).intersection(*literals):
         pairs = [(tag, member) for member, fields in zip(members, literals, strict=True) for tag in fields[keys]]
         if len(dict(pairs)) == len(pairs) and (len(members) > 1 or len(pairs) == 1 or keys[1] in TAGS):

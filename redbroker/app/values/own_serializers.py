@@ -21,7 +21,8 @@ def own_serdes(
     for name, function in ((f"{part}_serializer", serializer), (f"{part}_deserializer", deserializer)):
         if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
             raise TypeError(f"{name} = {function!r} is wrong. Fix: pass a function with one parameter, not async.")
-    write, read = serializer or serializer_for(kind).encode, deserializer or serializer_for(kind).decode
+    write = serializer or serializer_for(kind).encode
+    read = deserializer or serializer_for(kind).decode
 
     def encode(value: Any) -> bytes | None:
         data = None if value is None else write(value)

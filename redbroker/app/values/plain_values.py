@@ -21,7 +21,8 @@ from redbroker.streams.values.serdes import Serde
 SIMPLE = frozenset((str, int, float, bool, bytes, type(None)))
 MARK = "\ud800"
 """A key that no record has: UTF-8 cannot encode it."""
-BLANKS, BITS = bytes.maketrans(b"01", b" \t"), bytes.maketrans(b" \t", b"01")
+BLANKS = bytes.maketrans(b"01", b" \t")
+BITS = bytes.maketrans(b" \t", b"01")
 NOT_IN_JSON: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     bytes: (lambda data: base64.b64encode(data).decode(), base64.b64decode),
     datetime: (datetime.isoformat, datetime.fromisoformat),
@@ -57,7 +58,8 @@ def converter_for(kind: Any) -> Converter:
             lambda plain: msgspec.convert(plain, kind),
         )
     adapter = adapter_for(kind)
-    dump, validate = adapter.serializer.to_python, adapter.validator.validate_python
+    dump = adapter.serializer.to_python
+    validate = adapter.validator.validate_python
     names = ClassNames(adapter)
     return Converter(
         lambda value: _plain(like(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
@@ -104,7 +106,8 @@ def in_state_as_json(kind: Any, converter: Converter) -> Serde:
     def decode(data: bytes | None) -> Any:
         if data is None or data[:1] != b"~":
             return usual.decode(data)
-        plain, bits = json.loads(data[1:], object_hook=_unmarked), data[len(data.rstrip()) :].translate(BITS)
+        plain = json.loads(data[1:], object_hook=_unmarked)
+        bits = data[len(data.rstrip()) :].translate(BITS)
         if not bits or converter.by_name is None:
             return converter.typed(plain)
         return converter.by_name(_named(plain, iter(json.loads(int(bits, 2).to_bytes(len(bits) // 8 + 1)))))

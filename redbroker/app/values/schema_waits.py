@@ -15,7 +15,8 @@ class SchemaWaits:
     """The waits of the handlers of one subscription."""
 
     def __init__(self) -> None:
-        self.count, self.ended_s = 0, -math.inf
+        self.count = 0
+        self.ended_s = -math.inf
 
     @property
     def free_s(self) -> float:
@@ -30,7 +31,8 @@ WAITS: ContextVar[SchemaWaits | None] = ContextVar("redbroker_schema_waits", def
 @contextlib.contextmanager
 def waiting() -> Iterator[None]:
     """The block waits for a registry."""
-    waits, began_s = WAITS.get() or SchemaWaits(), time.monotonic()
+    waits = WAITS.get() or SchemaWaits()
+    began_s = time.monotonic()
     waits.count += 1
     try:
         yield

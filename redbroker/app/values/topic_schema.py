@@ -41,7 +41,8 @@ from redbroker.wire.schema_ids import head_of, with_id
 
 log = logging.getLogger(logger_name(__name__))
 
-PAUSE_S, PAUSE_S_MAX = 0.1, 5.0
+PAUSE_S = 0.1
+PAUSE_S_MAX = 5.0
 LOG_S = 30.0
 """Time between two warnings while the registry is unavailable."""
 LAG_S = 10.0
@@ -76,7 +77,9 @@ class TopicSchema:
         if isinstance(schema, Avro) and not is_message(kind):
             schema = copy.copy(schema)  # other topics may use it with other types
             schema._declared = converter_for(kind).declared
-        self._topic, self.part, self._schema = topic, part, schema
+        self._topic = topic
+        self.part = part
+        self._schema = schema
         self.given = schema
         self._subject = schema._subject or f"{topic}-{part}"
         self._write, self._typed, self._with_names, self.stored = _conversions(part, kind, schema)
@@ -88,15 +91,20 @@ class TopicSchema:
 
     def connect(self, registry: Registry) -> None:
         """The app starts. Forget all ids: the last start may have been a test."""
-        self._registry, self._head = registry, None
+        self._registry = registry
+        self._head = None
         lag_s = LAG_S if registry.mock is None else 0
         self._readers = Readers(registry, self._reader_of, subject=self._subject, lag_s=lag_s)
-        self._loading, self._registering = asyncio.Lock(), asyncio.Lock()  # one request at a time
+        # one request at a time
+        self._loading = asyncio.Lock()
+        self._registering = asyncio.Lock()
         self._versions: dict[str, TopicSchema] = {}  # see `head_for`
         self._begun: asyncio.Task[None] | None = None
         self._failed: dict[bytes, tuple[str, float]] = {}  # why a schema could not be loaded, and when
-        self._rejected, self._rejected_s = "", -math.inf
-        self._problem, self._logged_s = "", -math.inf
+        self._rejected = ""
+        self._rejected_s = -math.inf
+        self._problem = ""
+        self._logged_s = -math.inf
 
     @property
     def problem(self) -> str:
@@ -193,9 +201,11 @@ class TopicSchema:
                 partial(self._registry.ask, lambda client: self._schema._head(client, self._subject))
             )
         except RejectedError as error:
-            verb, fix = "rejects", "make it compatible with the earlier versions: new fields need defaults"
+            verb = "rejects"
+            fix = "make it compatible with the earlier versions: new fields need defaults"
             if not self._schema._register:
-                verb, fix = "does not have", "register it, or remove register=False"
+                verb = "does not have"
+                fix = "register it, or remove register=False"
             self._rejected_s = time.monotonic()
             self._rejected = (
                 f"The schema registry {self._registry.name} {verb} the {self.part} schema of {self._topic} (subject"
@@ -219,7 +229,8 @@ class TopicSchema:
             self._problems.pop(backoff, None)
         if self._problem and not self._problems:
             log.info("The schema registry %s responds again.", self._registry.name)
-            self._problem, self._logged_s = "", -math.inf
+            self._problem = ""
+            self._logged_s = -math.inf
 
     def _reader_of(self, written: Written) -> Reader:
         def refuse(_: bytes, peek: bool = False) -> None:
@@ -278,7 +289,9 @@ def _conversions(
 
         return _verified(schema, same, same, None), same, False, in_state(Serde(write, kind.FromString))
     converter = converter_for(kind)
-    to_plain, to_type, has_names = converter.plain, converter.typed, converter.by_name is not None
+    to_plain = converter.plain
+    to_type = converter.typed
+    has_names = converter.by_name is not None
     by_name = converter.by_name or to_type
 
     def plain(value: Any) -> Any:
@@ -299,9 +312,12 @@ def _conversions(
 
 
 def _verified(
-    schema: Schema, plain: Callable[[Any], Any], typed: Callable[[Any], Any],
-    differs: Callable[[Any, Any], str | None] | None, has_names: bool = False,
-) -> Callable[[Any], bytes]:  # fmt: skip
+    schema: Schema,
+    plain: Callable[[Any], Any],
+    typed: Callable[[Any], Any],
+    differs: Callable[[Any, Any], str | None] | None,
+    has_names: bool = False,
+) -> Callable[[Any], bytes]:
     """A function that encodes a value. It decodes it, too, and raises unless consumers would get an equal one."""
     read = bytes if schema._text is None else schema._read_back(has_names)
 
@@ -327,7 +343,8 @@ def _instance(kind: type, value: Any) -> Any:
 @contextlib.contextmanager
 def _without_time_limit() -> Iterator[bool]:
     """The time in the block does not count for the `timeout_s` of the handler that runs. Yields whether one runs."""
-    call, loop = CURRENT.get(), asyncio.get_running_loop()
+    call = CURRENT.get()
+    loop = asyncio.get_running_loop()
     limit = None if call is None else call.limit
     if limit is None or (limit not in PAUSED and (limit.expired() or limit.when() is None)):
         yield call is not None

@@ -64,13 +64,15 @@ def differs(passed: Any, annotation: Any) -> bool:
     """Whether it is certain that the annotation excludes some values of the type `passed`."""
     return any(
         all(_differs(one, other) for other in members_of(annotation))
-        for one in members_of(passed) if one is not NoneType
-    )  # fmt: skip
+        for one in members_of(passed)
+        if one is not NoneType
+    )
 
 
 def _differs(passed: Any, annotation: Any) -> bool:
     """The same for types that are no unions."""
-    found, wanted = class_of(passed), class_of(annotation)
+    found = class_of(passed)
+    wanted = class_of(annotation)
     if found is None or wanted is None or (found, wanted) in PROMOTED:
         return False
     if found is object or not (found.__module__ == "builtins" or fields_of(found) is not None):
@@ -120,7 +122,8 @@ def fields_of(kind: Any) -> Collection[str] | None:
 
 def lacks_a_field(passed: Any, annotation: Any) -> bool:
     """Whether both are unrelated record classes, and the values lack a field of the annotated one."""
-    found, wanted = fields_of(passed), fields_of(annotation)
+    found = fields_of(passed)
+    wanted = fields_of(annotation)
     if found is None or wanted is None or issubclass(annotation, passed):
         return False
     if issubclass(passed, BaseModel) and passed.model_config.get("extra") == "allow":

@@ -80,17 +80,49 @@ class Api:
     """
 
     __slots__ = (
-        "_codecs", "advertised", "bulk", "coordinator", "delayable", "doc", "error_fields", "error_response",
-        "fallback", "flexible", "handler", "high", "key", "low", "name", "pipelined", "plain_header", "request",
-        "request_right", "resource_field", "resource_rights", "response",
-    )  # fmt: skip
+        "_codecs",
+        "advertised",
+        "bulk",
+        "coordinator",
+        "delayable",
+        "doc",
+        "error_fields",
+        "error_response",
+        "fallback",
+        "flexible",
+        "handler",
+        "high",
+        "key",
+        "low",
+        "name",
+        "pipelined",
+        "plain_header",
+        "request",
+        "request_right",
+        "resource_field",
+        "resource_rights",
+        "response",
+    )
 
     def __init__(
-        self, key: int, name: str, versions: str, flexible: str | None, request: str, response: str,
-        *, request_right: Right | None = None, resource_field: str | None = None, resource_rights: Sequence[Right] = (),
-        advertised: str | None = None, delayable: bool = False, pipelined: bool = False, fallback: int | None = None,
-        plain_header: bool = False, coordinator: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        key: int,
+        name: str,
+        versions: str,
+        flexible: str | None,
+        request: str,
+        response: str,
+        *,
+        request_right: Right | None = None,
+        resource_field: str | None = None,
+        resource_rights: Sequence[Right] = (),
+        advertised: str | None = None,
+        delayable: bool = False,
+        pipelined: bool = False,
+        fallback: int | None = None,
+        plain_header: bool = False,
+        coordinator: bool = False,
+    ) -> None:
         self.key = key
         self.name = name
         self.low, self.high = span(versions)

@@ -40,7 +40,8 @@ API = api(
 async def add_offsets_to_txn(request: Any, ctx: RequestContext) -> Any:
     ctx.require(Right.READ_GROUP, request.group_id)
     check_group_id(request.group_id)
-    name, producer = request.transactional_id, ProducerEpoch(request.producer_id, request.producer_epoch)
+    name = request.transactional_id
+    producer = ProducerEpoch(request.producer_id, request.producer_epoch)
     ctx.connection.know_transaction(name, await ctx.engine.transactions.add(name, producer, groups=[request.group_id]))
     return API.Response()
 

@@ -72,11 +72,22 @@ BATCHED_SINCE = 4
 async def add_partitions_to_txn(request: Any, ctx: RequestContext) -> Any:
     if ctx.version >= BATCHED_SINCE:
         ctx.require(Right.CLUSTER_ACTION_CLUSTER)
-        return Response(results_by_transaction=[
-            TransactionResult(each.transactional_id, await add(each.transactional_id, each.producer_id,
-                              each.producer_epoch, each.topics, ctx, verify_only=each.verify_only))
-            for each in request.transactions
-        ])  # fmt: skip
+        return Response(
+            results_by_transaction=[
+                TransactionResult(
+                    each.transactional_id,
+                    await add(
+                        each.transactional_id,
+                        each.producer_id,
+                        each.producer_epoch,
+                        each.topics,
+                        ctx,
+                        verify_only=each.verify_only,
+                    ),
+                )
+                for each in request.transactions
+            ]
+        )
     name = request.v3_and_below_transactional_id
     ctx.require(Right.WRITE_TRANSACTIONAL_ID, name)
     results = await add(
@@ -129,9 +140,12 @@ async def add(
 
 
 async def verify(
-    name: str, producer: ProducerEpoch, partitions: Sequence[tuple[Topic, int]], results: Sequence[Any],
+    name: str,
+    producer: ProducerEpoch,
+    partitions: Sequence[tuple[Topic, int]],
+    results: Sequence[Any],
     ctx: RequestContext,
-) -> None:  # fmt: skip
+) -> None:
     """Set an error for each partition that is not in the open transaction."""
     known = await ctx.engine.transactions.get(name)
     if known is None or known.producer.id != producer.id:

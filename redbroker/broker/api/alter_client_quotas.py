@@ -45,7 +45,9 @@ API = api(
                 entity_name str 0+ ?0+
     """,
 )
-Response, Result, Entity = API.Response, API.response.struct("entries"), API.response.struct("entries.entity")
+Response = API.Response
+Result = API.response.struct("entries")
+Entity = API.response.struct("entries.entity")
 
 
 @API

@@ -44,7 +44,8 @@ API = api(
                 error_message str 0+ ?0+ =null
     """,
 )
-Response, TopicResult = API.Response, API.response.struct("responses")
+Response = API.Response
+TopicResult = API.response.struct("responses")
 PartitionResult = API.response.struct("responses.partitions")
 
 MESSAGES_MAX = 1_000
@@ -74,7 +75,9 @@ async def alter_partition_reassignments(request: Any, ctx: RequestContext) -> An
 
 def check(name: str, wanted: Any, factor_may_change: bool, ctx: RequestContext) -> None:
     """Raise KafkaError unless the partition has the wanted replicas."""
-    topic, index, workers = ctx.engine.topics.get(name), wanted.partition_index, ctx.engine.workers
+    topic = ctx.engine.topics.get(name)
+    index = wanted.partition_index
+    workers = ctx.engine.workers
     if topic is None or not 0 <= index < topic.partitions:
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The partition {name[:249]}-{index} does not exist.")
     if wanted.replicas is None:

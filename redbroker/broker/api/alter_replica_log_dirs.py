@@ -41,7 +41,8 @@ API = api(
                 error_code i16
     """,
 )
-Response, TopicResult = API.Response, API.response.struct("results")
+Response = API.Response
+TopicResult = API.response.struct("results")
 PartitionResult = API.response.struct("results.partitions")
 
 NAME_LENGTH_MAX = 215

@@ -53,7 +53,8 @@ API = api(
 )
 
 Response = API.Response
-TopicResult, PartitionResult = API.response.struct("responses"), API.response.struct("responses.partitions")
+TopicResult = API.response.struct("responses")
+PartitionResult = API.response.struct("responses.partitions")
 
 
 @API

@@ -41,7 +41,8 @@ API = api(
             error_message str  0+  ?0+ =null
     """,
 )
-Response, Result = API.Response, API.response.struct("results")
+Response = API.Response
+Result = API.response.struct("results")
 
 SALT_BYTES_MAX = 1_024
 
@@ -101,7 +102,8 @@ def upsertion(mechanism: Mechanism, entry: Any) -> Fields:
         problem = "The salt or the salted password has a wrong length."
     if problem:
         raise KafkaError(ErrorCode.UNACCEPTABLE_CREDENTIAL, problem)
-    salted, salt = bytes(entry.salted_password), bytes(entry.salt)
+    salted = bytes(entry.salted_password)
+    salt = bytes(entry.salt)
     return {field_of(mechanism, entry.name): from_salted_password(mechanism, salted, entry.iterations, salt).pack()}
 
 

@@ -55,12 +55,15 @@ API = api(
         zk_migration_ready              bool 3+  #3
     """,
 )
-Response, Key = API.Response, API.response.struct("api_keys")
-Supported, Finalized = API.response.struct("supported_features"), API.response.struct("finalized_features")
+Response = API.Response
+Key = API.response.struct("api_keys")
+Supported = API.response.struct("supported_features")
+Finalized = API.response.struct("finalized_features")
 
 ZERO_LEVEL_SINCE = 4
 
-OWN_KEYS, OWN_SOFTWARE = 21_058, "redbroker"
+OWN_KEYS = 21_058
+OWN_SOFTWARE = "redbroker"
 """The first key of RedBroker's own APIs, which is "RB" in ASCII, and the client that uses them."""
 UNKNOWN_NODE = -1
 SOFTWARE_SINCE = 3

@@ -35,7 +35,11 @@ API = api(
     versions="0",
     flexible="0+",
     resource_rights=(
-        Right.READ_GROUP, Right.READ_TOPIC, Right.WRITE_TOPIC, Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_GROUP,
+        Right.READ_GROUP,
+        Right.READ_TOPIC,
+        Right.WRITE_TOPIC,
+        Right.DESCRIBE_TOPIC,
+        Right.DESCRIBE_CONFIGS_GROUP,
         Right.ALTER_CONFIGS_GROUP,
     ),
     request="""
@@ -55,11 +59,13 @@ API = api(
             error_message  str  0+  ?0+ =null
             json           bytes
     """,
-)  # fmt: skip
+)
 Result = API.response.struct("results")
 
 FEW = ("read", "acknowledge", "copied")
-FEW_AT_ONCE, RESPONSE_BYTES, TURNS_S = 8, 4 << 20, 0.1
+FEW_AT_ONCE = 8
+RESPONSE_BYTES = 4 << 20
+TURNS_S = 0.1
 
 
 @API
@@ -68,7 +74,9 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
         limits = f"{CALLS_MAX} calls, with {JSON_BYTES_MAX:,} bytes of arguments"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
     turns = dict.fromkeys(LOADING, asyncio.Semaphore(1)) | dict.fromkeys(FEW, asyncio.Semaphore(FEW_AT_ONCE))
-    quotas, nbytes, end_s = ctx.broker.quotas, 0, math.inf
+    quotas = ctx.broker.quotas
+    nbytes = 0
+    end_s = math.inf
     is_over_quota = any(each.call in CONSUMING for each in request.calls) and quotas.exceeded(CONSUMER_BYTES, ctx)
 
     async def result(call: Any) -> Any:

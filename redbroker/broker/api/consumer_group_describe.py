@@ -66,7 +66,8 @@ API = api(
 Described = API.response.struct("groups")
 Member = API.response.struct("groups.members")
 
-CLASSIC_MEMBER, CONSUMER_MEMBER = 0, 1
+CLASSIC_MEMBER = 0
+CONSUMER_MEMBER = 1
 
 
 @API

@@ -111,7 +111,8 @@ def invalid_join(request: Any) -> str | None:
 
 def event_of(request: Any, ctx: RequestContext) -> ConsumerHeartbeat:
     """Return the event for the group's state machine."""
-    names, owned = request.subscribed_topic_names, request.topic_partitions
+    names = request.subscribed_topic_names
+    owned = request.topic_partitions
     return ConsumerHeartbeat(
         member_id=request.member_id or str(uuid4()),
         member_epoch=request.member_epoch,

@@ -39,7 +39,8 @@ API = api(
             error_message str  0+  ?0+
     """,
 )
-Response, Result = API.Response, API.response.struct("results")
+Response = API.Response
+Result = API.response.struct("results")
 
 
 @API

@@ -49,7 +49,8 @@ API = api(
             error_message str  0+  ?0+ =null
     """,
 )
-Response, Result = API.Response, API.response.struct("results")
+Response = API.Response
+Result = API.response.struct("results")
 QUOTA_ERROR_SINCE = 3
 
 

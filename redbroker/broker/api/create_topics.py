@@ -71,7 +71,8 @@ API = api(
                 is_sensitive bool 5+
     """,
 )
-Response, Result = API.Response, API.response.struct("topics")
+Response = API.Response
+Result = API.response.struct("topics")
 ResultConfig = API.response.struct("topics.configs")
 DEFAULT = -1
 QUOTA_ERROR_SINCE = 6
@@ -82,7 +83,8 @@ USUAL_REPLICATION_FACTOR = 3
 @API
 async def create_topics(request: Any, ctx: RequestContext) -> Any:
     await refresh_topics(ctx)
-    duplicates, rejects = repeated(topic.name for topic in request.topics), ctx.version >= QUOTA_ERROR_SINCE
+    duplicates = repeated(topic.name for topic in request.topics)
+    rejects = ctx.version >= QUOTA_ERROR_SINCE
 
     async def create(wanted: Any) -> Any:
         if wanted.name in duplicates:

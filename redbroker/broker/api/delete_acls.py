@@ -51,7 +51,8 @@ API = api(
                 permission_type i8
     """,
 )
-Response, Result = API.Response, API.response.struct("filter_results")
+Response = API.Response
+Result = API.response.struct("filter_results")
 
 
 Removed = API.response.struct("filter_results.matching_acls")
@@ -63,7 +64,8 @@ MATCHES_MAX = 100_000
 @API
 async def delete_acls(request: Any, ctx: RequestContext) -> Any:
     acls = (await current_rules(ctx)).acls
-    results, matches = [], 0
+    results = []
+    matches = 0
     removed: set[AclBinding] = set()
     for each in request.filters:
         wanted = filter_of(each)

@@ -43,7 +43,8 @@ API = api(
                 error_code i16
     """,
 )
-Response, TopicResult = API.Response, API.response.struct("topics")
+Response = API.Response
+TopicResult = API.response.struct("topics")
 PartitionResult = API.response.struct("topics.partitions")
 
 

@@ -41,7 +41,9 @@ API = api(
             error_message str  5+  ?5+ =null
     """,
 )
-Response, Result, Wanted = API.Response, API.response.struct("responses"), API.request.struct("topics")
+Response = API.Response
+Result = API.response.struct("responses")
+Wanted = API.request.struct("topics")
 QUOTA_ERROR_SINCE = 5
 
 

@@ -46,8 +46,10 @@ API = api(
 )
 
 
-Response, Entry = API.Response, API.response.struct("entries")
-Entity, Value = API.response.struct("entries.entity"), API.response.struct("entries.values")
+Response = API.Response
+Entry = API.response.struct("entries")
+Entity = API.response.struct("entries.entity")
+Value = API.response.struct("entries.values")
 
 EXACT, DEFAULT, ANY = range(3)
 Filter = dict[str, tuple[int, str | None]]

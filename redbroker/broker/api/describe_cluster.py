@@ -42,8 +42,10 @@ API = api(
         cluster_authorized_operations i32 0+ =-2147483648
     """,
 )
-Response, Node = API.Response, API.response.struct("brokers")
-BROKERS, CONTROLLERS = 1, 2
+Response = API.Response
+Node = API.response.struct("brokers")
+BROKERS = 1
+CONTROLLERS = 2
 
 
 @API
@@ -55,7 +57,8 @@ async def describe_cluster(request: Any, ctx: RequestContext) -> Any:
         )
     if request.endpoint_type != BROKERS:
         raise KafkaError(ErrorCode.UNSUPPORTED_ENDPOINT_TYPE, f"Unsupported endpoint type {request.endpoint_type}.")
-    workers, listener = ctx.engine.workers, ctx.session.listener
+    workers = ctx.engine.workers
+    listener = ctx.session.listener
     response = Response(
         cluster_id=ctx.engine.cluster_id,
         controller_id=workers.controller(listener).node_id,

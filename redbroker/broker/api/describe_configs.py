@@ -57,7 +57,9 @@ API = api(
                 documentation str 3+ ?0+
     """,
 )
-Response, Result, ResultConfig = API.Response, API.response.struct("results"), API.response.struct("results.configs")
+Response = API.Response
+Result = API.response.struct("results")
+ResultConfig = API.response.struct("results.configs")
 Synonym = API.response.struct("results.configs.synonyms")
 SECRET = (ConfigType.PASSWORD, ConfigType.UNKNOWN)
 """Types whose values are not returned. An unknown config may be a password."""

@@ -55,7 +55,8 @@ Described = API.response.struct("groups")
 Member = API.response.struct("groups.members")
 
 NOT_FOUND_SINCE = 6
-STABLE, DEAD = "Stable", "Dead"
+STABLE = "Stable"
+DEAD = "Dead"
 
 
 @API

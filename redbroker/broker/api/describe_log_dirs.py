@@ -53,7 +53,9 @@ API = api(
             is_cordoned  bool  5+
     """,
 )
-Response, Result, TopicResult = API.Response, API.response.struct("results"), API.response.struct("results.topics")
+Response = API.Response
+Result = API.response.struct("results")
+TopicResult = API.response.struct("results.topics")
 PartitionResult = API.response.struct("results.topics.partitions")
 TOPIC_DELETED = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 UNKNOWN = -1
@@ -83,7 +85,8 @@ def led_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic, int]]
         wanted = ((topic, range(topic.partitions)) for topic in topics.all().values())
     else:
         wanted = ((topic, each.partitions) for each in request.topics if (topic := topics.get(each.topic)))
-    node_id, leader = ctx.broker.node_id, ctx.engine.workers.leader
+    node_id = ctx.broker.node_id
+    leader = ctx.engine.workers.leader
     distinct = {
         (topic.name, partition): (topic, partition)
         for topic, partitions in wanted

@@ -45,7 +45,8 @@ API = api(
                     current_txn_start_offset i64 0+ =-1
     """,
 )
-Response, TopicResult = API.Response, API.response.struct("topics")
+Response = API.Response
+TopicResult = API.response.struct("topics")
 PartitionResult = API.response.struct("topics.partitions")
 State = API.response.struct("topics.partitions.active_producers")
 PRODUCERS_MAX = 10_000

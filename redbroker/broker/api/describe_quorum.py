@@ -71,12 +71,12 @@ API = api(
                 port     u16   2+
     """,
 )
-Response, TopicResult = API.Response, API.response.struct("topics")
-PartitionResult, Voter = (
-    API.response.struct("topics.partitions"),
-    API.response.struct("topics.partitions.current_voters"),
-)
-Node, Listener = API.response.struct("nodes"), API.response.struct("nodes.listeners")
+Response = API.Response
+TopicResult = API.response.struct("topics")
+PartitionResult = API.response.struct("topics.partitions")
+Voter = API.response.struct("topics.partitions.current_voters")
+Node = API.response.struct("nodes")
+Listener = API.response.struct("nodes.listeners")
 
 METADATA = ("__cluster_metadata", 0)
 VOTER_IDS = 10_000
@@ -121,8 +121,10 @@ async def only_master(request: Any, ctx: RequestContext) -> Any:
 
 def described(report: QuorumReport, leader: int) -> Any:
     """Return the only partition."""
-    now_ms, newest = int(time() * 1000), max(each.entry for each in report.voters.values())
-    voters, versions = [], []
+    now_ms = int(time() * 1000)
+    newest = max(each.entry for each in report.voters.values())
+    voters = []
+    versions = []
     for voter in report.state.voters:
         state = Voter(VOTER_IDS + voter, log_end_offset=UNKNOWN)
         if status := report.voters.get(voter):

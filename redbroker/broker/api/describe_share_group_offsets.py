@@ -57,7 +57,8 @@ API = api(
 
 Response = API.Response
 GroupResult = API.response.struct("groups")
-TopicResult, PartitionResult = API.response.struct("groups.topics"), API.response.struct("groups.topics.partitions")
+TopicResult = API.response.struct("groups.topics")
+PartitionResult = API.response.struct("groups.topics.partitions")
 
 
 @API
@@ -89,11 +90,12 @@ async def described(group: Any, ctx: RequestContext) -> Any:
     topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, list(wanted))
     results = [
         TopicResult(
-            name, NULL_UUID if isinstance(topic, ErrorCode) else topic.id,
+            name,
+            NULL_UUID if isinstance(topic, ErrorCode) else topic.id,
             [partition_result(number, topic, lags.get(TopicPartition(name, number))) for number in numbers],
         )
         for topic, (name, numbers) in zip(topics, wanted.items(), strict=True)
-    ]  # fmt: skip
+    ]
     return GroupResult(group.group_id, results)
 
 

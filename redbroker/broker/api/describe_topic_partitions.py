@@ -60,7 +60,9 @@ API = api(
             partition_index i32
     """,
 )
-Response, TopicResult, Cursor = API.Response, API.response.struct("topics"), API.response.struct("next_cursor")
+Response = API.Response
+TopicResult = API.response.struct("topics")
+Cursor = API.response.struct("next_cursor")
 PartitionResult = API.response.struct("topics.partitions")
 PARTITIONS_MAX = 2_000
 """Kafka's `max.request.partition.size.limit`."""

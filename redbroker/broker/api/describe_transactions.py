@@ -42,7 +42,8 @@ API = api(
                 partitions []i32
     """,
 )
-Response, State = API.Response, API.response.struct("transaction_states")
+Response = API.Response
+State = API.response.struct("transaction_states")
 TopicResult = API.response.struct("transaction_states.topics")
 
 OFFSETS_TOPIC = "__consumer_offsets"
@@ -59,9 +60,14 @@ async def describe_transactions(request: Any, ctx: RequestContext) -> Any:
         except KafkaError as error:
             return State(transaction_error(error, API.name, ctx.version), name)
         return State(
-            ErrorCode.NONE, name, known.state, known.timeout_ms, known.started_ms, *known.producer,
+            ErrorCode.NONE,
+            name,
+            known.state,
+            known.timeout_ms,
+            known.started_ms,
+            *known.producer,
             topics=topics_of(known, ctx),
-        )  # fmt: skip
+        )
 
     return Response(transaction_states=await for_each(list(dict.fromkeys(request.transactional_ids)), describe))
 

@@ -38,7 +38,8 @@ API = api(
                 iterations i32
     """,
 )
-Response, Result = API.Response, API.response.struct("results")
+Response = API.Response
+Result = API.response.struct("results")
 Info = API.response.struct("results.credential_infos")
 
 

@@ -40,9 +40,11 @@ API = api(
                 error_message str 0+ ?0+
     """,
 )
-Response, TopicResult = API.Response, API.response.struct("replica_election_results")
+Response = API.Response
+TopicResult = API.response.struct("replica_election_results")
 PartitionResult = API.response.struct("replica_election_results.partition_result")
-PREFERRED, UNCLEAN = 0, 1
+PREFERRED = 0
+UNCLEAN = 1
 
 
 @API

@@ -48,8 +48,10 @@ AWAITED_MAX = 10
 
 @API
 async def end_txn(request: Any, ctx: RequestContext) -> Any:
-    name, producer = request.transactional_id, ProducerEpoch(request.producer_id, request.producer_epoch)
-    transactions, bumps = ctx.engine.transactions, ctx.version >= BUMPS_SINCE
+    name = request.transactional_id
+    producer = ProducerEpoch(request.producer_id, request.producer_epoch)
+    transactions = ctx.engine.transactions
+    bumps = ctx.version >= BUMPS_SINCE
     number = None if bumps else ctx.connection.known_transactions.get(name, UNKNOWN)
     try:
         changed = await transactions.end(

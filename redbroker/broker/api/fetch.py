@@ -128,12 +128,20 @@ READ_TOPIC = Right.READ_TOPIC  # in Python 3.11, the attribute of an enum is slo
 
 EXPECTED_ERRORS = frozenset(
     {
-        ErrorCode.NONE, ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID,
-        ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.FENCED_LEADER_EPOCH,
-        ErrorCode.UNKNOWN_LEADER_EPOCH, ErrorCode.CORRUPT_MESSAGE, ErrorCode.TOPIC_AUTHORIZATION_FAILED,
-        ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, ErrorCode.UNKNOWN_SERVER_ERROR,
+        ErrorCode.NONE,
+        ErrorCode.OFFSET_OUT_OF_RANGE,
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+        ErrorCode.UNKNOWN_TOPIC_ID,
+        ErrorCode.NOT_LEADER_OR_FOLLOWER,
+        ErrorCode.KAFKA_STORAGE_ERROR,
+        ErrorCode.FENCED_LEADER_EPOCH,
+        ErrorCode.UNKNOWN_LEADER_EPOCH,
+        ErrorCode.CORRUPT_MESSAGE,
+        ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+        ErrorCode.UNSUPPORTED_COMPRESSION_TYPE,
+        ErrorCode.UNKNOWN_SERVER_ERROR,
     }
-)  # fmt: skip
+)
 """Clients expect these errors from Fetch. After another one, for example a timeout, the Java consumer raises."""
 UNREACHABLE = frozenset({ErrorCode.REQUEST_TIMED_OUT, ErrorCode.NOT_LEADER_OR_FOLLOWER})
 """The Redis master of the partition is unreachable or failing over."""
@@ -159,7 +167,8 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
         request.max_bytes = quotas.fetch_bytes(request.max_bytes, ctx)
     results: dict[WantedPartition, Any] = {}
     readings: list[Reading] = []
-    by_id, committed = ctx.version >= IDS_SINCE, request.isolation_level == READ_COMMITTED
+    by_id = ctx.version >= IDS_SINCE
+    committed = request.isolation_level == READ_COMMITTED
     keys = [wanted.topic_id if by_id else wanted.topic for wanted in session.partitions]
     topics = await find_topics(ctx, READ_TOPIC, keys)
     for wanted, topic in zip(session.partitions, topics, strict=True):
@@ -207,7 +216,8 @@ def error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 def read_of(wanted: WantedPartition, topic: Topic, committed: bool) -> Read:
     """Return what to read from a partition."""
-    offset, max_bytes = wanted.fetch_offset, max(1, wanted.max_bytes)
+    offset = wanted.fetch_offset
+    max_bytes = max(1, wanted.max_bytes)
     return Read(topic, wanted.partition, offset, max_bytes, wanted.current_leader_epoch, committed, True)
 
 
@@ -216,7 +226,8 @@ async def read_enough(reads: Sequence[Read], request: Any, ctx: RequestContext, 
 
     If a Redis master does not answer, the wait continues until its end, because many clients retry at once.
     """
-    log, settings = ctx.engine.log, ctx.settings
+    log = ctx.engine.log
+    settings = ctx.settings
     max_bytes = min(max(1, request.max_bytes), settings.fetch_bytes_max)  # 0 still means one batch
     min_bytes = min(request.min_bytes, max_bytes)
     deadline = monotonic() + min(max(0, request.max_wait_ms), settings.fetch_wait_ms_max) / 1000
@@ -266,9 +277,12 @@ async def read(
     try:
         share = max(1, (broker.budget.bytes_max - broker.budget.unread_bytes) // broker.reading)
         return await ctx.engine.log.read(
-            reads, max_bytes=min(max_bytes, share), allow_cached=allow_cached, after_wait=after_wait,
+            reads,
+            max_bytes=min(max_bytes, share),
+            allow_cached=allow_cached,
+            after_wait=after_wait,
             allow_arriving=True,
-        )  # fmt: skip
+        )
     finally:
         broker.reading -= 1
 
@@ -288,10 +302,14 @@ def partition_result(wanted: WantedPartition, outcome: Outcome, request: Any) ->
     for batch, base_offset, _, leader_epoch in outcome.batches:
         records += with_offset(batch, base_offset, leader_epoch)
     return PartitionResult(
-        wanted.partition, ErrorCode.NONE, outcome.high_watermark, outcome.last_stable_offset, outcome.log_start_offset,
+        wanted.partition,
+        ErrorCode.NONE,
+        outcome.high_watermark,
+        outcome.last_stable_offset,
+        outcome.log_start_offset,
         aborted_transactions=outcome.aborted if request.isolation_level == READ_COMMITTED else None,
         records=records or b"",
-    )  # fmt: skip
+    )
 
 
 def rejected(wanted: WantedPartition, error: KafkaError, request: Any) -> Any:
@@ -300,9 +318,12 @@ def rejected(wanted: WantedPartition, error: KafkaError, request: Any) -> Any:
     if code not in EXPECTED_ERRORS:
         code = ErrorCode.NOT_LEADER_OR_FOLLOWER if error.retriable else ErrorCode.UNKNOWN_SERVER_ERROR
     return PartitionResult(
-        wanted.partition, code, -1,
-        aborted_transactions=() if request.isolation_level == READ_COMMITTED else None, records=b"",
-    )  # fmt: skip
+        wanted.partition,
+        code,
+        -1,
+        aborted_transactions=() if request.isolation_level == READ_COMMITTED else None,
+        records=b"",
+    )
 
 
 async def without_diverged(
@@ -350,7 +371,8 @@ async def explain_errors(
         if isinstance(bounds, KafkaError):
             continue
         if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE:
-            result.high_watermark, result.last_stable_offset = bounds.high_watermark, bounds.last_stable_offset
+            result.high_watermark = bounds.high_watermark
+            result.last_stable_offset = bounds.last_stable_offset
             result.log_start_offset = bounds.log_start_offset
         else:
             leader = ctx.engine.workers.leader(topic.name, result.partition_index, ctx.session.listener)

@@ -50,7 +50,9 @@ API = api(
 Response = API.Response
 Coordinator = API.response.struct("coordinators")
 
-GROUP, TRANSACTION, SHARE = 0, 1, 2
+GROUP = 0
+TRANSACTION = 1
+SHARE = 2
 KEYS_SINCE = 4
 SHARE_SINCE = 6
 NO_NODE = {"node_id": -1, "host": "", "port": -1}

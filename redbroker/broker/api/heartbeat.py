@@ -40,7 +40,8 @@ Response = API.Response
 
 @API
 async def heartbeat(request: Any, ctx: RequestContext) -> Any:
-    group, member = request.group_id, (request.member_id, request.generation_id, request.group_instance_id)
+    group = request.group_id
+    member = (request.member_id, request.generation_id, request.group_instance_id)
     if not await ctx.engine.groups.heartbeat(group, *member):  # a consumer group has changed: ask its state machine
         await ctx.engine.groups.handle(group, HeartbeatEvent(*member))
     return Response()

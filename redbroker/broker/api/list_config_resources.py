@@ -32,7 +32,8 @@ API = api(
             resource_type i8   1+  =16
     """,
 )
-Response, Resource = API.Response, API.response.struct("config_resources")
+Response = API.Response
+Resource = API.response.struct("config_resources")
 
 
 @API

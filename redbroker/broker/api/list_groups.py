@@ -42,14 +42,22 @@ Response = API.Response
 GroupEntry = API.response.struct("groups")
 
 STATES = (
-    "Empty", "PreparingRebalance", "CompletingRebalance", "Stable", "Assigning", "Reconciling", "NotReady", "Dead",
-)  # fmt: skip
+    "Empty",
+    "PreparingRebalance",
+    "CompletingRebalance",
+    "Stable",
+    "Assigning",
+    "Reconciling",
+    "NotReady",
+    "Dead",
+)
 TYPES = tuple(GROUP_TYPES)
 
 
 @API
 async def list_groups(request: Any, ctx: RequestContext) -> Any:
-    states, types = matching(STATES, request.states_filter), matching(TYPES, request.types_filter)
+    states = matching(STATES, request.states_filter)
+    types = matching(TYPES, request.types_filter)
     if (request.states_filter and not states) or (request.types_filter and not types) or not lists_all(ctx):
         return Response()
     all_allowed = ctx.allows(Right.DESCRIBE_CLUSTER, quiet=True)

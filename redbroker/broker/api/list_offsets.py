@@ -71,7 +71,12 @@ TopicResult = API.response.struct("topics")
 PartitionResult = API.response.struct("topics.partitions")
 
 READ_COMMITTED = 1
-LATEST, EARLIEST, MAXIMUM, EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD = -1, -2, -3, -4, -5, -6
+LATEST = -1
+EARLIEST = -2
+MAXIMUM = -3
+EARLIEST_LOCAL = -4
+LATEST_TIERED = -5
+EARLIEST_PENDING_UPLOAD = -6
 TIERED = {EARLIEST_LOCAL: 0, LATEST_TIERED: 2, EARLIEST_PENDING_UPLOAD: 4}
 """The timestamps that ask for one of `TierOffsets`, and its index there."""
 SINCE = {LATEST: 1, EARLIEST: 1, MAXIMUM: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, EARLIEST_PENDING_UPLOAD: 11}

@@ -42,10 +42,16 @@ API = api(
 )
 STATES = frozenset(
     {
-        "Empty", "Ongoing", "PrepareCommit", "PrepareAbort", "CompleteCommit", "CompleteAbort", "Dead",
+        "Empty",
+        "Ongoing",
+        "PrepareCommit",
+        "PrepareAbort",
+        "CompleteCommit",
+        "CompleteAbort",
+        "Dead",
         "PrepareEpochFence",
     }
-)  # fmt: skip
+)
 
 State = API.response.struct("transaction_states")
 
@@ -59,7 +65,8 @@ async def list_transactions(request: Any, ctx: RequestContext) -> Any:
         async for name in in_turns(sorted(await ctx.engine.transactions.names()) if lists_all(ctx) else ())
         if matches(name) and ctx.allows(Right.DESCRIBE_TRANSACTIONAL_ID, name, quiet=True)
     ]
-    states, producers = set(request.state_filters), set(request.producer_id_filters)
+    states = set(request.state_filters)
+    producers = set(request.producer_id_filters)
 
     def is_wanted(name: str, known: Transaction) -> bool:
         if (states and known.state not in states) or (producers and known.producer.id not in producers):

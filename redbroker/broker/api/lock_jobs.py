@@ -71,16 +71,20 @@ API = api(
                 dead          bytes
     """,
 )
-Result, Range = API.response.struct("partitions"), API.response.struct("partitions.ranges")
+Result = API.response.struct("partitions")
+Range = API.response.struct("partitions.ranges")
 
-RECORDS_MAX, BYTES_MAX, ATTEMPTS_MAX = 20_000, 4 << 20, 25
+RECORDS_MAX = 20_000
+BYTES_MAX = 4 << 20
+ATTEMPTS_MAX = 25
 READERS_MAX = 4
 """A connection keeps its last readers, and with them what the worker knows of their partitions."""
 
 
 @API
 async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
-    partitions, quotas = await partitions_of(request, ctx), ctx.broker.quotas
+    partitions = await partitions_of(request, ctx)
+    quotas = ctx.broker.quotas
     results = {(topic.id, number): Result(records=b"", ranges=[]) for topic, number in partitions}
     if len(results) < len(partitions):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "A partition occurs twice.")
@@ -126,7 +130,8 @@ async def partitions_of(request: Any, ctx: RequestContext) -> list[tuple[Topic, 
 
 def reader_of(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader:
     """A reader with the limits of the request."""
-    engine, queue = ctx.engine, request.queue
+    engine = ctx.engine
+    queue = request.queue
     check_member(queue, request.member_id)
     if not (0 < request.lock_ms <= MAX_MS and 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A job needs a lock, and 1 to {ATTEMPTS_MAX} attempts.")
@@ -137,9 +142,15 @@ def reader_of(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader
         return isinstance(await engine.groups.get(queue), ShareGroup)
 
     reader = ShareReader(
-        engine.shares, engine.log, queue, request.member_id, lambda: ShareRules(limits, committed=True), on_dead,
-        keep=True, exists=exists,
-    )  # fmt: skip
+        engine.shares,
+        engine.log,
+        queue,
+        request.member_id,
+        lambda: ShareRules(limits, committed=True),
+        on_dead,
+        keep=True,
+        exists=exists,
+    )
     reader.new_first = request.new_first
     return reader
 
@@ -154,7 +165,8 @@ def fill(result: Any, found: Delivery | KafkaError, asked: Any, topic: Topic, ct
         result.uses_known = len(new) < len(found.batches)
         result.records = [part for batch, offset, _, epoch in new for part in with_offset(batch, offset, epoch)]
         result.ranges += [Range(*each[:4]) for each in found.ranges]
-        stats, nbytes = ctx.broker.metrics.topic(topic.name), sum(len(each.batch) for each in new)
+        stats = ctx.broker.metrics.topic(topic.name)
+        nbytes = sum(len(each.batch) for each in new)
         stats.bytes_out += nbytes
         stats.records_out += found.records
         ctx.broker.quotas.use(CONSUMER_BYTES, nbytes, ctx)

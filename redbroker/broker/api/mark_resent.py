@@ -53,7 +53,8 @@ async def mark_resent(request: Any, ctx: RequestContext) -> Any:
     if len(request.letters) > LETTERS_MAX or len(request.holder) > HOLDER_LENGTH_MAX:
         limits = f"{LETTERS_MAX} letters, and a holder of {HOLDER_LENGTH_MAX} characters"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
-    storage, first = ctx.engine.storage, ctx.engine.log.partitions.get(topic, 0)
+    storage = ctx.engine.storage
+    first = ctx.engine.log.partitions.get(topic, 0)
     wait_ms = await take_resending(storage, first, request.holder, 0 if request.release else LEASE_MS)
     if request.letters and not wait_ms:
         async with ctx.changing("resend dead letters", topic=topic.name, letters=str(len(request.letters))):
@@ -63,7 +64,8 @@ async def mark_resent(request: Any, ctx: RequestContext) -> Any:
 
 async def mark(topic: Topic, letters: list[Any], ctx: RequestContext) -> None:
     """Add letters to the marks of their partitions, and remove the marks of deleted records."""
-    log, storage = ctx.engine.log, ctx.engine.storage
+    log = ctx.engine.log
+    storage = ctx.engine.storage
     offsets = defaultdict[int, list[int]](list)
     for each in letters:
         offsets[each.partition].append(each.offset)

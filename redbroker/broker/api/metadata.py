@@ -75,7 +75,8 @@ Response = API.Response
 Broker = API.response.struct("brokers")
 TopicResult = API.response.struct("topics")
 PartitionResult = API.response.struct("topics.partitions")
-TOPIC, PARTITION = API.response.nested("topics"), API.response.nested("topics.partitions")
+TOPIC = API.response.nested("topics")
+PARTITION = API.response.nested("topics.partitions")
 UNKNOWN_OPERATIONS = -(1 << 31)
 
 NULL_MEANS_ALL_SINCE = 1
@@ -86,7 +87,8 @@ IDS_SINCE = 12
 @API
 async def metadata(request: Any, ctx: RequestContext) -> Any:
     """Return the metadata from the caches. Ask Redis only for leader epochs and for unknown topics."""
-    workers, listener = ctx.engine.workers, ctx.session.listener
+    workers = ctx.engine.workers
+    listener = ctx.session.listener
     if not workers.live(listener):
         if not request.topics:  # without a topic for the error, clients would see an empty cluster
             ctx.closes = True
@@ -184,7 +186,8 @@ def rejected(wanted: Any, code: ErrorCode, version: int) -> Any:
 
 async def encode(topic: Topic, epochs: Sequence[int], operations: int, ctx: RequestContext) -> bytes:
     """Return an encoded topic: the one of an earlier request, if nothing that it contains has changed."""
-    broker, listener = ctx.broker, ctx.session.listener
+    broker = ctx.broker
+    listener = ctx.session.listener
     key = topic.id, ctx.version, listener, operations
     state = topic, epochs, ctx.engine.workers.live(listener), broker.copies.version()
     encoded = broker.encoded_topics.get(key, state)

@@ -69,9 +69,13 @@ IDS_SINCE = 10
 async def offset_commit(request: Any, ctx: RequestContext) -> Any:
     check_group_id(request.group_id)
     commit = partial(
-        ctx.engine.offsets.commit, request.group_id, member_id=request.member_id,
-        epoch=request.generation_id_or_member_epoch, instance_id=request.group_instance_id, version=ctx.version,
-    )  # fmt: skip
+        ctx.engine.offsets.commit,
+        request.group_id,
+        member_id=request.member_id,
+        epoch=request.generation_id_or_member_epoch,
+        instance_id=request.group_instance_id,
+        version=ctx.version,
+    )
 
     async def store(commits: list[Commit]) -> Sequence[KafkaError | None]:
         if request.member_id or not await is_move(request.group_id, commits, ctx):

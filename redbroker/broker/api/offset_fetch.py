@@ -74,7 +74,8 @@ API = api(
 )
 Response = API.Response
 GroupResult = API.response.struct("groups")
-TopicResult, PartitionResult = API.response.struct("groups.topics"), API.response.struct("groups.topics.partitions")
+TopicResult = API.response.struct("groups.topics")
+PartitionResult = API.response.struct("groups.topics.partitions")
 WantedGroup = API.request.struct("groups")
 WantedTopic = API.request.struct("groups.topics")
 

@@ -86,4 +86,5 @@ async def look_up(lookups: Sequence[tuple[Topic, Any, Any]], ctx: RequestContext
         ctx.broker.leader_epochs.update(topic, wanted.partition, end.leader_epoch)
         result.error_code = check_leader_epoch(wanted.current_leader_epoch, end.leader_epoch)
         if result.error_code == ErrorCode.NONE:
-            result.leader_epoch, result.end_offset = end.epoch, end.end_offset
+            result.leader_epoch = end.epoch
+            result.end_offset = end.end_offset

@@ -96,7 +96,8 @@ RecordError = API.response.struct("responses.partition_responses.record_errors")
 
 ACKS = frozenset({-1, 0, 1})
 IDS_SINCE = 13
-ZSTD_SINCE, ZSTD = 7, 4
+ZSTD_SINCE = 7
+ZSTD = 4
 UNKNOWN_OFFSET = -1
 WRITE_TOPIC = Right.WRITE_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
@@ -123,8 +124,11 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
     now_ms = int(time() * 1000)
     by_id = ctx.version >= IDS_SINCE
     found: dict[Any, Topic | ErrorCode] = {}
-    responses, appends, pending = [], [], []
-    error_code = nbytes = 0
+    responses = []
+    appends = []
+    pending = []
+    error_code = 0
+    nbytes = 0
     order = ctx.connection.append_order
     place = order.reserve() if order.reserved else None
     try:
@@ -240,7 +244,8 @@ def needs_thread(append: Append, now_ms: int, nbytes: int = 0) -> bool:
 
     The same if it reads the records, and the request is large: up to this batch, it has `nbytes`.
     """
-    topic, header = append.topic, append.header
+    topic = append.topic
+    header = append.header
     if topic.codec is not None and topic.codec != header.codec:
         return True
     return bool((header.attributes and header.codec) or nbytes > READ_BYTES_MAX) and (
@@ -250,7 +255,9 @@ def needs_thread(append: Append, now_ms: int, nbytes: int = 0) -> bool:
 
 def converted(append: Append, now_ms: int) -> Append:
     """Return the batch as the topic stores it, or raise KafkaError if the topic's configs reject a record."""
-    topic, batch, header = append.topic, append.batch, append.header
+    topic = append.topic
+    batch = append.batch
+    header = append.header
     if topic.compacted and has_null_keys(batch):
         raise records_without_key(batch)
     max_ms = largest_timestamp(batch, header, now_ms)
@@ -266,7 +273,8 @@ def converted(append: Append, now_ms: int) -> Append:
         if max_ms != header.max_timestamp or (header.attributes and header.log_append_time):
             batch = with_max_timestamp(batch, max_ms)
     if topic.codec is not None and topic.codec != header.codec:
-        limit, before = topic.max_message_bytes, read_header(batch)
+        limit = topic.max_message_bytes
+        before = read_header(batch)
         batch = recompress(batch, before, topic.codec, topic.codec_level, limit, topic.name)
     return append if batch is append.batch else append._replace(batch=batch, header=read_header(batch))
 

@@ -34,7 +34,10 @@ API = api(
     versions="0",
     flexible="0+",
     resource_rights=(
-        Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_TOPIC, Right.DESCRIBE_GROUP, Right.DESCRIBE_TRANSACTIONAL_ID,
+        Right.DESCRIBE_TOPIC,
+        Right.DESCRIBE_CONFIGS_TOPIC,
+        Right.DESCRIBE_GROUP,
+        Right.DESCRIBE_TRANSACTIONAL_ID,
         Right.READ_TOPIC,
     ),
     request="""
@@ -54,7 +57,7 @@ API = api(
         error_message     str  0+  ?0+ =null
         json              bytes
     """,
-)  # fmt: skip
+)
 
 RIGHTS = {
     "topic.configs": Right.DESCRIBE_CONFIGS_TOPIC,

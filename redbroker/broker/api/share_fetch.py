@@ -107,10 +107,14 @@ RECORD_LIMIT = 1
 
 EXPECTED_ERRORS = frozenset(
     {
-        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.NOT_LEADER_OR_FOLLOWER,
-        ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.UNKNOWN_SERVER_ERROR,
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+        ErrorCode.UNKNOWN_TOPIC_ID,
+        ErrorCode.NOT_LEADER_OR_FOLLOWER,
+        ErrorCode.KAFKA_STORAGE_ERROR,
+        ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+        ErrorCode.UNKNOWN_SERVER_ERROR,
     }
-)  # fmt: skip
+)
 """Share consumers expect these errors. After another one, for example a timeout, the one of Java raises."""
 CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 RETRY_S = 0.2
@@ -166,11 +170,13 @@ async def session_of(request: Any, ctx: RequestContext) -> ShareSession:
 
 async def fetch(request: Any, session: ShareSession, ctx: RequestContext) -> Outcomes:
     """Acquire records. If there are none, wait for some."""
-    quotas, partitions = ctx.broker.quotas, list(session.partitions)
+    quotas = ctx.broker.quotas
+    partitions = list(session.partitions)
     if quotas.active and quotas.exceeded(CONSUMER_BYTES, ctx):
         return {}
     topics = await find_topics(ctx, READ_TOPIC, [topic_id for topic_id, _ in partitions])
-    rejected, found = dict[Partition, KafkaError](), dict[Partition, tuple[Topic, int]]()
+    rejected = dict[Partition, KafkaError]()
+    found = dict[Partition, tuple[Topic, int]]()
     for each, topic in zip(partitions, topics, strict=True):
         if isinstance(known := with_partition(topic, each[1]), ErrorCode):
             rejected[each] = KafkaError(known)
@@ -252,7 +258,8 @@ def results(outcomes: Outcomes, errors: Mapping[Partition, KafkaError | None]) -
     """Return what was fetched and acknowledged, by topic."""
     topics: dict[Any, Any] = {}
     for each in dict.fromkeys([*outcomes, *errors]):
-        result, error = PartitionResult(each[1], records=b""), errors.get(each)
+        result = PartitionResult(each[1], records=b"")
+        error = errors.get(each)
         if error is not None:
             result.acknowledge_error_code, result.acknowledge_error_message = error.code, short_message(error)
         outcome = outcomes.get(each)

@@ -96,7 +96,8 @@ API = api(
             assignor_name                  str    1+  ?1+  =null
     """,
 )
-Response, struct = API.Response, API.response.struct
+Response = API.Response
+struct = API.response.struct
 Described = struct("groups")
 
 NOT_STORED = 1
@@ -131,7 +132,8 @@ def described_group(name: str, group: StreamsGroup, ctx: RequestContext) -> Any:
 
 def described_topology(group: StreamsGroup) -> Any:
     def topics(field: str, internal: Iterable[InternalTopic]) -> list[Any]:
-        Topic, Config = struct(f"{path}.{field}"), struct(f"{path}.{field}.topic_configs")
+        Topic = struct(f"{path}.{field}")
+        Config = struct(f"{path}.{field}.topic_configs")
         return [
             Topic(each.name, each.partitions, each.replication_factor, [Config(*config) for config in each.configs])
             for each in sorted(internal, key=lambda each: each.name)

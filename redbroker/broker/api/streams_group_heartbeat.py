@@ -131,7 +131,8 @@ API = api(
                 partitions             []i32  0+
     """,
 )
-Response, StatusEntry = API.Response, API.response.struct("status")
+Response = API.Response
+StatusEntry = API.response.struct("status")
 EndpointEntry, Endpoint, Active, Standby = (
     API.response.struct(f"partitions_by_user_endpoint{field}")
     for field in ("", ".user_endpoint", ".active_partitions", ".standby_partitions")
@@ -141,7 +142,8 @@ Wanted, WantedConfig = map(create_topics.API.request.struct, ("topics", "topics.
 TAGS_SINCE = 1
 CREATED_MAX = 500
 """A heartbeat that has created so many partitions leaves the other topics to the next one, which follows soon."""
-TASK_OFFSET_INTERVAL_MS, ACCEPTABLE_RECOVERY_LAG = 60_000, 10_000
+TASK_OFFSET_INTERVAL_MS = 60_000
+ACCEPTABLE_RECOVERY_LAG = 10_000
 """How often members report the offsets of their tasks, and the lag at which they do so at once. These are Kafka's."""
 
 

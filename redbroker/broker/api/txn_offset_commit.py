@@ -73,11 +73,18 @@ async def txn_offset_commit(request: Any, ctx: RequestContext) -> Any:
     check_group_id(request.group_id)
 
     async def store(commits: list[Commit]) -> Sequence[KafkaError | None]:
-        name, producer = request.transactional_id, ProducerEpoch(request.producer_id, request.producer_epoch)
+        name = request.transactional_id
+        producer = ProducerEpoch(request.producer_id, request.producer_epoch)
         return await ctx.engine.transactional_writes.commit_offsets(
-            name, producer, request.group_id, commits, add=ctx.version >= ADDS_SINCE, member_id=request.member_id,
-            epoch=request.generation_id_or_member_epoch, instance_id=request.group_instance_id,
-        )  # fmt: skip
+            name,
+            producer,
+            request.group_id,
+            commits,
+            add=ctx.version >= ADDS_SINCE,
+            member_id=request.member_id,
+            epoch=request.generation_id_or_member_epoch,
+            instance_id=request.group_instance_id,
+        )
 
     code_of = partial(error_code, version=ctx.version)
     return await store_offsets(request, API.response, ctx, store, code_of, by_id=ctx.version >= IDS_SINCE)

@@ -42,8 +42,11 @@ API = api(
             error_message str  0+  ?0+ =null
     """,
 )
-Response, Result = API.Response, API.response.struct("results")
-UPGRADE, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE = 1, 2, 3
+Response = API.Response
+Result = API.response.struct("results")
+UPGRADE = 1
+SAFE_DOWNGRADE = 2
+UNSAFE_DOWNGRADE = 3
 
 
 @API
@@ -58,7 +61,9 @@ async def update_features(request: Any, ctx: RequestContext) -> Any:
 
 def problem(update: Any, ctx: RequestContext) -> str | None:
     """Return why an update is rejected, or None if the feature has this level."""
-    name, level, live = update.feature, update.max_version_level, ctx.engine.workers.live()
+    name = update.feature
+    level = update.max_version_level
+    live = ctx.engine.workers.live()
     supported = dict(FEATURES)
     if update.upgrade_type not in (UPGRADE, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE):
         return f"{update.upgrade_type} is not a type of update."

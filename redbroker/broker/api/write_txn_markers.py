@@ -50,7 +50,8 @@ API = api(
                     error_code      i16
     """,
 )
-MarkerResult, TopicResult = API.response.struct("markers"), API.response.struct("markers.topics")
+MarkerResult = API.response.struct("markers")
+TopicResult = API.response.struct("markers.topics")
 PartitionResult = API.response.struct("markers.topics.partitions")
 
 

@@ -45,16 +45,28 @@ class Slot:
     """One open request, or several that repeat an earlier one, in the order of the responses."""
 
     __slots__ = (
-        "abandoned", "begun", "closes", "complete", "held_bytes", "pipelined", "repetition", "request", "requests",
-        "segments", "task",
-    )  # fmt: skip
+        "abandoned",
+        "begun",
+        "closes",
+        "complete",
+        "held_bytes",
+        "pipelined",
+        "repetition",
+        "request",
+        "requests",
+        "segments",
+        "task",
+    )
 
     def __init__(self, request: Request | None, held_bytes: int, requests: int = 1) -> None:
-        self.request, self.requests = request, requests
+        self.request = request
+        self.requests = requests
         self.pipelined = request is not None and request.api.pipelined
         self.held_bytes = held_bytes
         self.segments: list[Any] | None = None
-        self.begun = self.abandoned = self.complete = False
+        self.begun = False
+        self.abandoned = False
+        self.complete = False
         self.closes = False
         self.task: asyncio.Task[None] | None = None
         self.repetition: Repetition | None = None  # instead of a task
@@ -104,7 +116,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         "closing",
         "login",
         "session",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -127,7 +139,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(scratch, broker.settings.frame_bytes_max)
         self._slots: deque[Slot] = deque()
-        self._open = self._open_bytes = 0  # the requests in `_slots`, and the size of those with records
+        # the requests in `_slots`, and the size of those with records
+        self._open = 0
+        self._open_bytes = 0
         self._due: deque[Slot] = deque()  # the last of _slots: they wait for earlier responses
         self._state = ConnectionState()
         self._waiting: deque[Frame | CloseConnection] = deque()
@@ -139,7 +153,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._released_bytes = 0  # of complete requests, not yet subtracted from the budget
         self._lost = False
         self._muted: asyncio.TimerHandle | None = None  # until it fires, no request is received or begun (KIP-219)
-        self._written = self._delivered = 0  # bytes given to the transport, and those that the client received
+        # bytes given to the transport, and those that the client received
+        self._written = 0
+        self._delivered = 0
         self._received_s = self._delivered_s = self._frame_began_s = self._loop.time()
         self.closing = False
         self.session = Session("local", listener=listener.name)
@@ -163,7 +179,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         host = str(peer[0]) if isinstance(peer, tuple) else "local"
         if self._listener.requires_login:
             self.login = Login(self._broker.logins, self._listener, host, self._logged_in)
-            self._in_flight_max, self._reader.frame_bytes_max = 1, FRAME_BYTES_MAX
+            self._in_flight_max = 1
+            self._reader.frame_bytes_max = FRAME_BYTES_MAX
         self.session = Session(host, listener=self._listener.name)
         if not self._admit(self) or not self._identify() or not (self.login or self._seat(self)):
             self.closing = True
@@ -218,7 +235,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._forget(self)
         self._state.end()
         self._budget.count_unread(self, 0, self._loop.time())
-        self.closing = self._lost = True
+        self.closing = True
+        self._lost = True
         self._write_paused = False
         self._drop_unfinished()
         self._cancel_delayed()
@@ -246,7 +264,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         """Return for how long the client has stopped inside a frame, or has not read its responses."""
         unread_bytes = self._transport.get_write_buffer_size()
         if not unread_bytes or self._written - unread_bytes != self._delivered:
-            self._delivered, self._delivered_s = self._written - unread_bytes, now_s
+            self._delivered = self._written - unread_bytes
+            self._delivered_s = now_s
         within_frame_s = now_s - self._received_s if self._reading and self._reader.unfinished else 0.0
         return max(within_frame_s, now_s - self._delivered_s)
 
@@ -339,7 +358,8 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _begin_due(self) -> None:
         """Begin the oldest request. If it is a Produce request, also begin the Produce requests directly behind it."""
         while self._due and not self._write_paused and (self._muted is None or self._lost):
-            slot, oldest = self._due[0], self._slots[0]
+            slot = self._due[0]
+            oldest = self._slots[0]
             if slot is not oldest and not (slot.pipelined and oldest.pipelined):
                 return
             request = self._due.popleft().request
@@ -355,7 +375,8 @@ class ClientConnection(asyncio.BufferedProtocol):
 
         Several calls of `buffer_updated` can follow each other. Then the task of an earlier request has not begun yet.
         """
-        slots, waiting = self._slots, self._waiting
+        slots = self._slots
+        waiting = self._waiting
         if slots and not (slots[0].pipelined and slots[-1].begun):
             return False
         if self._write_paused or isinstance(waiting[0], CloseConnection):
@@ -377,7 +398,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         return True
 
     def _begin_short(self, slot: Slot, repetition: Repetition) -> None:
-        slot.repetition, slot.pipelined, slot.begun = repetition, repetition.pipelined, True
+        slot.repetition = repetition
+        slot.pipelined = repetition.pipelined
+        slot.begun = True
         repetition.begin(partial(self._repeated, slot, repetition))
 
     def _repeated(self, slot: Slot, repetition: Repetition, result: Any) -> None:
@@ -423,7 +446,9 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def _complete(self, slot: Slot) -> None:
         slot.complete = True
-        slot.request = slot.task = slot.repetition = None
+        slot.request = None
+        slot.task = None
+        slot.repetition = None
         self._released_bytes += slot.held_bytes
         if not self._flush_due:
             if len(self._slots) == 1:  # a single response is sent at once, several together after this iteration
@@ -447,7 +472,8 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def _logged_in(self, session: Session) -> None:
         """Use this session for all later requests."""
-        self.session, self._in_flight_max = session, self._settings.requests_in_flight_max
+        self.session = session
+        self._in_flight_max = self._settings.requests_in_flight_max
         self._learned.forget()
         self._reader.frame_bytes_max = self._settings.frame_bytes_max
         if not self._seat(self):
@@ -477,7 +503,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._drop_unfinished()
         self._cancel_delayed()  # the worker does not read any more, so it would not notice if the client disconnects
         slot = Slot(None, 0, 0)
-        slot.complete = slot.closes = True
+        slot.complete = True
+        slot.closes = True
         self._slots.append(slot)
         self.update_reading()
         if not self._flush_due:
@@ -508,7 +535,8 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def _count_closed(self, reason: CloseConnection) -> None:
         self._broker.metrics.closed(reason.reason)
-        key, message = (self.session.holder, reason.reason), "The connection from %s is closed: %s."
+        key = (self.session.holder, reason.reason)
+        message = "The connection from %s is closed: %s."
         self._broker.closed_log.add(key, logging.INFO, message, self.session.host, reason)
 
     # --- responses --------------------------------------------------------------------------------------------

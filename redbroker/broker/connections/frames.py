@@ -82,13 +82,17 @@ class FrameReader:
         if self._filled < self._size:
             self._enlarge(self._view)
             return []
-        frame, self._frame, self._view, self.held_bytes = self._frame, None, self._scratch, 0
+        frame = self._frame
+        self._frame = None
+        self._view = self._scratch
+        self.held_bytes = 0
         return [frame]
 
     def _split(self, end: int) -> list[Frame]:
         """Return the complete frames in the scratch buffer, and keep the rest."""
         frames: list[Frame] = []
-        scratch, pos = self._scratch, 0
+        scratch = self._scratch
+        pos = 0
         self._head = b""
         while end - pos >= SIZE_BYTES:
             size: int = SIZE.unpack_from(scratch, pos)[0]
@@ -99,7 +103,8 @@ class FrameReader:
                 return frames
             pos += SIZE_BYTES
             if end - pos < size:
-                self._size, self._filled = size, end - pos
+                self._size = size
+                self._filled = end - pos
                 self._enlarge(scratch[pos:end])
                 return frames
             received = scratch[pos : pos + size]

@@ -72,7 +72,8 @@ class Handshakes:
     """The unfinished handshakes. `room` returns how many more clients can connect, if the next has this address."""
 
     def __init__(self, metrics: Metrics, audit: Audit, room: Callable[[str], int]) -> None:
-        self._counts, self._audit = metrics.tls_handshakes, audit
+        self._counts = metrics.tls_handshakes
+        self._audit = audit
         self._room = room
         self._begun_s: dict[Client, float] = {}  # the oldest first
         self._by_machine: Holders[Client] = Holders()
@@ -130,7 +131,8 @@ class Handshakes:
     def _schedule(self) -> None:
         if self._due and not self._scheduled:
             self._scheduled = True
-            loop, pause_s = asyncio.get_running_loop(), 0.0
+            loop = asyncio.get_running_loop()
+            pause_s = 0.0
             if self._spent_s >= TURN_S:
                 pause_s = self._spent_s - (perf_counter() - self._ended_s)  # less the time that has passed
                 self._spent_s = 0.0

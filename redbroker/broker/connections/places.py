@@ -69,7 +69,10 @@ class Places:
     """The places of one worker. It can have `possible` open connections."""
 
     def __init__(self, settings: Settings, configs: BrokerConfigs, metrics: Metrics, possible: int) -> None:
-        self._settings, self._configs, self._metrics, self._possible = settings, configs, metrics, possible
+        self._settings = settings
+        self._configs = configs
+        self._metrics = metrics
+        self._possible = possible
         self._unknown: Holders[Client] = Holders()  # by machine
         self._seated: Holders[Client] = Holders()  # by `Session.holder`
         self._from: Counter[str] = Counter()  # address -> connections
@@ -103,10 +106,13 @@ class Places:
         if client not in self._unknown:
             return client in self._seated  # it has logged in again, or was closed during its login
         self._unknown.remove(client)
-        session, (limit, fix) = client.session, self._limit()
+        session = client.session
+        limit, fix = self._limit()
         if len(self._seated) >= limit:
-            own, (holder, clients) = self._seated.count(session.holder), self._seated.most()
-            most, now_s = self._seated.count(holder), asyncio.get_running_loop().time()
+            own = self._seated.count(session.holder)
+            holder, clients = self._seated.most()
+            most = self._seated.count(holder)
+            now_s = asyncio.get_running_loop().time()
             idle = max(islice(clients, COMPARED_MAX), key=lambda each: each.idle_s(now_s))
             if session.holder in self._settings.super_users:
                 replaces = holder != session.holder or idle.idle_s(now_s) >= OWN_IDLE_S

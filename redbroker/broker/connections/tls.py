@@ -98,8 +98,9 @@ class Certificates:
                 log.warning(
                     "The certificate in tls_cert_file is not valid for %s, the advertised name of listener %s, so"
                     " clients reject it. fix: issue it for this name (subjectAltName), or advertise another one.",
-                    host, listener.name,
-                )  # fmt: skip
+                    host,
+                    listener.name,
+                )
         contexts = {listener.client_auth: self._context(listener.client_auth) for listener in self._listeners}
         return contexts, own.not_valid_after_utc.timestamp()
 

@@ -33,9 +33,21 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     """
 
     __slots__ = (
-        "_buffer", "_client", "_closing", "_context", "_handshakes", "_incoming", "_make_client", "_outgoing",
-        "_reading", "_received", "_socket", "_tls", "host", "listener",
-    )  # fmt: skip
+        "_buffer",
+        "_client",
+        "_closing",
+        "_context",
+        "_handshakes",
+        "_incoming",
+        "_make_client",
+        "_outgoing",
+        "_reading",
+        "_received",
+        "_socket",
+        "_tls",
+        "host",
+        "listener",
+    )
 
     def __init__(
         self,
@@ -99,7 +111,9 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         """End the handshake, or pass this on."""
         self._closing = True
-        client, self._client = self._client, None  # ends the reference cycle, so that the memory is free at once
+        # ends the reference cycle, so that the memory is free at once
+        client = self._client
+        self._client = None
         if client is None:
             self._handshakes.lost(self)
         else:
@@ -140,10 +154,13 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         segments = list(list_of_data)
         if len(segments) > 1 and sum(map(len, segments)) <= RECORD_BYTES:
             segments = [b"".join(segments)]
-        encrypt, outgoing, encrypted = self._tls.write, self._outgoing, []
+        encrypt = self._tls.write
+        outgoing = self._outgoing
+        encrypted = []
         try:
             for segment in segments:
-                pos, end = 0, len(segment)
+                pos = 0
+                end = len(segment)
                 if end > RECORD_BYTES:
                     segment = memoryview(segment)
                 while pos < end:
@@ -206,13 +223,16 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
     def _deliver(self) -> None:
         """Decrypt the received bytes, and pass on as many at once as the client connection has room for."""
-        client, incoming = self._client, self._incoming
+        client = self._client
+        incoming = self._incoming
         decrypt = self._tls.read
         left = True
         try:
             while left and self._reading and not self._closing:
                 buffer = client.get_buffer(-1)
-                size, filled, ended = len(buffer), 0, False
+                size = len(buffer)
+                filled = 0
+                ended = False
                 try:
                     while left and filled < size:
                         nbytes = decrypt(size, buffer[filled:] if filled else buffer)

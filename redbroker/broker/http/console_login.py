@@ -52,7 +52,9 @@ class ConsoleLogin:
     """
 
     def __init__(self, console: ASGIApp, http: HttpLogin, settings: Settings, security: Security) -> None:
-        self._console, self._http, self._security = console, http, security
+        self._console = console
+        self._http = http
+        self._security = security
         self._anonymous = http.anonymous and needs_no_login(settings)
         self._rules = PrincipalRules(settings.tls_principal_mapping_rules)
         self._plain = Plain(security)  # not that of the Kafka port, whose clients must not wait for these logins
@@ -103,7 +105,8 @@ class ConsoleLogin:
     async def _user(self, login: Credentials, host: str) -> tuple[str | None, bool]:
         """Return the principal if the password is right. Every wrong one is compared with both users of this name."""
         try:
-            name, password = login.user.decode(), login.secret.decode()
+            name = login.user.decode()
+            password = login.secret.decode()
         except UnicodeDecodeError:
             return NO_ONE
         mechanism = first_mechanism(self._security.users, name)

@@ -86,7 +86,8 @@ class HttpLogin:
             )
         self._hosts = advertised_hosts(settings)
         self._any_host = settings.http_allow_anonymous
-        self._passwords, self._tokens_seen = PasswordChecks(1), PasswordChecks(1)
+        self._passwords = PasswordChecks(1)
+        self._tokens_seen = PasswordChecks(1)
         self._warned = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -168,12 +169,14 @@ class Credentials:
     def of(cls, scope: Scope) -> Credentials:
         """Return the credentials in the header, or else in the certificate, which TLS has verified."""
         scheme, _, sent = dict(scope["headers"]).get(b"authorization", b"").partition(b" ")
-        scheme, sent = scheme.lower(), sent.strip()
+        scheme = scheme.lower()
+        sent = sent.strip()
         if scheme == b"basic":
             try:
                 user, _, password = base64.b64decode(sent, validate=True).partition(b":")
             except binascii.Error:
-                user, password = b"", b""
+                user = b""
+                password = b""
             return cls("basic", user, password)
         if scheme:
             return cls("bearer" if scheme == b"bearer" else "unknown", b"", sent)
@@ -243,7 +246,9 @@ class WatchedFile(Generic[T]):
     """The parsed content of a file, which is read again when it changes. `parse` raises ValueError."""
 
     def __init__(self, path: Path, setting: str, parse: Callable[[bytes], T]) -> None:
-        self._path, self._setting, self._parse = path, setting, parse
+        self._path = path
+        self._setting = setting
+        self._parse = parse
         self._changes = FileChanges(path)
         self._value: T | None = self._read()
 

@@ -25,7 +25,8 @@ def prefix_of(scope: Scope) -> str:
 
 def path_of(scope: Scope) -> str:
     """Return the path of a request as it is without a proxy."""
-    path, prefix = scope["path"], prefix_of(scope)
+    path = scope["path"]
+    prefix = prefix_of(scope)
     return (path.removeprefix(prefix) or "/") if f"{path}/".startswith(f"{prefix}/") else path
 
 

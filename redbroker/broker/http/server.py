@@ -144,7 +144,9 @@ class Uvicorn(uvicorn.Server):
         )
         config.load()  # it imports the protocols
         super().__init__(config)
-        self._idle_s, self._requests, self._quiet_s = idle_s, 0, 0.0
+        self._idle_s = idle_s
+        self._requests = 0
+        self._quiet_s = 0.0
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:

@@ -34,7 +34,9 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-HANDSHAKE, API_VERSIONS, AUTHENTICATE = 17, 18, 36
+HANDSHAKE = 17
+API_VERSIONS = 18
+AUTHENTICATE = 36
 FRAME_BYTES_MAX = 524_288
 """The largest frame before the client has logged in, as in Kafka (sasl.server.max.receive.size)."""
 CLOSE_S = 0.2
@@ -84,7 +86,8 @@ class Login:
         self._on_success = on_success
         self._began_s = time.monotonic()
         self._ends_s = float("inf")  # of the session
-        self._mechanism = self._next_mechanism = ""
+        self._mechanism = ""
+        self._next_mechanism = ""
         self._exchange: Exchange | None = None  # the login that is not complete yet
         self._proof: Exchange | None = None  # the last complete login
         self.failed = False
@@ -187,7 +190,9 @@ class Login:
         if lifetime_ms < 1:
             raise LoginFailed("the token has expired")
         self._ends_s = time.monotonic() + lifetime_ms / 1_000
-        self._mechanism, self._proof, self._exchange = self._next_mechanism, exchange, None
+        self._mechanism = self._next_mechanism
+        self._proof = exchange
+        self._exchange = None
         self._on_success(Session(self._anonymous.host, principal, self._anonymous.listener))
         return 0 if lifetime_ms == float("inf") else int(lifetime_ms)
 

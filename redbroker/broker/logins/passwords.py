@@ -56,7 +56,8 @@ class PasswordChecks:
         is an address.
         """
         client = machine_of(client)
-        proof, proof_here = self._digest(stored, password), self._digest(stored, password, client)
+        proof = self._digest(stored, password)
+        proof_here = self._digest(stored, password, client)
         if recall(self._remembered, proof_here):
             return True
         if recall(self._wrong, proof_here):

@@ -52,10 +52,8 @@ def write_partitions(
         for (topic, number), state in zip(led, states, strict=True)
         if state is not None
     ]
-    ends, starts = (
-        [(at, state.log_end_offset) for at, state in seen],
-        [(at, state.log_start_offset) for at, state in seen],
-    )
+    ends = [(at, state.log_end_offset) for at, state in seen]
+    starts = [(at, state.log_start_offset) for at, state in seen]
     text.gauge("redbroker_partition_end_offset", "Offset that the next record will get.", ends)
     text.gauge("redbroker_partition_start_offset", "Log start offset.", starts)
     text.gauge("redbroker_partition_bytes", "Bytes in the log.", [(at, state.nbytes) for at, state in seen])
@@ -77,22 +75,28 @@ def write_transactions(text: Text, open_s: Sequence[float]) -> None:
 def write_backlogs(text: Text, backlogs: Sequence[tuple[str, Backlog]]) -> None:
     """Append what share groups have to do, by their labels in other metrics."""
     text.gauge(
-        "redbroker_share_records", "Records of a share group that are not finished, by state.",
+        "redbroker_share_records",
+        "Records of a share group that are not finished, by state.",
         [(f'{labels[:-1]},state="{state}"}}', getattr(each, state)) for labels, each in backlogs for state in STATES],
-    )  # fmt: skip
+    )
     text.gauge(
-        "redbroker_share_waiting_seconds", "How long the oldest record, retry or schedule is due.",
+        "redbroker_share_waiting_seconds",
+        "How long the oldest record, retry or schedule is due.",
         [(labels, each.waiting_s) for labels, each in backlogs],
-    )  # fmt: skip
+    )
     text.counter(
-        "redbroker_share_finished_records_total", "Records that a share group has finished, or skipped.",
+        "redbroker_share_finished_records_total",
+        "Records that a share group has finished, or skipped.",
         [(labels, each.finished) for labels, each in backlogs],
-    )  # fmt: skip
+    )
 
 
 def write_groups(text: Text, groups: Mapping[str, GroupLag], *, kafka_names: bool) -> None:
     """Append the state of the groups that this worker coordinates."""
-    lags, ages, offsets, sums = [], [], [], dict[tuple[str, str], int]()
+    lags = []
+    ages = []
+    offsets = []
+    sums = dict[tuple[str, str], int]()
     backlogs: list[tuple[str, Backlog]] = []
     for name, group in groups.items():
         for at, lag in group.partitions.items():
@@ -123,8 +127,9 @@ def write_groups(text: Text, groups: Mapping[str, GroupLag], *, kafka_names: boo
         renamed = [(labels.replace("{group=", "{consumergroup=", 1), value) for labels, value in offsets]
         text.gauge("kafka_consumergroup_current_offset", "Committed offset.", renamed)
         text.gauge(
-            "kafka_consumergroup_lag_sum", "Records of a topic that are not committed.",
+            "kafka_consumergroup_lag_sum",
+            "Records of a topic that are not committed.",
             [(labelled(consumergroup=name, topic=topic), lag) for (name, topic), lag in sums.items()],
-        )  # fmt: skip
+        )
         renamed = [(labelled(consumergroup=name), count) for name, count in members]
         text.gauge("kafka_consumergroup_members", "Group members.", renamed)

@@ -90,11 +90,14 @@ class Exporter:
     def _own(self) -> bytes:
         from importlib.metadata import version  # a slow import, which only scrapes need
 
-        text, broker = Text(), self._broker
+        text = Text()
+        broker = self._broker
         info = labelled(
-            version=version("redbroker"), python=platform.python_version(), node_id=broker.node_id,
+            version=version("redbroker"),
+            python=platform.python_version(),
+            node_id=broker.node_id,
             rack=broker.settings.rack or "",
-        )  # fmt: skip
+        )
         text.gauge("redbroker_worker_info", "Version, node id and rack of the worker.", [(info, 1)])
         text.gauge("redbroker_redis_up", "1 if all Redis masters responded.", int(self._up))
         text.counter(
@@ -105,17 +108,20 @@ class Exporter:
             text.gauge("redbroker_observation_age_seconds", "Age of the Redis metrics.", age_s)
         rebalances = list(broker.engine.groups.rebalances.items())[: broker.settings.metrics_groups_max]
         text.counter(
-            "redbroker_group_rebalances_total", "Rebalances that this worker has started.",
+            "redbroker_group_rebalances_total",
+            "Rebalances that this worker has started.",
             [(labelled(group=name), count) for name, count in rebalances],
-        )  # fmt: skip
+        )
         text.counter(
-            "redbroker_transactions_ended_total", "Transactions that this worker has ended.",
+            "redbroker_transactions_ended_total",
+            "Transactions that this worker has ended.",
             [(labelled(result=result), count) for result, count in broker.engine.transactions.ended.items()],
-        )  # fmt: skip
+        )
         text.counter(
-            "redbroker_redis_restarts_total", "Restarts of a master, or other servers at its address.",
+            "redbroker_redis_restarts_total",
+            "Restarts of a master, or other servers at its address.",
             [(labelled(node=at), count) for at, (_, count) in self._restarts.items()],
-        )  # fmt: skip
+        )
         broker.engine.storage.stats.write(text)
         broker.quotas.write(text)
         if ends := broker.engine.workers.certificates():
@@ -124,14 +130,15 @@ class Exporter:
                 "redbroker_workers_certificate_expiry_timestamp_seconds",
                 "When the first TLS certificate of all workers expires, in Unix time.",
                 [(labelled(worker=first), ends[first])],
-            )  # fmt: skip
+            )
         write_janitor(text, broker.engine.janitor.stats)
         write_tier(text, broker.engine.tier, kafka_names=broker.settings.metrics_kafka_names)
         broker.audit.write_metrics(text)
         return text.encode()
 
     async def _read(self) -> None:
-        engine, settings = self._broker.engine, self._broker.settings
+        engine = self._broker.engine
+        settings = self._broker.settings
         try:
             report = await engine.storage.ask_voters(settings.metrics_timeout_ms * VOTERS_SHARE / 1000)
             if report is not None:
@@ -157,7 +164,8 @@ class Exporter:
 
     def _count_restarts(self, masters: Mapping[str, MasterStatus | None]) -> None:
         """A server that exits again and again responds in between, and its uptime can be 0 each time."""
-        known, self._restarts = self._restarts, {}
+        known = self._restarts
+        self._restarts = {}
         for address, master in masters.items():
             run_id, count = known.get(address, ("", 0))
             found = run_id if master is None else master.info.get("run_id", "")
@@ -172,7 +180,8 @@ async def masters_text(
     rejections: Mapping[str, str],
 ) -> bytes:
     """The metrics of the Redis masters that this worker exports. `rejections`: see `Storage.rejections`."""
-    engine, text = broker.engine, Text()
+    engine = broker.engine
+    text = Text()
     workers = engine.workers
     if workers.node_id < 0 or not workers.live():
         return b""
@@ -235,8 +244,10 @@ def different(names: list[str], most: int) -> list[str]:
 
 async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]], memory: RecentMemory) -> bytes:
     """Read the partitions and groups that this worker exports, and return their metrics."""
-    engine, settings = broker.engine, broker.settings
-    workers, text = engine.workers, Text()
+    engine = broker.engine
+    settings = broker.settings
+    workers = engine.workers
+    text = Text()
     own = workers.node_id
     if own < 0 or not workers.live():
         return b""
@@ -247,14 +258,19 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]], memory: R
         "groups": max(0, len(groups) - settings.metrics_groups_max),
         "transactional ids": max(0, len(ids) - settings.metrics_groups_max),
     }
-    led, groups = led[: settings.metrics_partitions_max], different(groups, settings.metrics_groups_max)
+    led = led[: settings.metrics_partitions_max]
+    groups = different(groups, settings.metrics_groups_max)
     partitions = await engine.status.partitions(led)
     write_partitions(text, led, partitions, own, kafka_names=settings.metrics_kafka_names)
     text.gauge(
-        "redbroker_partition_memory_bytes", "Memory of all keys of the partition, also of delayed jobs.",
-        [(labelled(topic=topic.name, partition=number), nbytes)
-         for (topic, number), nbytes in zip(led, await memory.of(led, partitions), strict=True) if nbytes is not None],
-    )  # fmt: skip
+        "redbroker_partition_memory_bytes",
+        "Memory of all keys of the partition, also of delayed jobs.",
+        [
+            (labelled(topic=topic.name, partition=number), nbytes)
+            for (topic, number), nbytes in zip(led, await memory.of(led, partitions), strict=True)
+            if nbytes is not None
+        ],
+    )
     tiered = [each for each in led if each[0].tiered]
     states = await tier_status(engine.storage, settings, tiered)
     write_tiered_partitions(text, tiered, states, settings, kafka_names=settings.metrics_kafka_names)
@@ -263,14 +279,16 @@ async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]], memory: R
     readable = {name: each for name, each in zip(groups, lags, strict=True) if not isinstance(each, KafkaError)}
     write_groups(text, readable, kafka_names=settings.metrics_kafka_names)
     text.gauge(
-        "redbroker_queue_running_seconds", "How long the oldest job runs that a process of the SDK has.",
+        "redbroker_queue_running_seconds",
+        "How long the oldest job runs that a process of the SDK has.",
         await oldest_jobs(engine, readable),
-    )  # fmt: skip
+    )
     write_transactions(text, await open_transactions(engine, different(ids, settings.metrics_groups_max)))
     text.gauge(
-        "redbroker_metrics_left_out", "Partitions, groups and others without metrics, because of the limits.",
+        "redbroker_metrics_left_out",
+        "Partitions, groups and others without metrics, because of the limits.",
         [(labelled(kind=kind), count) for kind, count in excess.items()],
-    )  # fmt: skip
+    )
     if workers.is_controller():
         text.gauge("redbroker_workers", "Live workers.", len(workers.live()))
         missing = sum(seen_ms > time.time() * 1_000 - MISSING_MS for seen_ms in (await workers.missing()).values())

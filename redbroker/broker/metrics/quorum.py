@@ -22,30 +22,34 @@ def write_quorum(text: Text, report: QuorumReport, *, kafka_names: bool) -> None
     state = report.state
     leader = NOTHING_LEADS if report.leader is None else report.leader
     text.gauge(
-        "redbroker_quorum_voter_up", "1 if the voter responded to this worker and belongs to the cluster.",
+        "redbroker_quorum_voter_up",
+        "1 if the voter responded to this worker and belongs to the cluster.",
         [(labelled(voter=voter, address=at), int(voter in report.voters)) for voter, at in state.voters.items()],
-    )  # fmt: skip
+    )
     text.gauge(
-        "redbroker_quorum_voter_heartbeat_seconds", "Time since the last heartbeat of the leader.",
+        "redbroker_quorum_voter_heartbeat_seconds",
+        "Time since the last heartbeat of the leader.",
         [(labelled(voter=voter), each.silent_ms / 1000) for voter, each in report.voters.items()],
-    )  # fmt: skip
+    )
     text.gauge("redbroker_quorum_leader", "Id of the voter that leads. -1: none does.", leader)
     text.gauge("redbroker_quorum_term", "Term of the voters.", report.term)
     text.gauge("redbroker_quorum_copies_min", "With fewer copies in sync, writes with acks=all stop.", state.copies_min)
     shards = [(labelled(shard=index), shard) for index, shard in enumerate(state.shards)]
     text.gauge(
-        "redbroker_quorum_copy_in_sync", "1 if the copy has all acknowledged records.",
+        "redbroker_quorum_copy_in_sync",
+        "1 if the copy has all acknowledged records.",
         [
             (labelled(shard=index, copy=copy), int(copy in shard.in_sync))
             for index, shard in enumerate(state.shards)
             for copy in shard.copies
         ],
-    )  # fmt: skip
+    )
     text.gauge("redbroker_quorum_epoch", "Epoch of the shard.", [(labels, shard.epoch) for labels, shard in shards])
     text.counter(
-        "redbroker_quorum_elections_total", "Elections of a master since the cluster was created.",
+        "redbroker_quorum_elections_total",
+        "Elections of a master since the cluster was created.",
         [(labels, shard.epoch - 1) for labels, shard in shards],
-    )  # fmt: skip
+    )
     if kafka_names:
         raft = "kafka_server_raft_metrics"
         text.gauge(f"{raft}_current_leader", "Id of the voter that leads. -1: none does.", leader)
@@ -59,7 +63,8 @@ def write_kafka_health(text: Text, led: Iterable[tuple[int, int, int]], *, is_co
     Without a master, no copy is in sync.
     """
     counted = list(led)
-    manager, controller = "kafka_server_replicamanager", "kafka_controller_kafkacontroller"
+    manager = "kafka_server_replicamanager"
+    controller = "kafka_controller_kafkacontroller"
     values = {
         f"{manager}_underreplicatedpartitions": (
             "Partitions with a missing copy.",

@@ -46,31 +46,37 @@ def write_masters(
     labels = {address: labelled(node=address) for address in masters}
     reachable = {address: master for address, master in masters.items() if master is not None}
     text.gauge(
-        "redbroker_redis_node_up", "1 if the master responded to this worker.",
+        "redbroker_redis_node_up",
+        "1 if the master responded to this worker.",
         [(labels[address], int(master is not None)) for address, master in masters.items()],
-    )  # fmt: skip
+    )
     text.gauge(
-        "redbroker_redis_rejects_writes", "1 if the master rejects all writes, with the reason.",
-        [(labelled(node=at, reason=rejections[at]) if at in rejections else labels[at], int(at in rejections))
-         for at in masters],
-    )  # fmt: skip
+        "redbroker_redis_rejects_writes",
+        "1 if the master rejects all writes, with the reason.",
+        [
+            (labelled(node=at, reason=rejections[at]) if at in rejections else labels[at], int(at in rejections))
+            for at in masters
+        ],
+    )
     text.gauge(
-        "redbroker_redis_answer_seconds", "Response time of INFO, including the time in the queue.",
+        "redbroker_redis_answer_seconds",
+        "Response time of INFO, including the time in the queue.",
         [(labels[address], master.seconds) for address, master in reachable.items()],
-    )  # fmt: skip
+    )
     infos = {address: reachable[address].info for address in owned if address in reachable}
     for field, (name, help_) in (GAUGES | COUNTERS).items():
         samples = [(labels[at], float(info[field])) for at, info in infos.items() if field in info]
         write = text.counter if field in COUNTERS else text.gauge
         write(f"redbroker_redis_{name}", help_, samples)
     text.gauge(
-        "redbroker_redis_replica_lag_bytes", "Bytes that the replica is behind.",
+        "redbroker_redis_replica_lag_bytes",
+        "Bytes that the replica is behind.",
         [
             (labelled(node=at, replica=replica), max(0, int(info.get("master_repl_offset", 0)) - offset))
             for at, info in infos.items()
             for replica, offset in replica_offsets(info).items()
         ],
-    )  # fmt: skip
+    )
     for name, (field, help_) in FILES.items():
         samples = [(labels[at], int(info.get(field, "ok") == "ok")) for at, info in infos.items()]
         text.gauge(f"redbroker_redis_{name}", f"1 if the last {help_} succeeded.", samples)

@@ -38,17 +38,19 @@ def write_tier(text: Text, tier: WorkerTier, *, kafka_names: bool) -> None:
     for name, help_ in COUNTERS.items():
         text.counter(f"redbroker_tier_{name}_total", help_, getattr(stats, name))
     text.counter(
-        "redbroker_tier_errors_total", "What failed, or a check that found lost records.",
+        "redbroker_tier_errors_total",
+        "What failed, or a check that found lost records.",
         [(labelled(what=what), stats.failures[what]) for what in FAILURES],
-    )  # fmt: skip
+    )
     text.gauge("redbroker_tier_cache_bytes", "Memory of the cache.", tier.reader.nbytes)
     text.gauge(
         "redbroker_tier_owner", "1 if this cluster may write to its folder in the bucket.", int(tier.owner.owned)
     )
     text.gauge(
-        "redbroker_tier_pauses", "1 if it may not write for some minutes after a failover, or as a test.",
+        "redbroker_tier_pauses",
+        "1 if it may not write for some minutes after a failover, or as a test.",
         int(tier.owner.pauses),
-    )  # fmt: skip
+    )
     if kafka_names:
         for name, value in (
             ("remotecopybytes", stats.copied_bytes),
@@ -75,15 +77,18 @@ def write_tiered_partitions(
     ]
     text.gauge("redbroker_tier_bytes", "Bytes in the bucket.", [(at, state.bucket_bytes) for _, at, state, _ in seen])
     text.gauge(
-        "redbroker_tier_lag_bytes", "Bytes that should be in the bucket already.",
+        "redbroker_tier_lag_bytes",
+        "Bytes that should be in the bucket already.",
         [(at, late.nbytes) for _, at, _, late in seen],
-    )  # fmt: skip
+    )
     text.gauge(
-        "redbroker_tier_lag_seconds", "For how long records should be in the bucket already.",
+        "redbroker_tier_lag_seconds",
+        "For how long records should be in the bucket already.",
         [(at, late.seconds) for _, at, _, late in seen],
-    )  # fmt: skip
+    )
     if kafka_names:
-        sizes, lags = dict[str, int](), dict[str, int]()
+        sizes = dict[str, int]()
+        lags = dict[str, int]()
         for topic, _, state, late in seen:
             sizes[topic.name] = sizes.get(topic.name, 0) + state.bucket_bytes
             lags[topic.name] = lags.get(topic.name, 0) + late.nbytes

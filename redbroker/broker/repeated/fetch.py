@@ -41,18 +41,23 @@ __all__ = ["FETCH", "follow"]
 
 NO_ERROR = bytes(10)  # throttle time, error code, session id
 PARTITION = Struct(">ihqqqBi")  # number, error code, offsets, aborted transactions (null or none), preferred replica
-NO_TAGS, NO_RECORDS = b"\0", b"\1\0"
+NO_TAGS = b"\0"
+NO_RECORDS = b"\1\0"
 
 
 class Following:
     """The `Repetition` of a Fetch request. It waits for new records as long as it has a `follower`."""
 
     __slots__ = ("_acl_version", "_began_s", "_broker", "_done", "_reads", "_request", "follower")
-    requests, pipelined = 1, False
+    requests = 1
+    pipelined = False
 
     def __init__(self, broker: Broker, request: Request, reads: list[Read]) -> None:
-        self._broker, self._request, self._reads = broker, request, reads
-        self._acl_version, self._began_s = broker.authorizer.version, perf_counter()
+        self._broker = broker
+        self._request = request
+        self._reads = reads
+        self._acl_version = broker.authorizer.version
+        self._began_s = perf_counter()
         self.follower: Follower | None = None
 
     def begin(self, done: Callable[[list[ReadResult] | None], object]) -> None:
@@ -69,8 +74,11 @@ class Following:
 
     def respond(self, result: list[ReadResult] | None) -> list[Any] | None:
         """Return the segments of the response. None: the request goes the long way, with the rest of its time."""
-        broker, request, seconds = self._broker, self._request, perf_counter() - self._began_s
-        body, session = request.body, request.opened
+        broker = self._broker
+        request = self._request
+        seconds = perf_counter() - self._began_s
+        body = request.body
+        session = request.opened
         if result is None or not self._may_send(result):
             body.max_wait_ms = max(0, min(body.max_wait_ms, broker.settings.fetch_wait_ms_max) - int(seconds * 1000))
             return None
@@ -90,7 +98,8 @@ class Following:
 
     def _may_send(self, results: list[ReadResult]) -> bool:
         """Whether the records fit, and the rights and quotas are as before the wait."""
-        broker, nbytes = self._broker, sum([each.nbytes for each in results])
+        broker = self._broker
+        nbytes = sum([each.nbytes for each in results])
         free_bytes = broker.budget.bytes_max - broker.budget.unread_bytes
         return (
             nbytes <= min(self._request.body.max_bytes, broker.settings.fetch_bytes_max, free_bytes)
@@ -132,7 +141,8 @@ def body_of_all(results: Iterable[tuple[WantedPartition, ReadResult]], committed
 
 def follow(broker: Broker, request: Request, client: Session) -> Following | None:
     """Wait for the records that a request asks for. The caller must call `begin` at once. None: the long way."""
-    body, settings = request.body, broker.settings
+    body = request.body
+    settings = broker.settings
     min_bytes = min(body.min_bytes, body.max_bytes, settings.fetch_bytes_max)
     wait_ms = min(body.max_wait_ms, settings.fetch_wait_ms_max)
     if (
@@ -145,13 +155,15 @@ def follow(broker: Broker, request: Request, client: Session) -> Following | Non
     ):
         return None
     session = request.opened = broker.fetch_sessions.open(body, request.version, client.principal)
-    topics, committed = broker.engine.topics, body.isolation_level == READ_COMMITTED
+    topics = broker.engine.topics
+    committed = body.isolation_level == READ_COMMITTED
     reads: list[Read] = []
     topic: Topic | None = None
     before = None
     for wanted in session.partitions:
         if (key := wanted.topic or wanted.topic_id) is not before:
-            before, topic = key, topics.get(wanted.topic) if wanted.topic else topics.by_id(wanted.topic_id)
+            before = key
+            topic = topics.get(wanted.topic) if wanted.topic else topics.by_id(wanted.topic_id)
             if topic is None or not broker.authorizer.allows(client, READ_TOPIC, topic.name):
                 return None
         if topic is None or not 0 <= wanted.partition < topic.partitions or wanted.last_fetched_epoch >= 0:

@@ -30,7 +30,7 @@ from redbroker.broker.api.produce import (
     Response,
     TopicResult,
     fail,
-)  # fmt: skip
+)
 from redbroker.broker.dispatch import Request, encode
 from redbroker.broker.requests.topic_lookup import outdated
 from redbroker.engine.log.appends import PendingBatches
@@ -66,16 +66,23 @@ class Repeats:
     def __init__(
         self, produce: RepeatedProduce, batches: list[Buffer], correlation_ids: list[int], records: int
     ) -> None:
-        self._produce, self._began_s, self.requests = produce, perf_counter(), len(batches)
-        self.batches, self.correlation_ids, self.records = batches, correlation_ids, records
+        self._produce = produce
+        self._began_s = perf_counter()
+        self.requests = len(batches)
+        self.batches = batches
+        self.correlation_ids = correlation_ids
+        self.records = records
 
     def begin(self, done: Callable[[PendingBatches], object]) -> None:
         """Append the batches."""
         produce = self._produce
         produce.log.submit_again(
-            produce.topic, produce.partition, PendingBatches(self.batches, done), acks=produce.acks,
+            produce.topic,
+            produce.partition,
+            PendingBatches(self.batches, done),
+            acks=produce.acks,
             timeout_ms=produce.timeout_ms,
-        )  # fmt: skip
+        )
 
     def respond(self, result: PendingBatches) -> list[Any]:
         """Return the segments of all responses."""
@@ -94,15 +101,29 @@ class RepeatedProduce:
     """
 
     __slots__ = (
-        "_acl_version", "_after", "_before", "_broker", "_data", "_repeat", "_request", "acks", "around", "log",
-        "partition", "timeout_ms", "topic",
-    )  # fmt: skip
+        "_acl_version",
+        "_after",
+        "_before",
+        "_broker",
+        "_data",
+        "_repeat",
+        "_request",
+        "acks",
+        "around",
+        "log",
+        "partition",
+        "timeout_ms",
+        "topic",
+    )
 
     def __init__(self, broker: Broker, request: Request, topic: Topic, frame: bytes, start: int) -> None:
         """`start`: the position of the batch's size in the frame."""
-        self.topic, self.log = topic, broker.engine.log
-        self.acks, self.timeout_ms = request.body.acks, max(0, request.body.timeout_ms)
-        self._broker, self._request = broker, request
+        self.topic = topic
+        self.log = broker.engine.log
+        self.acks = request.body.acks
+        self.timeout_ms = max(0, request.body.timeout_ms)
+        self._broker = broker
+        self._request = request
         self._acl_version = broker.authorizer.version
         [self._data] = request.body.topic_data
         [part] = self._data.partition_data
@@ -113,9 +134,15 @@ class RepeatedProduce:
         if request.version < ZSTD_SINCE:
             codecs &= ~(1 << ZSTD)
         self._repeat = (
-            bytes(frame[:4]), self.around, request.codec.flexible, topic.compacted, codecs, topic.max_message_bytes,
-            TRANSACTIONAL_FROM, crc32c,
-        )  # fmt: skip
+            bytes(frame[:4]),
+            self.around,
+            request.codec.flexible,
+            topic.compacted,
+            codecs,
+            topic.max_message_bytes,
+            TRANSACTIONAL_FROM,
+            crc32c,
+        )
         result = PartitionResult(self.partition, 0, *MARKED)
         [response] = encode(request, Response([TopicResult(self._data.name, self._data.topic_id, [result])])) or [b""]
         self._before, _, self._after = response[RESPONSE_HEAD_BYTES:].partition(OFFSETS.pack(*MARKED))
@@ -124,7 +151,9 @@ class RepeatedProduce:
         """Return the first requests, as many as are like this one. None: read the first one in full."""
         if not frames[0].startswith(self.around, PEEK.size):
             return None
-        broker, topic, now_ms = self._broker, self.topic, int(time() * 1000)
+        broker = self._broker
+        topic = self.topic
+        now_ms = int(time() * 1000)
         if (
             broker.authorizer.version != self._acl_version
             or broker.engine.topics.get(topic.name) is not topic
@@ -139,7 +168,9 @@ class RepeatedProduce:
 
     def response(self, repeats: Repeats, stored: PendingBatches, seconds: float) -> list[Any]:
         """Return the segments of all responses, and count the requests in the metrics."""
-        metrics, ids, offsets = self._broker.metrics, repeats.correlation_ids, stored.offsets
+        metrics = self._broker.metrics
+        ids = repeats.correlation_ids
+        offsets = stored.offsets
         if offsets:
             metrics.topic(self.topic.name).appended(repeats.records, sum(map(len, repeats.batches)), repeats.requests)
             metrics.api(PRODUCE.name).done(ErrorCode.NONE, seconds, repeats.requests)
@@ -157,7 +188,8 @@ class RepeatedProduce:
         if isinstance(outcome, KafkaError):
             fail(result, outdated(outcome, self._broker.engine.topics, not self._data.name))
         else:
-            result.base_offset, result.log_start_offset = outcome.base_offset, outcome.log_start_offset
+            result.base_offset = outcome.base_offset
+            result.log_start_offset = outcome.log_start_offset
         self._request.correlation_id = correlation_id
         return encode(self._request, Response([TopicResult(self._data.name, self._data.topic_id, [result])])) or []
 
@@ -192,7 +224,8 @@ def repeated_produce(broker: Broker, request: Request, session: Session) -> Repe
         or not 0 <= part.index < topic.partitions
     ):
         return None
-    frame, flexible = records.obj, request.codec.flexible
+    frame = records.obj
+    flexible = request.codec.flexible
     size_bytes = max(1, -(-(len(records) + 1).bit_length() // 7)) if flexible else 4
     start = len(frame) - (3 if flexible else 0) - len(records) - size_bytes
     if start > AROUND_BYTES_MAX or not broker.authorizer.allows(session, WRITE_TOPIC, topic.name):

@@ -66,9 +66,10 @@ def repeated(keys: Iterable[Hashable]) -> set[Hashable]:
 
 
 async def for_each(
-    items: Sequence[Item], work: Callable[[Item], Awaitable[Result]],
+    items: Sequence[Item],
+    work: Callable[[Item], Awaitable[Result]],
     rejected: Callable[[Item, KafkaError], Result] | None = None,
-) -> list[Result]:  # fmt: skip
+) -> list[Result]:
     """Call `work` for every item, at most `PARALLEL_MAX` at a time. Return the results in the order of the items.
 
     `rejected` returns the result of an item whose work raises a KafkaError.

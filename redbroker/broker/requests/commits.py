@@ -14,15 +14,22 @@ from redbroker.wire.schema import Struct
 
 
 async def store_offsets(
-    request: Any, struct: Struct, ctx: RequestContext, store: Callable[[list[Commit]], Awaitable[Sequence[Any]]],
-    code_of: Callable[[KafkaError], ErrorCode], *, by_id: bool,
-) -> Any:  # fmt: skip
+    request: Any,
+    struct: Struct,
+    ctx: RequestContext,
+    store: Callable[[list[Commit]], Awaitable[Sequence[Any]]],
+    code_of: Callable[[KafkaError], ErrorCode],
+    *,
+    by_id: bool,
+) -> Any:
     """Call `store` with the offsets of existing partitions, and return a response of this `struct` with all errors.
 
     `store` returns an error or None for each; what it raises applies to all of them. `code_of` returns the error code
     for this client. `by_id`: the request contains topic ids instead of names.
     """
-    response, commits, results = response_with(request, struct, ErrorCode.NONE), [], []
+    response = response_with(request, struct, ErrorCode.NONE)
+    commits = []
+    results = []
     keys = [each.topic_id if by_id else each.name for each in request.topics]
     topics = await find_topics(ctx, Right.READ_TOPIC, keys)
     for wanted, found, topic_result in zip(request.topics, topics, response.topics, strict=True):
@@ -31,7 +38,9 @@ async def store_offsets(
             if isinstance(topic, ErrorCode):
                 result.error_code = code_of(KafkaError(topic))
                 continue
-            offset, epoch, metadata = each.committed_offset, each.committed_leader_epoch, each.committed_metadata or ""
+            offset = each.committed_offset
+            epoch = each.committed_leader_epoch
+            metadata = each.committed_metadata or ""
             commits.append(Commit(topic.name, each.partition_index, offset, epoch, metadata))
             results.append(result)
     if not commits and ErrorCode.TOPIC_AUTHORIZATION_FAILED in topics:
@@ -48,7 +57,8 @@ async def store_offsets(
 
 def response_with(request: Any, struct: Struct, code: ErrorCode) -> Any:
     """Return a response in which each partition of the request has this code."""
-    Topic, Partition = struct.struct("topics"), struct.struct("topics.partitions")
+    Topic = struct.struct("topics")
+    Partition = struct.struct("topics.partitions")
     topics = [
         Topic(topic.name, topic.topic_id, [Partition(each.partition_index, code) for each in topic.partitions])
         for topic in request.topics

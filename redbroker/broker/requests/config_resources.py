@@ -89,7 +89,8 @@ def log_dir(settings: Settings) -> str:
 
 def static(ctx: RequestContext, worker: Worker | None = None) -> dict[str, str]:
     """Return this worker's static broker configs. If there is a `worker`, its addresses replace this worker's."""
-    where, durability = log_dir(ctx.settings), ctx.engine.durability
+    where = log_dir(ctx.settings)
+    durability = ctx.engine.durability
     configs = static_configs(
         ctx.settings,
         log_dir=where,
@@ -195,7 +196,8 @@ async def alter(request: Any, response: Struct, plan: Plan, ctx: RequestContext)
                 await configure(changes.set, changes.unset, validate_only=True)
             else:
                 values = [f"{name}={value if name in current.table else HIDDEN}" for name, value in changes.set.items()]
-                kind, name = ConfigResourceType(each.resource_type).name, each.resource_name
+                kind = ConfigResourceType(each.resource_type).name
+                name = each.resource_name
                 named = ({} if kind == "BROKER" else {kind.lower(): name}) | {"resource": f"{kind.title()}:{name}"}
                 async with ctx.changing("change configs", **named, set=" ".join(values), unset=" ".join(changes.unset)):
                     await configure(changes.set, changes.unset)
@@ -207,7 +209,8 @@ async def alter(request: Any, response: Struct, plan: Plan, ctx: RequestContext)
 
 def altered(request: Any, response: Struct, errors: Sequence[KafkaError | None]) -> Any:
     """Return the response with the error of each resource, or None."""
-    Result, results = response.struct("responses"), []
+    Result = response.struct("responses")
+    results = []
     for each, error in zip(request.resources, errors, strict=True):
         code, message = (error.code, short_message(error)) if error else (ErrorCode.NONE, None)
         results.append(Result(code, message, each.resource_type, each.resource_name))
@@ -218,7 +221,9 @@ def alterable(resource_type: int, name: str, ctx: RequestContext) -> tuple[Curre
     """Return the current configs of a resource and the function that changes them, or raise KafkaError."""
     topics = ctx.engine.topics
     if resource_type == ConfigResourceType.TOPIC:
-        topic, dynamic, fixed = existing_topic(ctx, name), topics.configs.broker, static(ctx)
+        topic = existing_topic(ctx, name)
+        dynamic = topics.configs.broker
+        fixed = static(ctx)
         current = Current(TOPIC_CONFIGS, topic.configs, lambda config: topic_default(config, dynamic, fixed))
         return current, partial(topics.configure, topic.name)
     if resource_type == ConfigResourceType.GROUP:

@@ -30,9 +30,14 @@ TOO_LARGE = KafkaError(ErrorCode.INVALID_REQUEST, "The response would be too lar
 
 
 async def described_groups(
-    names: Sequence[str], ctx: RequestContext, describe: Callable[[str, Any, RequestContext], Any],
-    rejected: Callable[[str, KafkaError], Any], nbytes: Callable[[Any], int], *, operations: bool,
-) -> list[Any]:  # fmt: skip
+    names: Sequence[str],
+    ctx: RequestContext,
+    describe: Callable[[str, Any, RequestContext], Any],
+    rejected: Callable[[str, KafkaError], Any],
+    nbytes: Callable[[Any], int],
+    *,
+    operations: bool,
+) -> list[Any]:
     """Return an entry for each group, with its authorized operations if `operations`.
 
     `describe` returns the entry of a group (None: there is none), or raises a KafkaError. `rejected` returns the entry
@@ -60,11 +65,15 @@ async def described_groups(
 
 
 async def groups_response(
-    request: Any, response: Struct, ctx: RequestContext, describe: Callable[[str, Any, RequestContext], Any],
+    request: Any,
+    response: Struct,
+    ctx: RequestContext,
+    describe: Callable[[str, Any, RequestContext], Any],
     nbytes: Callable[[Any], int],
-) -> Any:  # fmt: skip
+) -> Any:
     """Return the response of ConsumerGroupDescribe, ShareGroupDescribe or StreamsGroupDescribe."""
-    rejected, operations = partial(rejected_entry, response), request.include_authorized_operations
+    rejected = partial(rejected_entry, response)
+    operations = request.include_authorized_operations
     groups = await described_groups(request.group_ids, ctx, describe, rejected, nbytes, operations=operations)
     return response.cls(groups=groups)
 

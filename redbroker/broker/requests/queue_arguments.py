@@ -18,7 +18,8 @@ from redbroker.wire.validation import check_produced
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-ITEMS_MAX, MORE_ITEMS = 50, {"acknowledge": 2_600, "report": 2_100, "send_due": 600}
+ITEMS_MAX = 50
+MORE_ITEMS = {"acknowledge": 2_600, "report": 2_100, "send_due": 600}
 SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
 Attempts = Annotated[int, Field(ge=0, le=10**9)]

@@ -33,7 +33,9 @@ if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
     from redbroker.engine.shares.results import Results, StoredJob
 
-SENDER, READER, MEMBER = (Right.WRITE_TOPIC,), (Right.READ_TOPIC,), (Right.READ_GROUP, Right.READ_TOPIC)
+SENDER = (Right.WRITE_TOPIC,)
+READER = (Right.READ_TOPIC,)
+MEMBER = (Right.READ_GROUP, Right.READ_TOPIC)
 RIGHTS: dict[str, Sequence[Right]] = {
     "create": (Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_GROUP),
     **dict.fromkeys(("add", "register"), SENDER),
@@ -42,10 +44,12 @@ RIGHTS: dict[str, Sequence[Right]] = {
     **dict.fromkeys(("cancel", "cancel_unique", "send_due", "begin_unique", "begin", "note", "end"), MEMBER),
     **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER),
 }
-LOADING, LOADING_AT_ONCE = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique"), 8
+LOADING = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique")
+LOADING_AT_ONCE = 8
 """These load whole jobs."""
 FREE = frozenset({"create", "acknowledge", "copied"})
-PROGRESS_BYTES_MAX, RESULT_BYTES_MAX = 65_536, (1 << 20) + 1
+PROGRESS_BYTES_MAX = 65_536
+RESULT_BYTES_MAX = (1 << 20) + 1
 MEMORY_SHARE_MAX = 1.02
 """The scripts of states also write beyond `maxmemory`. From this share of it on, they do not run."""
 
@@ -56,7 +60,8 @@ def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[To
         message = f"The name of a queue has 1 to {NAME_LENGTH_MAX} characters."
         raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
     topics = QueueChanges(ctx.engine, queue).topics
-    owner, is_queue = queue_of(queue), ctx.engine.topics.configs.is_queue
+    owner = queue_of(queue)
+    is_queue = ctx.engine.topics.configs.is_queue
     for right in rights:
         ctx.require(right, queue)
         if right is Right.READ_GROUP and owner != queue and is_queue(owner) and not is_queue(queue):
@@ -93,11 +98,14 @@ class OwnResults:
     """
 
     def __init__(self, ctx: RequestContext, queue: str) -> None:
-        self._ctx, self._queue, self._results = ctx, queue, ctx.engine.results
+        self._ctx = ctx
+        self._queue = queue
+        self._results = ctx.engine.results
 
     async def read(self, id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
         """See `Results.read`."""
-        ctx, queue = self._ctx, self._queue
+        ctx = self._ctx
+        queue = self._queue
         if not queue:
             queue = await self._results.queue_of(id) or ""
             is_seen = queue and any(ctx.allows(each, queue, quiet=True) for each in (*READER, *SENDER))
@@ -115,10 +123,14 @@ class OwnResults:
 
     async def _change(self, name: str, id: str, *args: Any, **fields: Any) -> Any:
         """In a full Redis, and without a topic, jobs must end, but get no new key and no progress."""
-        ctx, results, key, second = self._ctx, self._results, id, second_id(id, self._queue)
+        ctx = self._ctx
+        results = self._results
+        key = id
+        second = second_id(id, self._queue)
         job, other = await asyncio.gather(*(results.read(each, brief=True, queue=self._queue) for each in (id, second)))
         if job.queue != self._queue if job else other:  # the second key stays when the first one expires
-            key, job = second, other
+            key = second
+            job = other
         rejection = ctx.engine.pressure.rejection(stored := ResultKeys(ctx.settings.key_prefix, key).result)
         if job and job.value is not None and name in ("begin", "store", "cancel"):
             count_load(await results.value_bytes(key))  # their scripts load it
@@ -149,7 +161,8 @@ class OwnResults:
 
 async def run(call: Any, ctx: RequestContext) -> bytes:
     """The result of a call of a CallQueues request."""
-    name, queue = call.call, call.queue
+    name = call.call
+    queue = call.queue
     if (rights := RIGHTS.get(name)) is None:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the SDK. fix: update it")
 
@@ -168,7 +181,9 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
 
 async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> bytes:
     """The same for a client that has the rights and the quota."""
-    name, queue, results = call.call, call.queue, cast("Results", OwnResults(ctx, call.queue))
+    name = call.call
+    queue = call.queue
+    results = cast("Results", OwnResults(ctx, call.queue))
     try:
         arguments = await arguments_of(call, topics, ctx)
         store = RedisStore(ctx.engine, queue, ctx.settings.storage_timeout_ms / 1000, results)
@@ -188,7 +203,9 @@ async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> 
 
 async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> dict[str, Any]:
     """The checked arguments. Raises ValueError or KafkaError."""
-    name, data, (types, model, _) = call.call, bytes(call.data or b""), format_of(call.call)
+    name = call.call
+    data = bytes(call.data or b"")
+    types, model, _ = format_of(call.call)
     check_items(name, arguments := bytes(call.arguments))
     given = vars(model.model_validate_json(arguments))
     if "id" in given:

@@ -17,7 +17,8 @@ from redbroker.security.quotas import CONSUMER_BYTES
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-AT_ONCE, TURN_S = 2, 15.0
+AT_ONCE = 2
+TURN_S = 15.0
 """A command waits a little longer for its response."""
 
 

@@ -76,9 +76,12 @@ async def acknowledge(
 
 def read(batches: Sequence[Any], renews: bool) -> Iterator[Acknowledgement]:
     """Check the acknowledgements of a partition as Kafka does. Raises INVALID_REQUEST."""
-    end, left = -1, TYPES_MAX
+    end = -1
+    left = TYPES_MAX
     for each in batches:
-        first, last, types = each.first_offset, each.last_offset, each.acknowledge_types
+        first = each.first_offset
+        last = each.last_offset
+        types = each.acknowledge_types
         if not end < first <= last or len(types or ()) not in (1, last - first + 1):
             raise KafkaError(ErrorCode.INVALID_REQUEST, "The offsets or the types of the acknowledgements are wrong.")
         left -= len(types)

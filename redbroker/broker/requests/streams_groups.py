@@ -69,7 +69,8 @@ def event_of(request: Any, topology: Topology | None, ctx: RequestContext) -> St
     if message := invalid_ids(request) or invalid_field(request, ctx.settings):
         raise KafkaError(ErrorCode.INVALID_REQUEST, message)
     owned = request.active_tasks, request.standby_tasks, request.warmup_tasks
-    endpoint, tags = request.user_endpoint, request.client_tags
+    endpoint = request.user_endpoint
+    tags = request.client_tags
     return StreamsHeartbeat(
         member_id=request.member_id,
         member_epoch=request.member_epoch,

@@ -105,7 +105,9 @@ class Copies:
 
     def _use(self, state: QuorumState) -> None:
         """Number the copies. After a failover, the address of a former master leads to the same shard."""
-        before, self._state, self._by_address = self._by_address, state, {}
+        before = self._by_address
+        self._state = state
+        self._by_address = {}
         first = COPY_IDS
         for shard in state.shards:
             replicas = self._replicas(shard, first)

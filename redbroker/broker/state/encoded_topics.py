@@ -23,7 +23,8 @@ class EncodedTopics:
 
     def __init__(self, nbytes_max: int = NBYTES_MAX) -> None:
         self._kept: dict[Hashable, tuple[State, bytes]] = {}
-        self._nbytes, self._nbytes_max = 0, nbytes_max
+        self._nbytes = 0
+        self._nbytes_max = nbytes_max
 
     def get(self, key: Hashable, state: State) -> bytes | None:
         """Return the bytes that were stored with the same objects in `state`, or None."""

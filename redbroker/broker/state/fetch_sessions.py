@@ -25,7 +25,9 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode
 
 NO_SESSION = 0
-FULL, NONE = 0, -1  # session epochs with a special meaning
+# session epochs with a special meaning
+FULL = 0
+NONE = -1
 EPOCH_MAX = 2**31 - 1
 TOPIC_IDS_SINCE = 13
 NO_ID = UUID(int=0)
@@ -39,9 +41,17 @@ class WantedPartition:
     """One partition in a Fetch request. From v13 on, `topic` is empty; before, `topic_id` is zero."""
 
     __slots__ = (
-        "current_leader_epoch", "fetch_offset", "last_fetched_epoch", "max_bytes", "partition", "sent_high_watermark",
-        "sent_last_stable", "sent_log_start", "topic", "topic_id",
-    )  # fmt: skip
+        "current_leader_epoch",
+        "fetch_offset",
+        "last_fetched_epoch",
+        "max_bytes",
+        "partition",
+        "sent_high_watermark",
+        "sent_last_stable",
+        "sent_log_start",
+        "topic",
+        "topic_id",
+    )
 
     def __init__(self, topic: str, topic_id: UUID, wanted: Any) -> None:
         self.topic = topic
@@ -76,7 +86,8 @@ class WantedPartition:
             or result.diverging_epoch.epoch >= 0
         )
         self.sent_high_watermark = NOT_SENT if result.error_code else result.high_watermark
-        self.sent_last_stable, self.sent_log_start = result.last_stable_offset, result.log_start_offset
+        self.sent_last_stable = result.last_stable_offset
+        self.sent_log_start = result.log_start_offset
         return changed
 
 

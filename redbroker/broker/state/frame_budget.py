@@ -89,12 +89,14 @@ class FrameBudget:
         """Add the bytes of incomplete and complete frames. Negative numbers mean that they are released."""
         self.unfinished_bytes += unfinished
         self.complete_bytes += complete
-        most, held = self.bytes_max, self.unfinished_bytes + self.complete_bytes
+        most = self.bytes_max
+        held = self.unfinished_bytes + self.complete_bytes
         if held * 2 <= most and not (self.short or self.crowded):
             return  # no state begins or ends, as for almost all requests
         crowded = self.unfinished_bytes > (most * 3 // 8 if self.crowded else most // 2)
         full = held > (most * 3 // 4 if self.full else most)
-        short, heavy = held > (most // 2 if self.short else most * 3 // 4), self.heavy
+        short = held > (most // 2 if self.short else most * 3 // 4)
+        heavy = self.heavy
         self._arrived_bytes += max(0, unfinished + complete)
         if short != self.short or self._arrived_bytes * 16 > most:
             self._arrived_bytes, heavy = 0, self._find_heavy() if short else None
@@ -121,8 +123,12 @@ class FrameBudget:
     def _set_state(self, crowded: bool, full: bool, short: bool, heavy: str | None) -> None:
         """Set the states, and update the connections that they affect."""
         changed = (crowded, full, heavy) != (self.crowded, self.full, self.heavy)
-        self.crowded, self.full, self.short, self.heavy = crowded, full, short, heavy
-        before, self.preferred = self.preferred, self._choose_preferred()
+        self.crowded = crowded
+        self.full = full
+        self.short = short
+        self.heavy = heavy
+        before = self.preferred
+        self.preferred = self._choose_preferred()
         for receiver in list(self._receivers) if changed else {before, self.preferred} - {None}:
             if receiver is not None:
                 receiver.update_reading()

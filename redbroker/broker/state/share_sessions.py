@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.broker.share_sessions")
 
-BEGIN, END = 0, -1
+BEGIN = 0
+END = -1
 EPOCH_MAX = 2**31 - 1
 
 Partition = tuple[UUID, int]
@@ -49,7 +50,10 @@ class ShareSession:
     __slots__ = ("connection", "epoch", "group", "holding", "member", "partitions", "reader", "user")
 
     def __init__(self, engine: Engine, group: str, member: str, connection: ConnectionState, user: str) -> None:
-        self.group, self.member, self.connection, self.user = group, member, connection, user
+        self.group = group
+        self.member = member
+        self.connection = connection
+        self.user = user
         self.epoch = 1
 
         async def exists() -> bool:
@@ -142,7 +146,8 @@ class ShareSessions:
     async def release(self, session: ShareSession, partitions: Collection[Partition]) -> None:
         """Release what the member has acquired in these partitions."""
         session.holding.difference_update(partitions)
-        topics, shares = self._engine.topics, self._engine.shares
+        topics = self._engine.topics
+        shares = self._engine.shares
         known = [(topic, number) for topic_id, number in partitions if (topic := topics.by_id(topic_id))]
         read = [shares.of(topic, number, session.group) for topic, number in known if 0 <= number < topic.partitions]
         for some in portions(read, AT_ONCE):

@@ -23,7 +23,8 @@ def hide_aborted(batches: Sequence[StoredBatch], aborted: Sequence[AbortedTransa
     A transaction begins at its first offset. It ends with the next marker of its producer after that.
     """
     visible = []
-    later, open_producers = list(reversed(aborted)), set[int]()
+    later = list(reversed(aborted))
+    open_producers = set[int]()
     for stored in batches:
         try:
             header = read_header(stored.batch)

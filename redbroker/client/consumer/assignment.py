@@ -34,11 +34,18 @@ class Assignment:
     """
 
     def __init__(
-        self, config: ConsumerConfig, partitions: dict[TopicPartition, PartitionState], buffer: FetchBuffer,
-        commit_done: Callable[[Collection[TopicPartition]], Awaitable[None]], on_change: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._config, self._partitions, self._buffer = config, partitions, buffer
-        self._commit_done, self._on_change = commit_done, on_change
+        self,
+        config: ConsumerConfig,
+        partitions: dict[TopicPartition, PartitionState],
+        buffer: FetchBuffer,
+        commit_done: Callable[[Collection[TopicPartition]], Awaitable[None]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._config = config
+        self._partitions = partitions
+        self._buffer = buffer
+        self._commit_done = commit_done
+        self._on_change = on_change
         self.listener = RebalanceListener()
         self.topics: ClientTopics | None = None
         """None while the consumer is closed."""
@@ -107,7 +114,7 @@ class Assignment:
                     " once, or raise rebalance_timeout_ms.",
                     ", ".join(str(state.partition) for state in revoked if state.in_progress),
                     self._config.rebalance_timeout_ms,
-                )  # fmt: skip
+                )
             await self.listener.on_revoked(sorted(partitions))
             if self._config.enable_auto_commit:
                 await self._commit_done(partitions)

@@ -49,10 +49,16 @@ class Commits:
     """Commits and fetches offsets of `config.group_id`. `engine` raises if the consumer is closed."""
 
     def __init__(
-        self, config: ConsumerConfig, partitions: dict[TopicPartition, PartitionState], buffer: FetchBuffer,
+        self,
+        config: ConsumerConfig,
+        partitions: dict[TopicPartition, PartitionState],
+        buffer: FetchBuffer,
         engine: Callable[[], ClientEngine],
-    ) -> None:  # fmt: skip
-        self._config, self._partitions, self._buffer, self._engine = config, partitions, buffer, engine
+    ) -> None:
+        self._config = config
+        self._partitions = partitions
+        self._buffer = buffer
+        self._engine = engine
         self.membership: Membership | None = None
         """The membership whose epoch commits contain; None if the partitions were assigned without the group."""
         self._background = Tasks()
@@ -99,15 +105,17 @@ class Commits:
         if offsets is not None:
             return {
                 TopicPartition(*partition): (
-                    OffsetAndMetadata(offset) if isinstance(offset, int) else offset, self._partitions.get(partition)
+                    OffsetAndMetadata(offset) if isinstance(offset, int) else offset,
+                    self._partitions.get(partition),
                 )
                 for partition, offset in offsets.items()
-            }  # fmt: skip
+            }
         self._buffer.sync_position()
         return {
             state.partition: (OffsetAndMetadata(state.position, "", state.record_epoch), state)
-            for state in self._partitions.values() if state.has_position
-        }  # fmt: skip
+            for state in self._partitions.values()
+            if state.has_position
+        }
 
     async def _commit_within(self, due: Due, timeout_ms: float | None) -> None:
         limit_ms = self._config.default_api_timeout_ms if timeout_ms is None else timeout_ms
@@ -152,8 +160,9 @@ class Commits:
         except KafkaError as error:
             log.warning(
                 "Group %r: an automatic commit failed. Unless a later one succeeds, its records are read again: %s",
-                self._config.group_id, error,
-            )  # fmt: skip
+                self._config.group_id,
+                error,
+            )
 
     async def commit_regularly(self) -> None:
         """Call `commit_done` for all partitions every `auto_commit_interval_ms`."""
@@ -220,8 +229,9 @@ class Commits:
         group = self._group
         commits = [
             Commit(each.topic, each.partition, at.offset, at.leader_epoch, at.metadata)
-            for each, (at, _) in due.items() if not self.is_deleted(self.topic_of(each))
-        ]  # fmt: skip
+            for each, (at, _) in due.items()
+            if not self.is_deleted(self.topic_of(each))
+        ]
         for attempt in range(RETRIES + 1):
             membership = self.membership
             for each, (_, state) in due.items() if membership is not None else ():
@@ -275,5 +285,6 @@ class Commits:
         if not task.cancelled() and (error := task.exception()):
             log.warning(
                 "Group %r: a background commit failed. Unless a later one succeeds, its records are read again: %s",
-                self._config.group_id, error,
-            )  # fmt: skip
+                self._config.group_id,
+                error,
+            )

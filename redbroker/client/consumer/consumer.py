@@ -97,9 +97,12 @@ class Consumer:
     """
 
     def __init__(
-        self, *topics: str, storage: str | Connection | None = None, config: Mapping[str, Any] | None = None,
+        self,
+        *topics: str,
+        storage: str | Connection | None = None,
+        config: Mapping[str, Any] | None = None,
         **settings: Unpack[ConsumerSettings],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.config, self._connection, self._shared = configure_client(ConsumerConfig, storage, config, settings)
         self._topics: tuple[str, ...] = checked_topics(topics)
         self._pattern: str | None = None
@@ -170,20 +173,25 @@ class Consumer:
                     task.cancel()
                 self._tasks.clear()
                 self._wake()
-                self._open_engine = self._open_fetcher = self._assignment.topics = None
-                self.membership = self.commits.membership = None
+                self._open_engine = None
+                self._open_fetcher = None
+                self._assignment.topics = None
+                self.membership = None
+                self.commits.membership = None
                 self._partitions.clear()
                 self._buffer.clear()
                 await self._stack.aclose()
 
     async def _leave(self) -> None:
         """Call the listener, commit, and leave the group."""
-        owned, membership = sorted(self._partitions), self.membership
+        owned = sorted(self._partitions)
+        membership = self.membership
         if membership is not None and owned:
             await self._assignment.listener.on_revoked(owned)
         await self.commits.commit_done(owned)
         await self._stop("membership")
-        self.membership = self.commits.membership = None
+        self.membership = None
+        self.commits.membership = None
         self._fetcher.in_group = False
         self._fetcher.reassign = None
         if membership is not None:
@@ -199,7 +207,8 @@ class Consumer:
         `pattern` is an RE2 expression that matches whole topic names. Without a `group_id`, the consumer reads all
         partitions of `topics`.
         """
-        self._topics, self._pattern = checked_topics(topics), pattern
+        self._topics = checked_topics(topics)
+        self._pattern = pattern
         self._assignment.listener = listener or self._assignment.listener
         if self._open_engine is None:
             return
@@ -214,9 +223,14 @@ class Consumer:
             return
         self._fetcher.in_group = True
         self.membership = self.commits.membership = Membership(
-            self._engine, self.config, self._topics, pattern, assign=self._assignment.assign,
-            revoke=self._assignment.revoke, lose=self._assignment.lose,
-        )  # fmt: skip
+            self._engine,
+            self.config,
+            self._topics,
+            pattern,
+            assign=self._assignment.assign,
+            revoke=self._assignment.revoke,
+            lose=self._assignment.lose,
+        )
         if self.commits.restarts_after_truncation:
             self._fetcher.reassign = self.membership.reassign
         self._start("membership", self.membership.run())
@@ -226,7 +240,8 @@ class Consumer:
         await self._leave()
         await self._stop("membership")
         self._assignment.replace(frozenset())
-        self._topics, self._pattern = (), None
+        self._topics = ()
+        self._pattern = None
 
     def assign(self, partitions: Collection[TopicPartition]) -> None:
         """Read exactly these partitions, without sharing them. With a `group_id`, its committed offsets are used."""
@@ -261,7 +276,8 @@ class Consumer:
     def resume(self, *partitions: TopicPartition) -> None:
         """Continue to read paused partitions."""
         for state in self._assignment.get(partitions):
-            state.paused, state.progress_s = False, time.monotonic()
+            state.paused = False
+            state.progress_s = time.monotonic()
         self._wake()
 
     def default_to_beginning(self, *partitions: TopicPartition) -> None:
@@ -307,7 +323,8 @@ class Consumer:
         Waits up to `timeout_ms` for the first record. The list is empty if none has arrived.
         """
         most = self.config.max_poll_records if max_records is None else max_records
-        buffer, found = self._buffer, list[ConsumerRecord]()
+        buffer = self._buffer
+        found = list[ConsumerRecord]()
         if not await self._poll(timeout_ms):
             return found
         most_bytes = buffer.decoded_bytes + DECODED_BYTES

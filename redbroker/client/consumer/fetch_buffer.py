@@ -66,7 +66,8 @@ class FetchBuffer:
     )
 
     def __init__(self, config: ConsumerConfig, partitions: dict[TopicPartition, PartitionState]) -> None:
-        self._config, self._partitions = config, partitions
+        self._config = config
+        self._partitions = partitions
         self._in_progress: set[PartitionState] = set()
         self.decoded_bytes = 0
         self.finished = asyncio.Event()
@@ -75,7 +76,9 @@ class FetchBuffer:
 
     def _empty(self) -> None:
         self.records: Sequence[ConsumerRecord] = ()
-        self.index = self._iterated_from = 0  # `async for` has returned the records between them
+        # `async for` has returned the records between them
+        self.index = 0
+        self._iterated_from = 0
         self._end_offset = 0  # after the last record, and the markers behind it
         self._end_epoch = -1  # leader epoch of the batch that ends there
         self.state: PartitionState | None = None
@@ -120,7 +123,8 @@ class FetchBuffer:
             self._iterated_from = self.index
             return True
         records: list[ConsumerRecord] = []
-        end, most_bytes = state.position, self.decoded_bytes + DECODED_BYTES
+        end = state.position
+        most_bytes = self.decoded_bytes + DECODED_BYTES
         end_epoch = state.record_epoch
         while state.batches and len(records) < DECODED_RECORDS and (self.decoded_bytes < most_bytes or not records):
             batch = state.pop_batch()
@@ -137,7 +141,11 @@ class FetchBuffer:
             if state not in self._in_progress:
                 state.done = end
             return False
-        self.records, self.index, self._iterated_from, self.state, self._end_offset = records, 0, 0, state, end
+        self.records = records
+        self.index = 0
+        self._iterated_from = 0
+        self.state = state
+        self._end_offset = end
         self._end_epoch = end_epoch
         return True
 
@@ -157,7 +165,8 @@ class FetchBuffer:
 
     def sync_position(self) -> None:
         """Update the position after `async for`. Its last record is in progress, the ones before are finished."""
-        state, index = self.state, self.index
+        state = self.state
+        index = self.index
         if state is not None and index > self._iterated_from:
             self._advance_position(state)
             last_record = self.records[index - 1]
@@ -212,9 +221,13 @@ class FetchBuffer:
 
 
 def decode(
-    stored: StoredBatch, partition: TopicPartition, position: int, config: ConsumerConfig, skipped: Counter[str],
+    stored: StoredBatch,
+    partition: TopicPartition,
+    position: int,
+    config: ConsumerConfig,
+    skipped: Counter[str],
     on_size: Callable[[int], object] = int,
-) -> tuple[list[ConsumerRecord], int, KafkaError | None]:  # fmt: skip
+) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
     """Return (records from `position` on, the offset after them, the error that ended decoding).
 
     With `undecodable="skip"`, errors are logged and their records counted in `skipped`, by topic. `on_size` is called
@@ -249,7 +262,8 @@ def _deserialize(
     records: list[ConsumerRecord], end: int, partition: TopicPartition, config: ConsumerConfig, skipped: Counter[str]
 ) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
     """Apply the caller's deserializers. They are not called for null."""
-    of_key, of_value = config.key_deserializer, config.value_deserializer
+    of_key = config.key_deserializer
+    of_value = config.value_deserializer
     deserialized: list[ConsumerRecord] = []
     for each in records:
         try:

@@ -64,11 +64,18 @@ class Fetcher:
     """
 
     def __init__(
-        self, engine: ClientEngine, config: ConsumerConfig, partitions: dict[TopicPartition, PartitionState],
-        committed: FetchCommitted, discard: Callable[[PartitionState], None],
-    ) -> None:  # fmt: skip
-        self._engine, self._config, self._partitions = engine, config, partitions
-        self._committed, self._discard = committed, discard
+        self,
+        engine: ClientEngine,
+        config: ConsumerConfig,
+        partitions: dict[TopicPartition, PartitionState],
+        committed: FetchCommitted,
+        discard: Callable[[PartitionState], None],
+    ) -> None:
+        self._engine = engine
+        self._config = config
+        self._partitions = partitions
+        self._committed = committed
+        self._discard = discard
         self._fetches = engine.log.fetches()
         self.in_group = False
         self.reassign: Callable[[TopicPartition], None] | None = None
@@ -106,9 +113,10 @@ class Fetcher:
         """Find the position of each partition that has none."""
         now_s = time.monotonic()
         states = [
-            each for each in self._partitions.values()
+            each
+            for each in self._partitions.values()
             if not each.has_position and each.error is None and each.retry_s <= now_s
-        ]  # fmt: skip
+        ]
         if not states:
             return
         existing = [each for each in states if self._exists(each)]
@@ -188,12 +196,16 @@ class Fetcher:
 
     async def _apply_reset_policy(self, state: PartitionState, reason: str) -> None:
         """Seek as `auto_offset_reset` defines. With `none`, the caller gets an error."""
-        policy, ago_ms = self._config.auto_offset_reset, self._config.reset_duration_ms
+        policy = self._config.auto_offset_reset
+        ago_ms = self._config.reset_duration_ms
         if policy == "none":
-            self._raise_at_poll(state, KafkaError(
-                ErrorCode.OFFSET_OUT_OF_RANGE,
-                f"{state.partition}: {reason}, and auto_offset_reset is none. Fix: seek to an offset.",
-            ))  # fmt: skip
+            self._raise_at_poll(
+                state,
+                KafkaError(
+                    ErrorCode.OFFSET_OUT_OF_RANGE,
+                    f"{state.partition}: {reason}, and auto_offset_reset is none. Fix: seek to an offset.",
+                ),
+            )
         elif policy == "earliest" or state.from_beginning:
             await self._seek_to(state, EARLIEST)
         elif ago_ms is not None:
@@ -243,22 +255,35 @@ class Fetcher:
         partition_bytes = self.partition_bytes
         free_bytes = self._config.prefetch_bytes - sum(each.buffered_bytes for each in self._partitions.values())
         ready = [
-            each for each in self._partitions.values()
-            if each.has_position and each.fetchable and each.error is None and 2 * each.buffered_bytes < partition_bytes
-            and each.retry_s <= now_s and (each.topic is not None or self._exists(each))
-        ]  # fmt: skip
+            each
+            for each in self._partitions.values()
+            if each.has_position
+            and each.fetchable
+            and each.error is None
+            and 2 * each.buffered_bytes < partition_bytes
+            and each.retry_s <= now_s
+            and (each.topic is not None or self._exists(each))
+        ]
         if not ready or free_bytes <= 0:
             await self.wakeup.wait(asyncio.sleep(self._wait_s(now_s)))
             return
         self._first = (self._first + 1) % len(ready)  # rotate, because the first ones may use up `free_bytes`
         ready = ready[self._first :] + ready[: self._first]
-        most, committed = self._config.max_partition_fetch_bytes, self._config.committed
+        most = self._config.max_partition_fetch_bytes
+        committed = self._config.committed
         by_id = self._engine.topics.by_id  # returns the topic with its current configs
         reads = [
-            Read(by_id(each.topic.id) or each.topic, each.partition.partition, each.fetch_offset,
-                 min(most, partition_bytes - each.buffered_bytes), each.leader_epoch, committed)
-            for each in ready if each.topic is not None
-        ]  # fmt: skip
+            Read(
+                by_id(each.topic.id) or each.topic,
+                each.partition.partition,
+                each.fetch_offset,
+                min(most, partition_bytes - each.buffered_bytes),
+                each.leader_epoch,
+                committed,
+            )
+            for each in ready
+            if each.topic is not None
+        ]
         versions = [each.version for each in ready]
         results = await self._fetches.read(reads, free_bytes)
         at_end: list[tuple[Read, ReadResult | None]] = []
@@ -276,7 +301,8 @@ class Fetcher:
                 changed = True
             elif result.batches:
                 state.update_log(result, committed=committed)
-                batches, nbytes = result.batches, result.nbytes
+                batches = result.batches
+                nbytes = result.nbytes
                 if result.aborted:
                     batches = hide_aborted(batches, result.aborted)
                     nbytes = sum(len(each.batch) for each in batches)
@@ -346,9 +372,11 @@ class Fetcher:
 
     async def _lose_position(self, state: PartitionState, reason: str) -> None:
         log.error(
-            "%s: %s. auto_offset_reset (%s) decides where reading continues.", state.partition, reason,
+            "%s: %s. auto_offset_reset (%s) decides where reading continues.",
+            state.partition,
+            reason,
             self._config.auto_offset_reset,
-        )  # fmt: skip
+        )
         await self._apply_reset_policy(state, reason)
 
     async def _check_truncation(self, state: PartitionState) -> None:
@@ -388,8 +416,12 @@ class Fetcher:
         elif end.end_offset >= 0:
             log.error(
                 "%s: a failover truncated the log to offset %d, but records before offset %d were read. Reading"
-                " continues at offset %d.", state.partition, end.end_offset, state.position, end.end_offset,
-            )  # fmt: skip
+                " continues at offset %d.",
+                state.partition,
+                end.end_offset,
+                state.position,
+                end.end_offset,
+            )
             state.seek(end.end_offset, end.epoch)
             state.leader_epoch = end.leader_epoch
             state.began_at = min(state.began_at, end.end_offset)

@@ -40,9 +40,12 @@ class Health(NamedTuple):
 
 
 def health_of(
-    partitions: Collection[PartitionState], buffer: FetchBuffer, membership: Membership | None, stuck_after_ms: int,
+    partitions: Collection[PartitionState],
+    buffer: FetchBuffer,
+    membership: Membership | None,
+    stuck_after_ms: int,
     fetch_error: KafkaError | None,
-) -> Health:  # fmt: skip
+) -> Health:
     """Compute the health of a consumer from its parts."""
     buffer.sync_position()
     stuck_before_s = time.monotonic() - stuck_after_ms / 1000
@@ -55,7 +58,8 @@ def health_of(
     else:
         state = "joined" if partitions else "standby"
     error = (membership.fatal or membership.last_error) if membership else None
-    lag, assignment = sum(each.lag for each in partitions), frozenset(each.partition for each in partitions)
+    lag = sum(each.lag for each in partitions)
+    assignment = frozenset(each.partition for each in partitions)
     return Health(state, lag, lag_s(partitions, buffer, int(time.time() * 1000)), assignment, error or fetch_error)
 
 

@@ -52,9 +52,16 @@ class Membership:
     """One member of one group. It awaits `assign`, `revoke` and `lose` with the partitions that change."""
 
     def __init__(
-        self, engine: ClientEngine, config: ConsumerConfig, topics: tuple[str, ...], pattern: str | None, *,
-        assign: Change, revoke: Change, lose: Change,
-    ) -> None:  # fmt: skip
+        self,
+        engine: ClientEngine,
+        config: ConsumerConfig,
+        topics: tuple[str, ...],
+        pattern: str | None,
+        *,
+        assign: Change,
+        revoke: Change,
+        lose: Change,
+    ) -> None:
         assert config.group_id is not None
         self.group = config.group_id
         if engine.is_remote and config.session_timeout_ms:
@@ -63,10 +70,15 @@ class Membership:
                 " the config consumer.session.timeout.ms of the group."
             )
             config = config.model_copy(update={"session_timeout_ms": None})
-        self._engine, self._config = engine, config
-        self._topics, self._pattern = topics, pattern
-        self._assign, self._revoke, self._lose = assign, revoke, lose
-        self.member_id, self.epoch = str(uuid4()), 0
+        self._engine = engine
+        self._config = config
+        self._topics = topics
+        self._pattern = pattern
+        self._assign = assign
+        self._revoke = revoke
+        self._lose = lose
+        self.member_id = str(uuid4())
+        self.epoch = 0
         self.owned: Partitions = NONE
         self.target: Partitions = NONE
         self.reconciled = False  # whether the group has assigned all partitions of the target
@@ -164,16 +176,24 @@ class Membership:
                 return
             log.warning(
                 "Group %r: member %s could not send its request to leave. Other members get its partitions when its"
-                " session expires, within %.0f s: %s", self.group, self.member_id, self._session_s, error,
-            )  # fmt: skip
-        self.epoch, self.owned, self.target = 0, NONE, NONE
+                " session expires, within %.0f s: %s",
+                self.group,
+                self.member_id,
+                self._session_s,
+                error,
+            )
+        self.epoch = 0
+        self.owned = NONE
+        self.target = NONE
 
     # --- heartbeats ----------------------------------------------------------------------------------------------
 
     async def _send_heartbeat(self) -> None:
         """Send one heartbeat, and start to reconcile with the assignment in its response."""
         expired = self._check_session()
-        reported, owned, sent_s = self._owned_reported, self.owned, asyncio.get_running_loop().time()
+        reported = self._owned_reported
+        owned = self.owned
+        sent_s = asyncio.get_running_loop().time()
         self._is_joining = self.epoch == 0
         response: HeartbeatResponse = await self._engine.groups.consumer_heartbeat(self.group, self._heartbeat())
         self._is_joining = False
@@ -185,7 +205,9 @@ class Membership:
         if self.epoch == 0:
             self._reconciled_s = self._confirmed_s
             log.info("Group %r: joined as member %s.", self.group, self.member_id)
-        self.epoch, self.reconciled, self.last_error = response.member_epoch, response.reconciled, None
+        self.epoch = response.member_epoch
+        self.reconciled = response.reconciled
+        self.last_error = None
         if response.assigned is not None:
             if not all(self._knows(topic) for topic, _ in response.assigned):
                 await self._engine.topics.reload()  # another process has just created the topic
@@ -205,11 +227,14 @@ class Membership:
         return self._engine.topics.by_id(UUID(topic_id)) is not None
 
     def _heartbeat(self) -> ConsumerHeartbeat:
-        config, joins = self._config, self.epoch == 0
+        config = self._config
+        joins = self.epoch == 0
         # A broker repeats the assignment of a lost response only if the next heartbeat has all fields.
         full = joins or (self._engine.is_remote and self.last_error is not None)
         return ConsumerHeartbeat(
-            self.member_id, self.epoch, config.group_instance_id,
+            self.member_id,
+            self.epoch,
+            config.group_instance_id,
             rack_id=config.client_rack if joins else None,
             rebalance_timeout_ms=config.rebalance_timeout_ms if full else -1,
             session_timeout_ms=(config.session_timeout_ms or 0) if joins else 0,
@@ -219,7 +244,7 @@ class Membership:
             owned=NONE if joins else None if self._owned_reported and not full else self.owned,
             client_id=config.client_id,
             client_host=socket.gethostname(),
-        )  # fmt: skip
+        )
 
     def _check_session(self) -> bool:
         """Return whether the session may have expired. Logs it once."""
@@ -231,9 +256,12 @@ class Membership:
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
         log.warning(
             "Group %r: no heartbeat for %.1f s. The session timeout is %.1f s, so other members may own the partitions"
-            " now. Reason: %s.", self.group, silent_s, self._session_s,
+            " now. Reason: %s.",
+            self.group,
+            silent_s,
+            self._session_s,
             self._engine.groups.pauses.reason(silent_s, "run blocking code in a thread"),
-        )  # fmt: skip
+        )
         return True
 
     def _explain_wait(self) -> None:
@@ -244,12 +272,15 @@ class Membership:
             self._reconciled_s = math.inf
             log.warning(
                 "Group %r: waiting for partitions that other members own. If the process of a member was killed, its"
-                " session expires within %.0f s (session_timeout_ms).", self.group, self._session_s,
-            )  # fmt: skip
+                " session expires within %.0f s (session_timeout_ms).",
+                self.group,
+                self._session_s,
+            )
 
     async def _handle_error(self, error: KafkaError, unreleased_until_s: float) -> None:
         """Join again, retry, or end the membership."""
-        before, self.last_error = self.last_error, error
+        before = self.last_error
+        self.last_error = error
         if error.code in REMOVED:
             self._check_session()  # logs why the session expired, if it did
             log.warning(
@@ -270,8 +301,10 @@ class Membership:
                 log.warning(
                     "Group %r: waiting, because another member has the group_instance_id %r. If its process was killed,"
                     " its session expires within %.0f s (session_timeout_ms). If it runs, give this one another ID.",
-                    self.group, self._config.group_instance_id, self._session_s,
-                )  # fmt: skip
+                    self.group,
+                    self._config.group_instance_id,
+                    self._session_s,
+                )
             await asyncio.sleep(RETRY_S)
         else:
             await self._lose_partitions()
@@ -305,8 +338,11 @@ class Membership:
     async def _lose_partitions(self) -> None:
         """Remove all partitions, because other members may own them."""
         await stop(self._reconciling)
-        lost, self.epoch, self.reconciled = self.owned, 0, False
-        self.owned = self.target = NONE
+        lost = self.owned
+        self.epoch = 0
+        self.reconciled = False
+        self.owned = NONE
+        self.target = NONE
         self._to_reassign.clear()
         self._owned_reported = True
         if lost:

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 UNKNOWN = -1
 """The position if it has to be looked up, and the committed offset if it is not certain."""
-EARLIEST, LATEST = -2, -1
+EARLIEST = -2
+LATEST = -1
 """Kafka's numbers for the log start offset and the high watermark."""
 DEFAULT = 0
 """Reset to what `auto_offset_reset` says."""
@@ -42,7 +43,9 @@ class LogTruncatedError(KafkaError):
     """A failover has truncated the log to `end_offset`, before the consumer's position (KIP-320)."""
 
     def __init__(self, partition: TopicPartition, position: int, end_offset: int) -> None:
-        self.partition, self.position, self.end_offset = partition, position, end_offset
+        self.partition = partition
+        self.position = position
+        self.end_offset = end_offset
         super().__init__(
             ErrorCode.OFFSET_OUT_OF_RANGE,
             f"{partition}: a failover truncated the log to offset {end_offset}, but records before offset {position}"
@@ -54,20 +57,48 @@ class PartitionState:
     """One assigned partition. `reset_to` or `reset_time_ms` decide its first position, else the committed offset."""
 
     __slots__ = (
-        "batches", "began_at", "buffered_bytes", "committed", "done", "end_offset", "error", "fetch_offset",
-        "from_beginning", "leader_epoch", "log_start_offset", "partition", "paused", "position", "progress_s",
-        "read_version", "rebalancing", "record_epoch", "reset_time_ms", "reset_to", "retry_s", "set_aside", "start",
-        "start_epoch", "topic", "version", "was_polled",
-    )  # fmt: skip
+        "batches",
+        "began_at",
+        "buffered_bytes",
+        "committed",
+        "done",
+        "end_offset",
+        "error",
+        "fetch_offset",
+        "from_beginning",
+        "leader_epoch",
+        "log_start_offset",
+        "partition",
+        "paused",
+        "position",
+        "progress_s",
+        "read_version",
+        "rebalancing",
+        "record_epoch",
+        "reset_time_ms",
+        "reset_to",
+        "retry_s",
+        "set_aside",
+        "start",
+        "start_epoch",
+        "topic",
+        "version",
+        "was_polled",
+    )
 
     def __init__(self, partition: TopicPartition, topic: Topic | None) -> None:
-        self.partition, self.topic = partition, topic
-        self.position = self.fetch_offset = self.done = UNKNOWN
+        self.partition = partition
+        self.topic = topic
+        self.position = UNKNOWN
+        self.fetch_offset = UNKNOWN
+        self.done = UNKNOWN
         self.committed = UNKNOWN  # what the group has stored, if this consumer knows it
         self.record_epoch = -1  # leader epoch of the position; -1 if it is unknown
         self.was_polled = False  # whether the caller has received a record
         self.leader_epoch = -1  # leader epoch of the log at the last read; the next read sends it
-        self.log_start_offset = self.end_offset = -1  # where readable records begin and end, at the last read
+        # where readable records begin and end, at the last read
+        self.log_start_offset = -1
+        self.end_offset = -1
         self.batches: deque[StoredBatch] = deque()
         self.buffered_bytes = 0  # of `batches`
         self.set_aside: tuple[Sequence[ConsumerRecord], int, int, int] | None = None
@@ -120,16 +151,22 @@ class PartitionState:
     def seek(self, offset: int, epoch: int = -1) -> None:
         """Continue at `offset`, and discard what was fetched."""
         self.clear_buffer()
-        self.position = self.fetch_offset = self.done = offset
-        self.record_epoch = self.leader_epoch = epoch
-        self.reset_to = self.reset_time_ms = self.error = None
+        self.position = offset
+        self.fetch_offset = offset
+        self.done = offset
+        self.record_epoch = epoch
+        self.leader_epoch = epoch
+        self.reset_to = None
+        self.reset_time_ms = None
+        self.error = None
         self.retry_s = 0.0
         self.progress_s = time.monotonic()
 
     def reset(self, to: int | None = None, time_ms: int | None = None) -> None:
         """Look up the position again: EARLIEST, LATEST, by time (ms since 1970), or the committed offset."""
         self.seek(UNKNOWN)
-        self.reset_to, self.reset_time_ms = to, time_ms
+        self.reset_to = to
+        self.reset_time_ms = time_ms
 
     def clear_buffer(self) -> None:
         """Discard the records that were not polled. They are fetched again."""

@@ -52,8 +52,10 @@ class MemberTransactions:
             raise KafkaError(
                 ErrorCode.INVALID_GROUP_ID, "A transaction commits the offsets of a group. Fix: set group_id."
             )
-        self._group, self._instance_id = config.group_id, config.group_instance_id
-        self._of_consumer, self._producer = of_consumer, producer
+        self._group = config.group_id
+        self._instance_id = config.group_instance_id
+        self._of_consumer = of_consumer
+        self._producer = producer
         self._random_id = str(uuid4())
         self._session: TransactionalSession | None = None
 
@@ -69,21 +71,26 @@ class MemberTransactions:
         if membership is None:
             await self._commit(records, offsets, "", -1)
             return
-        member_id, epoch = membership.member_id, membership.epoch
+        member_id = membership.member_id
+        epoch = membership.epoch
         async with membership.in_transaction:
             await self._commit(records, offsets, member_id, epoch)
 
     async def _commit(
-        self, records: Sequence[EncodedRecord], offsets: Mapping[TopicPartition, OffsetAndMetadata], member_id: str,
+        self,
+        records: Sequence[EncodedRecord],
+        offsets: Mapping[TopicPartition, OffsetAndMetadata],
+        member_id: str,
         epoch: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         topics = {each: self._of_consumer.topic_of(each) for each in offsets}
 
         def of_group() -> GroupOffsets:
             commits = [
                 Commit(each.topic, each.partition, at.offset, at.leader_epoch, at.metadata)
-                for each, at in offsets.items() if not self._of_consumer.is_deleted(topics[each])
-            ]  # fmt: skip
+                for each, at in offsets.items()
+                if not self._of_consumer.is_deleted(topics[each])
+            ]
             return GroupOffsets(self._group, commits, member_id, epoch, self._instance_id)
 
         name = transactional_id_of(self._group, self._instance_id or member_id or self._random_id)

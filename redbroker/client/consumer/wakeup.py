@@ -33,4 +33,5 @@ class Wakeup:
                 self._waiting.result()
         finally:
             self._waiting.cancel()
-            self._waiting, self._woken = None, False
+            self._waiting = None
+            self._woken = False

@@ -50,7 +50,9 @@ class Work:
     def __init__(
         self, records: Sequence[ConsumerRecord], encode: Encode, commit: Callable[[Work], Awaitable[None]]
     ) -> None:
-        self.records, self._encode, self._commit = records, encode, commit
+        self.records = records
+        self._encode = encode
+        self._commit = commit
         self.results: list[EncodedRecord] = []
         self.open = True
 
@@ -61,9 +63,15 @@ class Work:
         return iter(self.records)
 
     def send(
-        self, topic: str, value: Any = None, *, key: Any = None, headers: Headers = (), partition: int | None = None,
+        self,
+        topic: str,
+        value: Any = None,
+        *,
+        key: Any = None,
+        headers: Headers = (),
+        partition: int | None = None,
         timestamp_ms: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Send a record when the transaction commits, with the arguments of `Producer.send`."""
         if not self.open:
             raise RuntimeError("This transaction has ended. Fix: send in the body of its loop, before `commit`.")
@@ -78,11 +86,18 @@ class WorkSource:
     """Polls the records of a consumer, and commits them. `work` is the one that is open, or was last."""
 
     def __init__(
-        self, partitions: dict[TopicPartition, PartitionState], buffer: FetchBuffer, commits: Commits,
-        poll: Callable[[int], Awaitable[Sequence[ConsumerRecord]]], wake: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._partitions, self._buffer, self._commits = partitions, buffer, commits
-        self._poll, self._wake = poll, wake
+        self,
+        partitions: dict[TopicPartition, PartitionState],
+        buffer: FetchBuffer,
+        commits: Commits,
+        poll: Callable[[int], Awaitable[Sequence[ConsumerRecord]]],
+        wake: Callable[[], None],
+    ) -> None:
+        self._partitions = partitions
+        self._buffer = buffer
+        self._commits = commits
+        self._poll = poll
+        self._wake = wake
         self._polled: dict[PartitionState, tuple[int, OffsetAndMetadata]] = {}
         """The partitions of `work`: where it began, and the offset to commit."""
         self._committing: asyncio.Task[None] | None = None
@@ -96,8 +111,9 @@ class WorkSource:
         self._buffer.set_all_aside()  # so that a poll during the transaction finds none, and raises
         self._polled = {
             state: (state.done, OffsetAndMetadata(state.position, "", state.record_epoch))
-            for state in self._partitions.values() if state.in_progress
-        }  # fmt: skip
+            for state in self._partitions.values()
+            if state.in_progress
+        }
         self._commits.in_transaction = True
 
         async def commit(work: Work) -> None:
@@ -150,8 +166,9 @@ class WorkSource:
             self._rewind()
             log.warning(
                 "A transaction is aborted, and its %d records are read again, because an exception, `break` or `return`"
-                " has ended the loop. To keep them, call `await work.commit()` before.", len(self.work),
-            )  # fmt: skip
+                " has ended the loop. To keep them, call `await work.commit()` before.",
+                len(self.work),
+            )
 
     def _rewind(self) -> None:
         """Read the records of this work again, in the partitions that this consumer still has."""
@@ -179,7 +196,10 @@ class WorkLoop:
     """The iterator that `Consumer.transactions` returns."""
 
     def __init__(self, source: WorkSource, transactions: MemberTransactions, encode: Encode, max_records: int) -> None:
-        self._source, self._transactions, self._encode, self._max_records = source, transactions, encode, max_records
+        self._source = source
+        self._transactions = transactions
+        self._encode = encode
+        self._max_records = max_records
         self._work: Work | None = None
         self._loop = asyncio.get_running_loop()
 

@@ -30,9 +30,18 @@ class Batch:
     """
 
     __slots__ = (
-        "_headers", "_keys", "deadline", "encoded", "in_flight", "nbytes", "number", "result",
-        "sent_as_oldest", "sequence", "values",
-    )  # fmt: skip
+        "_headers",
+        "_keys",
+        "deadline",
+        "encoded",
+        "in_flight",
+        "nbytes",
+        "number",
+        "result",
+        "sent_as_oldest",
+        "sequence",
+        "values",
+    )
 
     def __init__(self, result: BatchResult, number: int, deadline: float) -> None:
         self.result = result
@@ -73,17 +82,32 @@ class Batch:
         return Delivery((self.result, index))
 
     def encode(
-        self, topic: Topic, codec: str, compression: AutoCompression, producer_id: int, epoch: int, *,
-        transactional: bool = False, stamps: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        topic: Topic,
+        codec: str,
+        compression: AutoCompression,
+        producer_id: int,
+        epoch: int,
+        *,
+        transactional: bool = False,
+        stamps: bool = True,
+    ) -> None:
         """Set `encoded`, with the batch's `sequence`. See `compressed_batch`. `stamps`: also set LogAppendTime."""
-        result, times_ms = self.result, self.result.timestamps_ms
+        result = self.result
+        times_ms = self.result.timestamps_ms
         encoded = compressed_batch(
             join_columns(self.values, self._keys, self._headers, result.run_starts, times_ms),
-            len(self.values), times_ms[0], max(times_ms), topic, compression, codec,
-            producer_id=producer_id, producer_epoch=epoch, base_sequence=self.sequence,
+            len(self.values),
+            times_ms[0],
+            max(times_ms),
+            topic,
+            compression,
+            codec,
+            producer_id=producer_id,
+            producer_epoch=epoch,
+            base_sequence=self.sequence,
             flags=TRANSACTIONAL * transactional,
-        )  # fmt: skip
+        )
         if topic.log_append_time and stamps:
             now_ms = time.time_ns() // 1_000_000
             encoded = with_append_time(encoded, now_ms)

@@ -42,14 +42,18 @@ class Reservation:
         """Accept no record, and hold no reference to the batch."""
         self.batch: Batch | None = None
         self.topic = ""
-        self.nbytes = self.left = self.timestamp_until_ns = 0
-        self.append = self.next_delivery = _nothing_reserved
+        self.nbytes = 0
+        self.left = 0
+        self.timestamp_until_ns = 0
+        self.append = _nothing_reserved
+        self.next_delivery = _nothing_reserved
 
     def start(self, batch: Batch, nbytes: int) -> None:
         """Accept plain records for `batch`, up to `nbytes`."""
         self.batch = batch
         self.topic = batch.result.topic
-        self.nbytes = self.left = nbytes
+        self.nbytes = nbytes
+        self.left = nbytes
         self.timestamp_until_ns = 0
         self.append = batch.values.append
         self.next_delivery = batch.result.deliveries(len(batch.values))
@@ -75,7 +79,8 @@ class BufferPool:
     __slots__ = ("_waiters", "free", "reservation", "size")
 
     def __init__(self, size: int) -> None:
-        self.size = self.free = size
+        self.size = size
+        self.free = size
         self.reservation = Reservation()
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 

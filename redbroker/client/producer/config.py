@@ -52,10 +52,11 @@ class ProducerConfig(ClientConfig):
         262_144, ge=0, description="Maximum size of a batch. The topic's max.message.bytes limits it, too."
     )
     buffer_bytes: int = Field(
-        33_554_432, ge=1024,
+        33_554_432,
+        ge=1024,
         description="Maximum size of all records that are neither stored nor failed. An eighth of it, at least 4 MiB,"
         " can be in flight for each topic and server. So raise it if the server is far away.",
-    )  # fmt: skip
+    )
     max_in_flight: int = Field(5, ge=1, le=5, description="Maximum number of batches in flight per partition.")
     delivery_timeout_ms: int = Field(120_000, ge=1, description="A record fails if it is not stored within this time.")
     max_block_ms: int = Field(

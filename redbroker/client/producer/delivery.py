@@ -134,15 +134,26 @@ class BatchResult:
     """
 
     __slots__ = (
-        "_base_offset", "_columns", "_error", "_watchers", "cancelled", "done", "failed", "loop", "partition",
-        "run_starts", "timestamps_ms", "topic",
-    )  # fmt: skip
+        "_base_offset",
+        "_columns",
+        "_error",
+        "_watchers",
+        "cancelled",
+        "done",
+        "failed",
+        "loop",
+        "partition",
+        "run_starts",
+        "timestamps_ms",
+        "topic",
+    )
 
     def __init__(self, loop: asyncio.AbstractEventLoop, topic: str, partition: int | None) -> None:
         self.loop = loop
         self.topic = topic
         self.partition = partition
-        self.done = self.failed = False
+        self.done = False
+        self.failed = False
         self.run_starts = array("q")
         self.timestamps_ms = array("q")
         self.cancelled = NONE_CANCELLED
@@ -173,7 +184,9 @@ class BatchResult:
 
     def fail(self, error: KafkaError, columns: Columns) -> None:
         """No record is stored. Each `DeliveryError` carries its record from `columns`."""
-        self.failed, self._error, self._columns = True, error, columns
+        self.failed = True
+        self._error = error
+        self._columns = columns
         self._finish()
 
     def cancel(self, index: int, message: Any) -> None:
@@ -197,7 +210,8 @@ class BatchResult:
 
     def _finish(self) -> None:
         self.done = True
-        watchers, self._watchers = self._watchers, None
+        watchers = self._watchers
+        self._watchers = None
         for index, watching in (watchers or {}).items():
             self._notify(index, watching)
 
@@ -261,9 +275,13 @@ class BatchResult:
             return None
         values, keys, headers = self._columns
         record = ProducerRecord(
-            self.topic, values[index], None if keys is None else keys[index], headers.get(index, ()), self.partition,
+            self.topic,
+            values[index],
+            None if keys is None else keys[index],
+            headers.get(index, ()),
+            self.partition,
             self.timestamp_ms(index) if self.timestamps_ms else None,
-        )  # fmt: skip
+        )
         return DeliveryError(self._error.code, self._error.message, record)
 
     def timestamp_ms(self, index: int) -> int:

@@ -58,7 +58,8 @@ UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
 SEQUENCE_MASK = 0x7FFFFFFF
 GATHER_S = 0.01
-WINDOW_BYTES_MIN, WINDOW_SHARE = 4 << 20, 8
+WINDOW_BYTES_MIN = 4 << 20
+WINDOW_SHARE = 8
 """A window is this part of `buffer_bytes`, so that a producer far from its server can have a larger one."""
 
 TOPIC_CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
@@ -158,7 +159,9 @@ class PartitionQueue:
         self.partition = partition
         self.open: Batch | None = None
         self.sticky_bytes = 0
-        self._state, self._config, self._pool = state, state.config, state.pool
+        self._state = state
+        self._config = state.config
+        self._pool = state.pool
         self._loop = asyncio.get_running_loop()
         self._compression = AutoCompression()
         self._queue: deque[Batch] = deque()  # incomplete batches, oldest first; the last one may be open
@@ -219,7 +222,9 @@ class PartitionQueue:
             self._pool.reserve(batch, self._batch_bytes_max - batch.nbytes)
 
     def _open_batch(self) -> Batch:
-        state, config, loop = self._state, self._config, self._loop
+        state = self._state
+        config = self._config
+        loop = self._loop
         timeout_s = config.delivery_timeout_ms / 1000
         result = BatchResult(loop, self.topic.name, self.partition)
         batch = self.open = Batch(result, self._batches, time.monotonic() + timeout_s)
@@ -254,7 +259,8 @@ class PartitionQueue:
             return
         if self._follows_failed and not self._in_flight and all(batch.sequence < 0 for batch in self._queue):
             self._begin_epoch()
-        state, config = self._state, self._config
+        state = self._state
+        config = self._config
         if self._producer_id is None:
             self._producer_id = state.engine.producer_ids.take(self.topic, self.partition)
         if self._producer_id is None:
@@ -307,7 +313,8 @@ class PartitionQueue:
                 error = KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, f"The batch could not be encoded: {fault!r}.")
                 self._fail(batch, error)
                 return
-        batch.in_flight, batch.sent_as_oldest = True, batch is self._queue[0]
+        batch.in_flight = True
+        batch.sent_as_oldest = batch is self._queue[0]
         self._in_flight += 1
         self._window.free -= batch.nbytes
         reply = self._append(Append.of(self.topic, self.partition, batch.encoded))
@@ -327,14 +334,20 @@ class PartitionQueue:
             self._sequence = (self._sequence + len(batch)) & SEQUENCE_MASK
         assert self._producer_id is not None
         batch.encode(
-            self.topic, self._config.compression, self._compression, self._producer_id, self._epoch,
-            transactional=self._state.transactional, stamps=not self._state.engine.is_remote,
-        )  # fmt: skip
+            self.topic,
+            self._config.compression,
+            self._compression,
+            self._producer_id,
+            self._epoch,
+            transactional=self._state.transactional,
+            stamps=not self._state.engine.is_remote,
+        )
 
     # --- results -----------------------------------------------------------------------------------------------
 
     def _replied(self, batch: Batch, reply: asyncio.Future[Appended | KafkaError]) -> None:
-        batch.in_flight, window = False, self._window
+        batch.in_flight = False
+        window = self._window
         self._in_flight -= 1
         if reply.cancelled():
             result: Appended | KafkaError = KafkaError(ErrorCode.NETWORK_EXCEPTION, "The connection was closed.")
@@ -345,7 +358,8 @@ class PartitionQueue:
                 log.error("Records for %s:%d were lost: %s", self.topic.name, self.partition, result, exc_info=result)
         elif isinstance(result, Appended):
             self._accepted = True
-            self._backoff.failures, self._last_error = 0, None
+            self._backoff.failures = 0
+            self._last_error = None
             if result.append_ms >= 0:
                 batch.stamp(result.append_ms)
             self._complete(batch, result.base_offset)
@@ -380,7 +394,8 @@ class PartitionQueue:
             self._fail(batch, error)
         # The error of the oldest batch is the cause; the batches after it are then out of order.
         if self._failure is None or batch.sent_as_oldest:
-            self._failure = self._last_error = error
+            self._failure = error
+            self._last_error = error
 
     def _recover(self) -> None:
         """Start sending again after a failure; no batch is in flight."""
@@ -406,13 +421,17 @@ class PartitionQueue:
 
     def _begin_epoch(self) -> None:
         """Give the incomplete batches new sequences, from 0 in the next epoch."""
-        self._restart_sequence = self._follows_failed = False
+        self._restart_sequence = False
+        self._follows_failed = False
         self._epoch += 1
         if self._epoch > EPOCH_MAX:
-            self._producer_id, self._epoch = None, 0
-        self._sequence, self._accepted = 0, False
+            self._producer_id = None
+            self._epoch = 0
+        self._sequence = 0
+        self._accepted = False
         for batch in self._queue:
-            batch.sequence, batch.encoded = -1, b""
+            batch.sequence = -1
+            batch.encoded = b""
 
     async def _find_topic(self) -> bool:
         """Look the topic up again. If it was deleted, fail all batches and return False."""
@@ -456,7 +475,8 @@ class PartitionQueue:
 
     def _fail(self, batch: Batch, error: KafkaError) -> None:
         """Fail the batch, and log that, because callers may ignore their deliveries."""
-        name, count = self.topic.name, len(batch)
+        name = self.topic.name
+        count = len(batch)
         self._state.failed[name] += count
         self._follows_failed |= batch.sequence >= 0
         log.error("%d records for %s:%d were not delivered: %s", count, name, self.partition, error, exc_info=error)

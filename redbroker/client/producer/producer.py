@@ -110,7 +110,8 @@ class Producer:
         if timeout_s is None:
             timeout_s = self.config.delivery_timeout_ms / 1000 + CLOSE_MARGIN_S
         timeout_s = time_left_s("timeout_s", timeout_s)
-        stack, self._stack = self._stack, None
+        stack = self._stack
+        self._stack = None
         if stack is None:
             return
         try:
@@ -205,9 +206,16 @@ class Producer:
         return self._send_nowait(topic, value, key, headers, partition, timestamp_ms, added)
 
     def _send_nowait(
-        self, topic: str, value: Any, key: Any, headers: Any, partition: int | None, timestamp_ms: int | None,
-        added: EncodedHeaders, encoded: tuple[KnownTopics, int] | None = None,
-    ) -> Delivery:  # fmt: skip
+        self,
+        topic: str,
+        value: Any,
+        key: Any,
+        headers: Any,
+        partition: int | None,
+        timestamp_ms: int | None,
+        added: EncodedHeaders,
+        encoded: tuple[KnownTopics, int] | None = None,
+    ) -> Delivery:
         """Accept a record for which no space is reserved.
 
         `encoded`: the record belongs to a transaction, with these topics, and is encoded in this size.
@@ -227,7 +235,8 @@ class Producer:
                 headers = merge_headers(headers, added)
                 nbytes += headers_nbytes(added)
         else:
-            headers, nbytes = (), RECORD_BYTES + len(value) + (0 if key is None else len(key))
+            headers = ()
+            nbytes = RECORD_BYTES + len(value) + (0 if key is None else len(key))
         if self._closed or not self._pool.take(nbytes):
             self._reject(topic, key, value, headers, nbytes)
         if topics.outdated:

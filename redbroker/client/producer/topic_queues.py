@@ -47,13 +47,19 @@ class TopicQueues:
             state.new_queue(topic, number) for number in range(len(kept), topic.partitions)
         ]
         self._record_bytes_max = topic.max_message_bytes - HEADER_BYTES
-        self._clock, self._partitioner = state.clock, state.partitioner
+        self._clock = state.clock
+        self._partitioner = state.partitioner
         self._sticky = next_sticky(self._queues, 0)
 
     def add(
-        self, key: bytes | None, value: bytes | None, headers: EncodedHeaders, partition: int | None,
-        timestamp_ms: int | None, nbytes: int,
-    ) -> Delivery:  # fmt: skip
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        headers: EncodedHeaders,
+        partition: int | None,
+        timestamp_ms: int | None,
+        nbytes: int,
+    ) -> Delivery:
         """Add a record to the queue of its partition. Raises DeliveryError if the topic does not accept the record."""
         if partition is None and self._partitioner is not None:
             partition = self._partitioner(self.topic.name, key, len(self._queues))
@@ -99,7 +105,8 @@ class KnownTopics:
         self.by_name: dict[str, TopicQueues] = {}
         self.outdated = False
         self.look_ups = Tasks()
-        self._state, self._topics = state, state.engine.topics
+        self._state = state
+        self._topics = state.engine.topics
         self._timeout_s = min(max(config.max_block_ms, LOOK_UP_MS_MIN), config.delivery_timeout_ms) / 1000
         self._pending: dict[str, list[PendingRecord]] = {}
 
@@ -122,7 +129,8 @@ class KnownTopics:
 
     def add_pending(self, record: ProducerRecord, nbytes: int) -> Delivery:
         """Add a record after its topic is found. `nbytes` of the buffer pool are taken for it."""
-        name, loop = record.topic, asyncio.get_running_loop()
+        name = record.topic
+        loop = asyncio.get_running_loop()
         if not isinstance(name, str):
             raise DeliveryError(ErrorCode.INVALID_TOPIC_EXCEPTION, f"A topic is a str, not {name!r}.", record)
         if name not in self._pending:

@@ -43,7 +43,8 @@ class TransactionState(ProducerState):
     def __init__(self, of_producer: ProducerState, name: str) -> None:
         config = of_producer.config.model_copy(update={"acks": -1, "enable_idempotence": True})
         super().__init__(of_producer.engine, config, of_producer.pool, of_producer.clock)
-        self.sent, self.failed = of_producer.sent, of_producer.failed
+        self.sent = of_producer.sent
+        self.failed = of_producer.failed
         self.name = name
         self.joins = Tasks()
         self.begun = 0
@@ -51,7 +52,8 @@ class TransactionState(ProducerState):
 
     def begin(self, producer: ProducerEpoch, group: str | None = None) -> None:
         """Prepare the next transaction."""
-        self.producer, self.group = producer, group
+        self.producer = producer
+        self.group = group
         self.begun += 1
         self.number: int | None = None
         self.failure: KafkaError | None = None
@@ -67,7 +69,8 @@ class TransactionState(ProducerState):
 
     async def append(self, entry: Append) -> Appended | KafkaError:
         """Store a batch in the transaction."""
-        timeout_ms, partition = self.config.request_timeout_ms, (entry.topic, entry.partition)
+        timeout_ms = self.config.request_timeout_ms
+        partition = (entry.topic, entry.partition)
         try:
             number = self.number if partition in self._joined else await self.join(partition)
         except KafkaError as error:
@@ -85,7 +88,9 @@ class TransactionState(ProducerState):
 
     async def _join(self) -> int:
         await asyncio.sleep(0)  # the other partitions of this iteration of the event loop
-        joining, self._due, self._joining = self._due, set(), None
+        joining = self._due
+        self._due = set()
+        self._joining = None
         groups = () if self.group is None else (self.group,)
         self.number = await self.engine.transactions.add(self.name, self.producer, joining, groups)
         self._joined |= joining
@@ -107,8 +112,11 @@ class TransactionalQueue(PartitionQueue):
         if self._transaction != self._state.begun:
             self._transaction = self._state.begun
             self._producer_id, self._epoch = self._state.producer
-            self._sequence, self._accepted = 0, False
-            self._failure, self._restart_sequence = None, False  # an abort also cancels the next attempt
+            self._sequence = 0
+            self._accepted = False
+            # an abort also cancels the next attempt
+            self._failure = None
+            self._restart_sequence = False
         super().send_due(lingered)
 
     def _append(self, entry: Append) -> asyncio.Future[Appended | KafkaError]:

@@ -79,7 +79,9 @@ class TransactionalSession:
 
     def __init__(self, name: str, of_producer: ProducerState, send: Send, *, lasting: bool) -> None:
         self._lasting = lasting
-        self.name, self._config, self._send = name, of_producer.config, send
+        self.name = name
+        self._config = of_producer.config
+        self._send = send
         self._transactions = of_producer.engine.transactions
         self._writes = of_producer.engine.transactional_writes
         self.state = TransactionState(of_producer, name)
@@ -88,7 +90,8 @@ class TransactionalSession:
         self._open = asyncio.Lock()  # held from `begin` to the end of the transaction
         self._owner: asyncio.Task[Any] | None = None  # the task that has called `begin`
         self._ready = False  # `state.producer` may begin a transaction
-        self._committing = self._closed = False
+        self._committing = False
+        self._closed = False
         self._fenced: Fenced | None = None
 
     async def begin(self, group: str | None = None) -> None:
@@ -133,7 +136,8 @@ class TransactionalSession:
         """
         if self._owner is None:
             raise aborted("The producer was closed.")
-        state, self._committing = self.state, True
+        state = self.state
+        self._committing = True
         try:
             await self._store(offsets)
             if state.number is not None:
@@ -211,7 +215,8 @@ class TransactionalSession:
         """Get a producer id and epoch. That aborts the last transaction if it is open."""
         if self._fenced is not None:
             raise self._fenced
-        state, timeout_ms = self.state, self._config.transaction_timeout_ms
+        state = self.state
+        timeout_ms = self._config.transaction_timeout_ms
         if timeout_ms == type(self._config).model_fields["transaction_timeout_ms"].default:
             timeout_ms = min(timeout_ms, state.engine.settings.transaction_timeout_ms_max)
         known = None if state.producer.id < 0 else state.producer
@@ -238,9 +243,15 @@ class TransactionalSession:
         state = self.state
         number = await state.join()
         errors = await self._writes.commit_offsets(
-            self.name, state.producer, offsets.group, offsets.commits, number=number, member_id=offsets.member_id,
-            epoch=offsets.epoch, instance_id=offsets.instance_id,
-        )  # fmt: skip
+            self.name,
+            state.producer,
+            offsets.group,
+            offsets.commits,
+            number=number,
+            member_id=offsets.member_id,
+            epoch=offsets.epoch,
+            instance_id=offsets.instance_id,
+        )
         for error in errors:
             if error is not None:
                 raise error
@@ -279,15 +290,21 @@ class TransactionalSession:
                 return
             log.warning(
                 "Transactional id %r: a transaction could not be aborted yet. Consumers wait for it until its time-out,"
-                " %d ms (transaction_timeout_ms): %s", self.name, self._config.transaction_timeout_ms, error,
-            )  # fmt: skip
+                " %d ms (transaction_timeout_ms): %s",
+                self.name,
+                self._config.transaction_timeout_ms,
+                error,
+            )
 
 
 class TransactionalSessions:
     """The transactional ids that a producer uses, and how it encodes records."""
 
     def __init__(self, state: ProducerState, default_name: str, encode: Encode, send: Send, *, lasting: bool) -> None:
-        self._state, self._default_name, self.encode, self._send = state, default_name, encode, send
+        self._state = state
+        self._default_name = default_name
+        self.encode = encode
+        self._send = send
         self._lasting = lasting
         self.cluster_id = state.engine.cluster_id
         self._by_name: WeakValueDictionary[str, TransactionalSession] = WeakValueDictionary()
@@ -298,9 +315,11 @@ class TransactionalSessions:
         session = self._by_name.get(name or self._default_name)
         if session is None:
             session = TransactionalSession(
-                name or self._default_name, self._state, self._send,
+                name or self._default_name,
+                self._state,
+                self._send,
                 lasting=lasting if name else self._lasting,
-            )  # fmt: skip
+            )
             self._by_name[session.name] = session
             self._own = self._own if name else session
         return session
@@ -338,7 +357,9 @@ class Transaction:
     """
 
     def __init__(self, session: TransactionalSession, encode: Encode) -> None:
-        self._session, self._encode, self._state = session, encode, "new"
+        self._session = session
+        self._encode = encode
+        self._state = "new"
 
     async def __aenter__(self) -> Transaction:
         if self._state != "new":
@@ -357,9 +378,15 @@ class Transaction:
             await self._session.abort()
 
     def send(
-        self, topic: str, value: Any = None, *, key: Any = None, headers: Headers = (), partition: int | None = None,
+        self,
+        topic: str,
+        value: Any = None,
+        *,
+        key: Any = None,
+        headers: Headers = (),
+        partition: int | None = None,
         timestamp_ms: int | None = None,
-    ) -> Delivery:  # fmt: skip
+    ) -> Delivery:
         """Add one record, with the arguments and errors of `Producer.send_nowait`. You need not await the result."""
         if self._state != "open":
             raise RuntimeError("This transaction is not open. Fix: send inside `async with producer.transaction()`.")

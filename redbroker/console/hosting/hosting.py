@@ -21,7 +21,8 @@ def behind_http_port(settings: Settings, *, may_change: bool) -> tuple[ConsolePr
     """Return the console's process, and the application that the HTTP port passes its requests to."""
     from redbroker.console.hosting.proxy import Proxy  # a slow import, which `redbroker dev` does not need
 
-    listener, secret = socket.create_server((HOST, 0)), secrets.token_hex()
+    listener = socket.create_server((HOST, 0))
+    secret = secrets.token_hex()
     process = ConsoleProcess(listener, settings, may_change=may_change, secret=secret)
     return process, Proxy(listener.getsockname()[1], secret)
 

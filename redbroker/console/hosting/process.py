@@ -68,7 +68,8 @@ class ConsoleProcess:
 
     async def _connection(self) -> None:
         """Wait until a connection can be accepted."""
-        loop, waits = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        waits = asyncio.Event()
         loop.add_reader(self._listener, waits.set)
         try:
             await waits.wait()
@@ -88,9 +89,12 @@ class ConsoleProcess:
     async def _start(self) -> Process:
         descriptor = self._listener.fileno()
         process = await asyncio.create_subprocess_exec(
-            *python_module("redbroker.console"), str(descriptor), stdin=PIPE, pass_fds=(descriptor,),
+            *python_module("redbroker.console"),
+            str(descriptor),
+            stdin=PIPE,
+            pass_fds=(descriptor,),
             start_new_session=True,  # Ctrl-C is for the worker, which then ends this process
-        )  # fmt: skip
+        )
         assert process.stdin is not None
         process.stdin.write(orjson.dumps(self._input) + b"\n")
         return process

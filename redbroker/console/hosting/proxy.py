@@ -43,7 +43,8 @@ class Proxy:
     """ASGI application for the pages of the console, which listens on a local port."""
 
     def __init__(self, port: int, secret: str) -> None:
-        self._port, self._secret = port, secret
+        self._port = port
+        self._secret = secret
         self._open: Counter[str] = Counter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -141,6 +142,7 @@ def request_of(scope: Scope, secret: str) -> h11.Request:
     headers = [(name, value) for name, value in scope["headers"] if name not in REMOVED]
     if all(name != b"host" for name, _ in headers):  # HTTP/1.0 does not need it
         headers.append((b"host", b""))
-    host, state = normal_address(host_of(scope)), scope["state"]
+    host = normal_address(host_of(scope))
+    state = scope["state"]
     headers += [(b"connection", b"close"), *visitor_headers(secret, state["principal"], host, state["kafka_login"])]
     return h11.Request(method=scope["method"], target=target, headers=headers)

@@ -61,9 +61,14 @@ class Pages:
 
 
 async def serve(
-    listener: socket.socket, settings: Settings, *, may_change: bool, secret: str = "", idle_s: float = math.inf,
+    listener: socket.socket,
+    settings: Settings,
+    *,
+    may_change: bool,
+    secret: str = "",
+    idle_s: float = math.inf,
     of_worker: bool = False,
-) -> None:  # fmt: skip
+) -> None:
     """Serve the console. Raises StorageError if it cannot use the storage.
 
     `secret`: a worker proves with it that it names the visitors. Then, the console waits until it can use the storage.
@@ -77,7 +82,8 @@ async def serve(
         async with open_application(settings, may_change=may_change, of_worker=of_worker) as app:
             await run(listener, app, idle_s)
         return
-    pages, problem = Pages(), ""
+    pages = Pages()
+    problem = ""
     running = asyncio.create_task(run(listener, pages, idle_s))
     try:
         while not running.done():
@@ -112,7 +118,8 @@ async def open_application(
         engine.changes.author = ""  # the console names the visitor in its own audit log
         audit = Audit(engine.stored_audit)
         access = Access(engine, may_change=may_change, secret=secret, audit=audit, of_worker=of_worker)
-        history, checkup = History(engine), Checkup(settings)
+        history = History(engine)
+        checkup = Checkup(settings)
         if secret:
             await engine.security.load()
         async with anyio.create_task_group() as tasks:

@@ -50,8 +50,10 @@ COLUMNS: Mapping[str, Callable[[list[AclBinding]], Any]] = {
 async def acls(request: Request) -> Response:
     """`/access/acls?q=PART_OF_A_USER&kind=topic&name=orders&sort=…&page=…`: those that apply to this resource."""
     await security_of(request, Right.DESCRIBE_CLUSTER)
-    listing, query = Listing(request, ROWS_MAX, COLUMNS, "user"), request.query_params
-    kind, name = query.get("kind", ""), query.get("name", "").strip()
+    listing = Listing(request, ROWS_MAX, COLUMNS, "user")
+    query = request.query_params
+    kind = query.get("kind", "")
+    name = query.get("name", "").strip()
     prefix = name != ANY_NAME and name.endswith("*")
     wanted = AclFilter(KINDS.get(kind, ResourceType.ANY), PatternType.MATCH, name.removesuffix("*" * prefix) or None)
     found = (acl for acl in stored_acls(request) if wanted.matches(acl) and listing.fits(user_name(acl.principal)))
@@ -81,7 +83,8 @@ def described_by(request: Request) -> tuple[list[AclBinding], list[str]]:
     """Return the ACLs that the URL describes, and warnings about them. Raises `UsageError`."""
     query = {name: text for name, value in request.query_params.items() if (text := value.strip())}
     topics, groups, ids, hosts = ([query[each]] if each in query else [] for each in ("topic", "group", "id", "host"))
-    user, warnings = user_name(query.get("user", "")), []
+    user = user_name(query.get("user", ""))
+    warnings = []
     if not user:
         raise UsageError("name a user, or * for all")
     check_typed(user, as_field("user"), user=True)
@@ -103,7 +106,8 @@ def described_by(request: Request) -> tuple[list[AclBinding], list[str]]:
 
 def locks_out(request: Request, after: Iterable[AclBinding]) -> bool:
     """Return True if the visitor cannot change ACLs any more when there are only these."""
-    session, settings = visitor_of(request).session, console_of(request).engine.settings
+    session = visitor_of(request).session
+    settings = console_of(request).engine.settings
     rules = AclRules(acl for acl in after if acl.resource_type is ResourceType.CLUSTER)
     return session.principal not in settings.super_users and not rules.allows(
         session.principal, session.host, Operation.ALTER, ResourceType.CLUSTER, CLUSTER_NAME
@@ -112,7 +116,8 @@ def locks_out(request: Request, after: Iterable[AclBinding]) -> bool:
 
 async def ask_to_add(request: Request) -> Response:
     """`/access/acls/add?user=…`: the form. With `preview`, also the ACLs that it describes."""
-    stored, query = await acls_to_change(request), request.query_params
+    stored = await acls_to_change(request)
+    query = request.query_params
     wanted: list[AclBinding] = []
     warnings: list[str] = []
     error = None
@@ -127,10 +132,17 @@ async def ask_to_add(request: Request) -> Response:
         except UsageError as found:
             error = found
     return page(
-        request, "security/acl_add.html", status_of(error), query=query, operations=OPERATIONS,
-        error=sentence_of(error), rows=rows_of(grouped(wanted)), count=len(wanted), warnings=warnings,
+        request,
+        "security/acl_add.html",
+        status_of(error),
+        query=query,
+        operations=OPERATIONS,
+        error=sentence_of(error),
+        rows=rows_of(grouped(wanted)),
+        count=len(wanted),
+        warnings=warnings,
         locks_out=locks_out(request, [*stored, *wanted]),
-    )  # fmt: skip
+    )
 
 
 async def add(request: Request) -> Response:
@@ -145,13 +157,17 @@ async def add(request: Request) -> Response:
 
 async def ask_to_remove(request: Request) -> Response:
     """`/access/acls/remove?like=…`: the ACLs of one row, to choose from."""
-    stored, text = await acls_to_change(request), request.query_params.get("like", "")
+    stored = await acls_to_change(request)
+    text = request.query_params.get("like", "")
     visitor_of(request).require(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
     found = same_row(stored, text)
     return page(
-        request, "security/acl_remove.html", row=rows_of([found])[0],
-        operations=[word_of(acl.operation) for acl in found], locks_out=locks_out(request, {*stored}.difference(found)),
-    )  # fmt: skip
+        request,
+        "security/acl_remove.html",
+        row=rows_of([found])[0],
+        operations=[word_of(acl.operation) for acl in found],
+        locks_out=locks_out(request, {*stored}.difference(found)),
+    )
 
 
 def same_row(stored: Iterable[AclBinding], text: str) -> list[AclBinding]:

@@ -40,14 +40,21 @@ if TYPE_CHECKING:
 
 ROWS_MAX = 50
 EVENTS = {
-    "": "All", Event.CHANGED: "Changes", Event.DENIED: "Denied requests", Event.LOGIN_FAILED: "Failed logins",
+    "": "All",
+    Event.CHANGED: "Changes",
+    Event.DENIED: "Denied requests",
+    Event.LOGIN_FAILED: "Failed logins",
     Event.ALLOWED: "Allowed requests",
-}  # fmt: skip
+}
 PARTS = {
-    Part.SECURITY: "changes of users, ACLs and quotas", Part.CLIENTS: "changes by Kafka clients and in the console",
-    Part.COMMANDS: "changes by commands and apps", Part.OFFSETS: "offsets moved by Kafka clients",
-    Part.DENIED: "denied requests", Part.LOGINS: "failed logins", Part.ALLOWED: "allowed requests",
-}  # fmt: skip
+    Part.SECURITY: "changes of users, ACLs and quotas",
+    Part.CLIENTS: "changes by Kafka clients and in the console",
+    Part.COMMANDS: "changes by commands and apps",
+    Part.OFFSETS: "offsets moved by Kafka clients",
+    Part.DENIED: "denied requests",
+    Part.LOGINS: "failed logins",
+    Part.ALLOWED: "allowed requests",
+}
 OF_TEAMS = (Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
 NAMES = {"user": users_of, "topic": topics_of, "group": groups_of}
 """The parameters that select events by a name."""
@@ -69,7 +76,8 @@ class Found:
 
 async def read(engine: Engine, parts: Iterable[Part]) -> Found:
     """Read the notes that wait for a worker, then the stored lines. So a note that moves meanwhile is not missed."""
-    found, parts = Found(), list(parts)
+    found = Found()
+    parts = list(parts)
     noted = [line_of_note(note).bounded() for note in await engine.changes.waiting()]
     try:
         if Part.SECURITY in parts:
@@ -105,17 +113,21 @@ async def audit(request: Request) -> Response:
 
     Links to further pages have `newest`, the time of the first row. So new events do not move the rows.
     """
-    engine, visitor = console_of(request).engine, visitor_of(request)
+    engine = console_of(request).engine
+    visitor = visitor_of(request)
     asked = {name: request.query_params.get(name, "") for name in (*NAMES, "event", "from", "until", "newest")}
-    first_ms, until_ms = time_of(asked, "from", -math.inf), time_of(asked, "until", math.inf)
+    first_ms = time_of(asked, "from", -math.inf)
+    until_ms = time_of(asked, "until", math.inf)
     last_ms = min(until_ms, time_of(asked, "newest", math.inf))
     if first_ms > last_ms:
         raise UsageError("From is later than Until; fix: exchange the two times.")
     if asked["event"] not in EVENTS:
         raise UsageError(f"There is no such kind of event; fix: use one of {', '.join(filter(None, EVENTS))}.")
-    sees_all, allows = visitor.sees_cluster, functools.cache(visitor.allows)
+    sees_all = visitor.sees_cluster
+    allows = functools.cache(visitor.allows)
     found = await read(engine, Part if sees_all else OF_TEAMS)
-    selected, dropped = [], []
+    selected = []
+    dropped = []
     for at, line in enumerate(reversed(found.lines), 1):
         if at % LINES_AT_ONCE == 0:
             await asyncio.sleep(0)
@@ -132,14 +144,21 @@ async def audit(request: Request) -> Response:
     groups = await engine.groups.list() if any(groups_of(line.fields) for line, _ in rows) else []
     await engine.topics.reload()
     return page(
-        request, "security/audit.html", asked=asked, events=EVENTS, listing=listing, dropped=dropped,
+        request,
+        "security/audit.html",
+        asked=asked,
+        events=EVENTS,
+        listing=listing,
+        dropped=dropped,
         times={name: ms for name, ms in (("from", first_ms), ("until", until_ms)) if asked[name]},
-        rows=rows, groups={each.name for each in groups},
-        newest=selected[0].time_ms if selected else "", forbidden=found.forbidden,
+        rows=rows,
+        groups={each.name for each in groups},
+        newest=selected[0].time_ms if selected else "",
+        forbidden=found.forbidden,
         begins={what: time_ms for what, time_ms in found.begins.items() if time_ms > first_ms},
         older=[str(each) for each in engine.workers.live() if STORES_AUDIT not in dict(each.features)],
         problem=engine.stored_audit.problem,
-    )  # fmt: skip
+    )
 
 
 routes = [Route("/audit", audit)]

@@ -18,18 +18,31 @@ Fields = Mapping[str, str]
 KINDS = {"topic": "topic", "queue": "topic", "group": "group", "application": "group"}
 """The fields that name a topic or a group."""
 RIGHTS = {
-    "topic": Right.DESCRIBE_TOPIC, "queue": Right.DESCRIBE_TOPIC, "group": Right.DESCRIBE_GROUP,
-    "application": Right.DESCRIBE_GROUP, "transactional_id": Right.DESCRIBE_TRANSACTIONAL_ID,
-}  # fmt: skip
+    "topic": Right.DESCRIBE_TOPIC,
+    "queue": Right.DESCRIBE_TOPIC,
+    "group": Right.DESCRIBE_GROUP,
+    "application": Right.DESCRIBE_GROUP,
+    "transactional_id": Right.DESCRIBE_TRANSACTIONAL_ID,
+}
 CONFIG_RIGHTS = {"topic": Right.DESCRIBE_CONFIGS_TOPIC, "group": Right.DESCRIBE_CONFIGS_GROUP}
 CONFIGS = ("set", "unset")
 LISTS = ("offsets", "before", "partitions", "topics", "to")
 """The fields that can name several topics: `orders:0=5 returns:0=7`, or `orders, returns`."""
 OFFSETS = {"offsets", "before"}
 FOR_TEAMS = {
-    *RIGHTS, "event", "principal", "author", "api", "change", "member", "producer_id", "letters", "messages",
-    "partition", "offset",
-}  # fmt: skip
+    *RIGHTS,
+    "event",
+    "principal",
+    "author",
+    "api",
+    "change",
+    "member",
+    "producer_id",
+    "letters",
+    "messages",
+    "partition",
+    "offset",
+}
 """All other fields, also those of later versions, could name what a team may not know."""
 
 SENTENCES = {
@@ -37,7 +50,8 @@ SENTENCES = {
     "delete topic": ["deleted the topic {topic}"],
     "add partitions": ["added partitions to the topic {topic}"],
     "change configs": [
-        "changed configs of the topic {topic}", "changed configs of the group {group}",
+        "changed configs of the topic {topic}",
+        "changed configs of the group {group}",
         "changed configs of the cluster",
     ],
     "delete messages": ["deleted messages of the topic {topic}"],
@@ -55,7 +69,8 @@ SENTENCES = {
     "delete stream application": ["deleted the stream application {application}"],
     "reset stream application": ["reset the stream application {application}"],
     "abort transaction": [
-        "aborted the transaction of {transactional_id}", "aborted a transaction of the producer {producer_id}",
+        "aborted the transaction of {transactional_id}",
+        "aborted a transaction of the producer {producer_id}",
     ],
     "commit transaction": ["committed a transaction of the producer {producer_id}"],
     "set password": ["set the password of {user}"],
@@ -65,21 +80,23 @@ SENTENCES = {
     "set quota": ["set the quota {quota} of {entity} to {value}"],
     "remove quota": ["removed the quota {quota} of {entity}"],
     "other fields, which are omitted": ["changed more users, ACLs or quotas"],
-}  # fmt: skip
+}
 """By change. The first one whose fields the event has is used."""
 OF_EVENTS: dict[str, list[str]] = {
     Event.CHANGED: ["made the change {change}", "made a change"],
     Event.DENIED: [
-        "was denied {operation} on the topic {topic}", "was denied {operation} on the group {group}",
+        "was denied {operation} on the topic {topic}",
+        "was denied {operation} on the group {group}",
         "was denied {operation} on {resource}",
     ],
     Event.ALLOWED: [
-        "was allowed {operation} on the topic {topic}", "was allowed {operation} on the group {group}",
+        "was allowed {operation} on the topic {topic}",
+        "was allowed {operation} on the group {group}",
         "was allowed {operation} on {resource}",
     ],
     Event.LOGIN_FAILED: ["failed to log in as {user}", "failed to log in"],
     "omitted": ["omitted denied or allowed requests or failed logins, because there were too many"],
-}  # fmt: skip
+}
 FIELD = re.compile(r"\{(\w+)\}")
 ELSEWHERE = {"event", "change", "principal", "author", "host", "listener", "api", "error"}
 """The fields that have a place of their own in a row."""
@@ -128,7 +145,8 @@ def groups_of(fields: Fields) -> set[str]:
 
 def users_of(fields: Fields) -> set[str]:
     """Return the names under which an event is found: who caused it, and whose login or password it is about."""
-    principal, author = fields.get("principal", ""), fields.get("author", "")
+    principal = fields.get("principal", "")
+    author = fields.get("author", "")
     return {principal, principal.removeprefix("User:"), author, author.partition("@")[0], fields.get("user", "")} - {""}
 
 
@@ -138,7 +156,8 @@ def for_operator(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[s
     Quotas and configs need DescribeConfigs, and offsets Describe on their group and topic.
     """
     fields = without_offsets(fields, allows)
-    right, name = Right.DESCRIBE_CONFIGS_CLUSTER, CLUSTER_NAME
+    right = Right.DESCRIBE_CONFIGS_CLUSTER
+    name = CLUSTER_NAME
     if "quota" in fields:
         return dict(fields) if allows(right, name) else None
     right, name = next(
@@ -194,7 +213,8 @@ class Sentence(NamedTuple):
 def sentence_of(fields: Fields) -> Sentence:
     """Return an event in words. The values of its fields are never read as a part of the sentence."""
     rest = {field: value for field, value in named(fields).items() if value}
-    event, change = rest.get("event", ""), rest.get("change", "")
+    event = rest.get("event", "")
+    change = rest.get("change", "")
     if change.startswith("set quota to "):
         change, _, rest["value"] = change.partition(" to ")
         with suppress(ValueError):

@@ -22,14 +22,16 @@ if TYPE_CHECKING:
 async def lag(request: Request) -> Response:
     """`/charts/lag?group=…`: [times, records, seconds]."""
     group = request.query_params.get("group", "")
-    history, visitor = console_of(request).history, visitor_of(request)
+    history = console_of(request).history
+    visitor = visitor_of(request)
     visitor.require(Right.DESCRIBE_GROUP, group)
     return columns(history.lag(group) if visitor.sees_whole_group(group, history.lag_rows) else (), 3)
 
 
 async def traffic(request: Request) -> Response:
     """`/charts/traffic?topic=…`: [times, records per second]. Without a topic, these are the records of all topics."""
-    topic, visitor = request.query_params.get("topic", ALL), visitor_of(request)
+    topic = request.query_params.get("topic", ALL)
+    visitor = visitor_of(request)
     if topic == ALL:
         visitor.require(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
     else:

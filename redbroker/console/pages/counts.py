@@ -22,9 +22,11 @@ PARTITIONS_MAX = 1_000
 
 async def count_messages(console: Console, rows: Sequence[dict[str, Any]], name: str) -> None:
     """Correct `messages` in rows of topics. `name` is the field with the topic."""
-    wanted, places = list[tuple[Topic, int, int, int]](), list[int]()
+    wanted = list[tuple[Topic, int, int, int]]()
+    places = list[int]()
     for place, row in enumerate(rows):
-        topic, logs = console.engine.topics.get(row[name]), console.history.logs.get(row[name], ())
+        topic = console.engine.topics.get(row[name])
+        logs = console.history.logs.get(row[name], ())
         if topic is None or row["messages"] is None or len(wanted) + len(logs) > PARTITIONS_MAX:
             continue
         known = [(topic, number, log.log_start_offset, log.log_end_offset) for number, log in enumerate(logs) if log]

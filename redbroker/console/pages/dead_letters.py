@@ -49,7 +49,8 @@ EDITABLE_BYTES = 256 * 1024
 
 async def dead_letters(request: Request) -> Response:
     """`/dead-letters`: topics with dead letters, and records that wait for a retry."""
-    console, visitor = console_of(request), visitor_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
     topics, unchecked = await _dead_letter_topics(console, visitor)
     rows: list[dict[str, Any]] = []
     deadline_s = time.monotonic() + RECENT_S  # later rows have no newest letter
@@ -60,13 +61,18 @@ async def dead_letters(request: Request) -> Response:
         rows.append({"topic": topic.name, "waiting": waiting, "resent": resent, "newest": next(iter(newest), None)})
     rows.sort(key=lambda row: -row["newest"].record.timestamp if row["newest"] else 0)
     retries = [
-        each for each in await waiting_retries(console.engine)
+        each
+        for each in await waiting_retries(console.engine)
         if visitor.allows(Right.READ_TOPIC, each.topic) and visitor.sees_group(each.group)
-    ]  # fmt: skip
+    ]
     return page(
-        request, "dead_letters/dead_letters.html", rows=rows, count=len(topics), unchecked=unchecked,
+        request,
+        "dead_letters/dead_letters.html",
+        rows=rows,
+        count=len(topics),
+        unchecked=unchecked,
         retries=retries[:TOPICS_MAX],
-    )  # fmt: skip
+    )
 
 
 async def _dead_letter_topics(console: Console, visitor: Visitor) -> tuple[list[Topic], int]:
@@ -76,14 +82,16 @@ async def _dead_letter_topics(console: Console, visitor: Visitor) -> tuple[list[
     """
     await console.engine.topics.reload()
     await console.history.refresh()
-    logs, deadline_s = console.history.logs, time.monotonic() + RECENT_S
+    logs = console.history.logs
+    deadline_s = time.monotonic() + RECENT_S
 
     def order(topic: Topic) -> tuple[bool, int]:
         newest_ms = max((each.newest_ms for each in logs.get(topic.name, ()) if each), default=0)
         return not USUAL_NAME.search(topic.name), -newest_ms
 
     readable = [each for each in console.engine.topics.all().values() if visitor.allows(Right.READ_TOPIC, each.name)]
-    unchecked, found = sorted(readable, key=order), []
+    unchecked = sorted(readable, key=order)
+    found = []
     while unchecked and time.monotonic() < deadline_s:
         found += await dead_letter_topics(console.cluster, unchecked[:TOPICS_AT_ONCE])
         del unchecked[:TOPICS_AT_ONCE]
@@ -92,8 +100,11 @@ async def _dead_letter_topics(console: Console, visitor: Visitor) -> tuple[list[
 
 async def topic_letters(request: Request) -> Response:
     """`/dead-letters/NAME?cause=KIND&all=1&before=OFFSETS`: the newest letters, and the causes of the last 1,000."""
-    console, visitor, topic = console_of(request), visitor_of(request), await topic_of(request, Right.READ_TOPIC)
-    cause, every = request.query_params.get("cause", ""), request.query_params.get("all") == "1"
+    console = console_of(request)
+    visitor = visitor_of(request)
+    topic = await topic_of(request, Right.READ_TOPIC)
+    cause = request.query_params.get("cause", "")
+    every = request.query_params.get("all") == "1"
     before = request.query_params.get("before", "")
     _, ends = await span_of(console.cluster, topic, ())
     found = await recent(console.cluster, topic, offsets_of(before, ends), RECENT_MAX, RECENT_S)
@@ -110,15 +121,24 @@ async def topic_letters(request: Request) -> Response:
     waiting, sent = await waiting_in(console.cluster, topic)
     problem = await console.load_schemas(each.record for _, each in rows)
     return page(
-        request, "dead_letters/letters.html", topic=topic, cause=cause, all=every, before=before,
+        request,
+        "dead_letters/letters.html",
+        topic=topic,
+        cause=cause,
+        all=every,
+        before=before,
         registry_problem=problem,
         rows=[
             {"letter": each, "value": shown(console.listed(each.record, "value")), "resent": is_resent(each)}
             for _, each in rows
         ],
-        causes=causes.most_common(CAUSES_MAX), counted_letters=len(wanted), waiting=waiting, sent=sent,
-        older=offsets_text(older) if older else "", may_resend=visitor.changes(Right.READ_TOPIC, topic.name),
-    )  # fmt: skip
+        causes=causes.most_common(CAUSES_MAX),
+        counted_letters=len(wanted),
+        waiting=waiting,
+        sent=sent,
+        older=offsets_text(older) if older else "",
+        may_resend=visitor.changes(Right.READ_TOPIC, topic.name),
+    )
 
 
 async def one_letter(request: Request) -> Response:
@@ -131,7 +151,8 @@ async def letter_page(
     request: Request, topic: Topic, place: tuple[int, int], *, fault: str = "", typed: str = ""
 ) -> Response:
     """Return the page of a letter. `fault`: why the value that a person has `typed` was not sent."""
-    console, visitor = console_of(request), visitor_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
     found = None
     if place[0] < topic.partitions:
         span = await span_of(console.cluster, topic, [place])
@@ -141,14 +162,21 @@ async def letter_page(
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"{topic.name} has no dead letter {place[0]}:{place[1]}.")
     resent = found.record.offset in (await resent_of(console.cluster, topic))[found.partition]
     return page(
-        request, "dead_letters/letter.html", 400 if fault else 200, topic=topic, letter=found, resent=resent,
+        request,
+        "dead_letters/letter.html",
+        400 if fault else 200,
+        topic=topic,
+        letter=found,
+        resent=resent,
         registry_problem=await console.load_schemas([found.record]),
-        key=console.shown(found.record, "key"), value=console.shown(found.record, "value"), fault=fault,
+        key=console.shown(found.record, "key"),
+        value=console.shown(found.record, "value"),
+        fault=fault,
         editable=typed if fault else _editable(found.record.value),
         headers=[(name, shown(value)) for name, value in found.headers[:HEADERS_MAX]],
         may_resend=visitor.changes(Right.READ_TOPIC, topic.name)
         and visitor.allows(Right.WRITE_TOPIC, found.history.topic),
-    )  # fmt: skip
+    )
 
 
 def _editable(value: bytes | None) -> str | None:
@@ -174,6 +202,7 @@ def offsets_of(text: str, most: dict[int, int]) -> dict[int, int]:
 
 
 routes = [
-    Route("/dead-letters", dead_letters), Route("/dead-letters/{topic}", topic_letters),
+    Route("/dead-letters", dead_letters),
+    Route("/dead-letters/{topic}", topic_letters),
     Route("/dead-letters/{topic}/{partition:int}/{offset:int}", one_letter),
-]  # fmt: skip
+]

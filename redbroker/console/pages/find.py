@@ -63,11 +63,13 @@ async def links(
     request: Request, name: str, choose: Callable[[str, list[str]], list[str]]
 ) -> list[tuple[str, str, str]]:
     """Return the URL, kind and name of chosen queues, topics, applications and groups that the visitor may see."""
-    engine, visitor = console_of(request).engine, visitor_of(request)
+    engine = console_of(request).engine
+    visitor = visitor_of(request)
     await engine.topics.reload()
     topics = [each for each in sorted(engine.topics.all()) if visitor.sees_topic(each)]
     listed = [each for each in sorted(await engine.groups.list()) if visitor.sees_group(each.name)]
-    groups, queues = [each.name for each in listed], {each.name for each in listed if each.type == "share"} & {*topics}
+    groups = [each.name for each in listed]
+    queues = {each.name for each in listed if each.type == "share"} & {*topics}
     found = [(f"/queues/{each}", "queue", each) for each in choose(name, sorted(queues))]
     found += [(f"/topics/{each}", "topic", each) for each in choose(name, topics)]
     applications = choose(name, list(await visible_applications(request)))

@@ -50,16 +50,25 @@ ROWS_MAX = 300
 
 async def show_seek(request: Request, refused: str = "") -> Response:
     """`/group/seek?name=G&topic=T&partitions=0,3-5&to=offset&value=120`: a form, and with `to`, a preview."""
-    cluster, visitor = cluster_of(request), visitor_of(request)
+    cluster = cluster_of(request)
+    visitor = visitor_of(request)
     chosen = {key: request.query_params.get(key, "").strip() for key in ("topic", "partitions", "to", "value")}
     name = request.query_params.get("name", "")
     visitor.require_change(Right.READ_GROUP, name)
     group = await snapshot(cluster, name)
     topics = sorted({row["topic"] for row in group["partitions"] if visitor.sees_topic(row["topic"])})
     values: dict[str, Any] = {
-        "group": group, "topics": topics, "chosen": chosen, "rows": [], "left_out": [], "blocked": "", "members": [],
-        "plan": "", "refused": refused, "note": "",
-    }  # fmt: skip
+        "group": group,
+        "topics": topics,
+        "chosen": chosen,
+        "rows": [],
+        "left_out": [],
+        "blocked": "",
+        "members": [],
+        "plan": "",
+        "refused": refused,
+        "note": "",
+    }
     try:
         await require_no_streams(cluster, name, f"streams reset {name} --to start")
         await cluster.report("group.require_empty", name)
@@ -98,11 +107,14 @@ async def _preview(cluster: Cluster, visitor: Visitor, name: str, chosen: Mappin
     offsets = targets_of(rows)
     return {
         "effects": await effects(cluster, "seek", name, offsets, emptied=offsets if position.kind == "end" else ()),
-        "rows": rows[:ROWS_MAX], "count": len(rows), "left_out": [*filter(visitor.sees_topic, left_out)],
-        "note": position.note, "again": -sum(change for change in changes if change < 0),
+        "rows": rows[:ROWS_MAX],
+        "count": len(rows),
+        "left_out": [*filter(visitor.sees_topic, left_out)],
+        "note": position.note,
+        "again": -sum(change for change in changes if change < 0),
         "skipped": sum(change for change in changes if change > 0),
         "plan": orjson.dumps([[row["topic"], row["partition"], row["from"], row["to"]] for row in rows]).decode(),
-    }  # fmt: skip
+    }
 
 
 def position_of(kind: str, value: str) -> Position:
@@ -137,7 +149,9 @@ def partition_numbers(text: str, count: int) -> list[int]:
 
 async def move(request: Request) -> Response:
     """`POST /group/seek?…` with the plan that the person saw. It is committed as it is, or refused."""
-    cluster, visitor, form = cluster_of(request), visitor_of(request), await form_of(request)
+    cluster = cluster_of(request)
+    visitor = visitor_of(request)
+    form = await form_of(request)
     name = request.query_params.get("name", "")
     visitor.require_change(Right.READ_GROUP, name)
     await require_no_streams(cluster, name, f"streams reset {name} --to start")
@@ -166,10 +180,12 @@ def _plan(text: str) -> list[Move]:
 
 async def show_delete(request: Request) -> Response:
     """`/group/delete?name=G`: what would be lost."""
-    cluster, visitor = cluster_of(request), visitor_of(request)
+    cluster = cluster_of(request)
+    visitor = visitor_of(request)
     name = request.query_params.get("name", "")
     visitor.require_change(Right.DELETE_GROUP, name)
-    group, blocked = await snapshot(cluster, name), ""
+    group = await snapshot(cluster, name)
+    blocked = ""
     try:
         await require_deletable(cluster, name)
     except (UsageError, KafkaError) as error:
@@ -177,11 +193,16 @@ async def show_delete(request: Request) -> Response:
     committed = [row for row in group["partitions"] if row["committed"] is not None]
     seen = [row for row in committed if visitor.sees_topic(row["topic"])]
     return page(
-        request, "groups/group_delete.html", group=group, count=len(seen),
+        request,
+        "groups/group_delete.html",
+        group=group,
+        count=len(seen),
         topics=sorted({row["topic"] for row in seen}),
-        lag=sum(row["lag"] for row in seen), others=len(seen) < len(committed), blocked=blocked,
+        lag=sum(row["lag"] for row in seen),
+        others=len(seen) < len(committed),
+        blocked=blocked,
         effects=await effects(cluster, "delete group", name),
-    )  # fmt: skip
+    )
 
 
 async def delete(request: Request) -> Response:
@@ -196,6 +217,8 @@ async def delete(request: Request) -> Response:
 
 
 routes = [
-    Route("/group/seek", show_seek), Route("/group/seek", move, methods=["POST"]),
-    Route("/group/delete", show_delete), Route("/group/delete", delete, methods=["POST"]),
-]  # fmt: skip
+    Route("/group/seek", show_seek),
+    Route("/group/seek", move, methods=["POST"]),
+    Route("/group/delete", show_delete),
+    Route("/group/delete", delete, methods=["POST"]),
+]

@@ -32,7 +32,8 @@ GROUPS_MAX = 100
 PARTITIONS_MAX = 300
 """Partitions on the page of a group: those that are furthest behind."""
 MEMBERS_MAX = 100
-TREND_WIDTH, TREND_HEIGHT = 80, 20
+TREND_WIDTH = 80
+TREND_HEIGHT = 20
 COLUMNS: Mapping[str, Callable[[Any], Any]] = {
     "name": lambda row: row["group"],
     "state": lambda row: row["state"],
@@ -44,7 +45,8 @@ COLUMNS: Mapping[str, Callable[[Any], Any]] = {
 
 async def groups(request: Request) -> Response:
     """`/groups?q=…&sort=…&page=…`."""
-    console, visitor = console_of(request), visitor_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
     listing = Listing(request, GROUPS_MAX, COLUMNS, "-lag")
     listed = {each.name: each.state for each in await console.engine.groups.list()}
     names = [name for name in listed if visitor.sees_group(name)]
@@ -77,10 +79,13 @@ def _summary(name: str, state: str, lags: Sequence[Mapping[str, Any]] | None, vi
     error = next((row["error"] for row in seen if row["error"]), None)
     known = lags is not None and error is None
     return {
-        "group": name, "state": state, "error": error, "topics": sorted(row["topic"] for row in seen),
+        "group": name,
+        "state": state,
+        "error": error,
+        "topics": sorted(row["topic"] for row in seen),
         "lag": sum(row["lag"] for row in seen) if known else None,
         "lag_s": max((row["lag_s"] for row in seen), default=0.0) if known else None,
-    }  # fmt: skip
+    }
 
 
 def trend(samples: Sequence[tuple[float, float | None, float | None]]) -> str:
@@ -90,7 +95,8 @@ def trend(samples: Sequence[tuple[float, float | None, float | None]]) -> str:
         return ""
     step = max(1, len(known) // TREND_WIDTH)
     shown = [*known[:-1:step], known[-1]]
-    first_s, last_s = shown[0][0], shown[-1][0]
+    first_s = shown[0][0]
+    last_s = shown[-1][0]
     most = max(1.0, *(records for _, records in shown))
     return " ".join(
         f"{(time_s - first_s) / (last_s - first_s) * TREND_WIDTH:.1f},{(1 - records / most) * TREND_HEIGHT:.1f}"
@@ -100,24 +106,33 @@ def trend(samples: Sequence[tuple[float, float | None, float | None]]) -> str:
 
 async def group(request: Request) -> Response:
     """`/group?name=…`. A group id may contain any character, so it is no part of the path."""
-    console, visitor = console_of(request), visitor_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
     name = request.query_params.get("name", "")
     visitor.require(Right.DESCRIBE_GROUP, name)
     found = await snapshot(console.engine, Question(name, sees_topic=visitor.sees_topic))
     if found is None:
         raise await not_found(cluster_of(request), name)
-    partitions, members = found["partitions"], found["members"][:MEMBERS_MAX]
+    partitions = found["partitions"]
+    members = found["members"][:MEMBERS_MAX]
     for each in members:
         for role in ("assigned", "standby"):
             each[role] = {topic: ranges(numbers) for topic, numbers in each[role].items()}
     behind = sorted(partitions, key=lambda row: -row["lag"])[:PARTITIONS_MAX]
     return page(
-        request, "groups/group.html", group=found, members=members,
-        partitions=sorted(behind, key=lambda row: (row["topic"], row["partition"])), partition_count=len(partitions),
-        lag=found["lag"], lag_s=found["lag_s"], charted=visitor.sees_whole_group(name, console.history.lag_rows),
-        may_move=visitor.changes(Right.READ_GROUP, name), may_delete=visitor.changes(Right.DELETE_GROUP, name),
+        request,
+        "groups/group.html",
+        group=found,
+        members=members,
+        partitions=sorted(behind, key=lambda row: (row["topic"], row["partition"])),
+        partition_count=len(partitions),
+        lag=found["lag"],
+        lag_s=found["lag_s"],
+        charted=visitor.sees_whole_group(name, console.history.lag_rows),
+        may_move=visitor.changes(Right.READ_GROUP, name),
+        may_delete=visitor.changes(Right.DELETE_GROUP, name),
         is_application=await is_application(console.engine, Question(name)),
-    )  # fmt: skip
+    )
 
 
 routes = [Route("/groups", groups), Route("/group", group)]

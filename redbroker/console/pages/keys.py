@@ -29,7 +29,8 @@ ROWS = 20
 
 async def keys(request: Request) -> Response:
     """`/topics/NAME/keys`."""
-    console, topic = console_of(request), await topic_of(request, Right.READ_TOPIC)
+    console = console_of(request)
+    topic = await topic_of(request, Right.READ_TOPIC)
     engine = console.engine
     partitions = range(min(topic.partitions, PARTITIONS_MAX))
     found = await engine.log.bounds([(topic, each) for each in partitions], fail_fast=True)
@@ -46,9 +47,15 @@ async def keys(request: Request) -> Response:
     ]
     times = [record.timestamp for _, record in messages]
     return page(
-        request, "topics/keys.html", topic=topic, rows=rows, count=len(messages), different=len(counts),
-        seconds=(max(times) - min(times)) / 1_000 if times else 0, partitions=len(partitions),
-    )  # fmt: skip
+        request,
+        "topics/keys.html",
+        topic=topic,
+        rows=rows,
+        count=len(messages),
+        different=len(counts),
+        seconds=(max(times) - min(times)) / 1_000 if times else 0,
+        partitions=len(partitions),
+    )
 
 
 routes = [Route("/topics/{topic}/keys", keys)]

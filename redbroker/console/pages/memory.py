@@ -21,7 +21,8 @@ ROWS_MAX = 100
 
 async def memory(request: Request) -> Response:
     """`/memory?page=…`."""
-    visitor, listing = visitor_of(request), Listing(request, ROWS_MAX)
+    visitor = visitor_of(request)
+    listing = Listing(request, ROWS_MAX)
     asked = Question("", (), visitor.sees_topic, visitor.sees_group, shown=visitor.readable, allows=visitor.allows)
     seen = await report(console_of(request).engine, asked)
     return page(request, "memory.html", seen=seen, rows=listing.page(seen["parts"]), listing=listing, kinds=KINDS)

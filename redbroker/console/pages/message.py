@@ -76,8 +76,10 @@ async def message_at(engine: Engine, topic: Topic, partition: int, offset: int) 
 
 async def message(request: Request) -> Response:
     """`/topics/NAME/messages/PARTITION/OFFSET`. With `?to=next` or `previous`, gaps in the log are skipped."""
-    console, topic = console_of(request), await topic_of(request, Right.READ_TOPIC)
-    engine, (partition, offset) = console.engine, place_of(request)
+    console = console_of(request)
+    topic = await topic_of(request, Right.READ_TOPIC)
+    engine = console.engine
+    partition, offset = place_of(request)
     found = await message_at(engine, topic, partition, offset)
     direction = request.query_params.get("to")
     if isinstance(found, str) and direction:
@@ -116,12 +118,15 @@ async def download(request: Request) -> Response:
 
     Browsers save them and never show them, so foreign HTML cannot run.
     """
-    engine, topic = console_of(request).engine, await topic_of(request, Right.READ_TOPIC)
+    engine = console_of(request).engine
+    topic = await topic_of(request, Right.READ_TOPIC)
     partition, offset = place_of(request)
     found = await message_at(engine, topic, partition, offset)
     if isinstance(found, str):
         raise HTTPException(404, found)
-    record, part, number = found.record, request.path_params["part"], request.path_params.get("number", 0)
+    record = found.record
+    part = request.path_params["part"]
+    number = request.path_params.get("number", 0)
     parts = {"key": [record.key], "value": [record.value], "header": [value for _, value in record.headers]}
     data = dict(enumerate(parts.get(part, []))).get(number)
     if data is None:

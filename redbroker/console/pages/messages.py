@@ -48,7 +48,9 @@ LIVE_PAUSE_S = 0.5
 
 async def messages(request: Request) -> Response:
     """`/topics/NAME`."""
-    console, visitor, topic = console_of(request), visitor_of(request), await topic_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
+    topic = await topic_of(request)
     query = Query.of(request.query_params)
     if not from_console(request):
         query = replace(query, read=0, found=0, ms=0)  # a link could say that a search has found nothing
@@ -56,16 +58,24 @@ async def messages(request: Request) -> Response:
         query = replace(query, partition=0)
     if not query.at:
         await console.history.refresh()  # for the summary
-    part, wrong = None, ""
+    part = None
+    wrong = ""
     try:
         part = await _part(console, topic, query) if visitor.allows(Right.READ_TOPIC, topic.name) else None
     except UsageError as error:  # the form keeps what was typed
         wrong = str(error)
     return page(
-        request, "messages/messages.html", 400 if wrong else 200, topic=topic, query=query, part=part, wrong=wrong,
-        partitions_max=PARTITIONS_MAX, applications=list(await visible_applications(request, topic.name)),
+        request,
+        "messages/messages.html",
+        400 if wrong else 200,
+        topic=topic,
+        query=query,
+        part=part,
+        wrong=wrong,
+        partitions_max=PARTITIONS_MAX,
+        applications=list(await visible_applications(request, topic.name)),
         may_send=visitor.changes(Right.WRITE_TOPIC, topic.name),
-    )  # fmt: skip
+    )
 
 
 async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
@@ -95,7 +105,8 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     within = await _until(console, topic, query, bounds) if query.until else bounds
     scan = Scan(console.engine, topic, starts, within, wanted, backwards=backwards, floors=floors)
     got = await scan.page(ROWS if query.live else ROWS - query.found % ROWS, SEARCH_S)
-    read, found = query.read + got.read, query.found + len(got.found)
+    read = query.read + got.read
+    found = query.found + len(got.found)
     ms = query.ms + round((time.monotonic() - began_s) * 1_000)
     positions = dict.fromkeys(partitions, UNKNOWN) | given | (ends if query.live else got.positions)
     counts = {} if query.live else {"read": read, "found": found, "ms": ms}
@@ -126,7 +137,8 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
 
 async def _until(console: Console, topic: Topic, query: Query, bounds: dict[int, Bounds]) -> dict[int, Bounds]:
     """The logs as if each ended before its first message at or after the end time."""
-    start, end = Position.parse(query.start), Position.parse(f"@{query.until}")
+    start = Position.parse(query.start)
+    end = Position.parse(f"@{query.until}")
     if start.kind == "time" and start.value >= end.value:
         raise UsageError("The end is not after the beginning; fix: choose a later time for Until, or clear it.")
     ends = await resolve(console.cluster, topic, end, bounds, until=True)
@@ -139,7 +151,8 @@ async def _until(console: Console, topic: Topic, query: Query, bounds: dict[int,
 async def _bounds(console: Console, topic: Topic, partitions: Iterable[int]) -> tuple[dict[int, Bounds], list[str]]:
     """Where the logs begin and end, and sentences about those that cannot be read."""
     wanted = list(partitions)
-    bounds, faults = {}, []
+    bounds = {}
+    faults = []
     for partition, bound in zip(
         wanted, await console.engine.log.bounds([(topic, each) for each in wanted], fail_fast=True), strict=True
     ):

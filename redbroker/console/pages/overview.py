@@ -58,27 +58,35 @@ NO_VOTER = Health(STOPPED, "no voter replies, so no other master can be selected
 
 async def overview(request: Request) -> Response:
     """`/`."""
-    console, visitor = console_of(request), visitor_of(request)
-    engine, history = console.engine, console.history
+    console = console_of(request)
+    visitor = visitor_of(request)
+    engine = console.engine
+    history = console.history
     sees_cluster = visitor.sees_cluster
     masters, shards, missing, _ = await asyncio.gather(
         read_masters(engine), read_voters(engine), refresh_workers(console), history.refresh()
     )
     groups = [row for row in history.lag_rows if visitor.sees_lag(row)]
     cluster = of_cluster(
-        masters, voters_health(shards, expected=engine.storage.quorum is not None), lost=engine.topics.lost,
-        live=len(engine.workers.live()), missing=missing,
+        masters,
+        voters_health(shards, expected=engine.storage.quorum is not None),
+        lost=engine.topics.lost,
+        live=len(engine.workers.live()),
+        missing=missing,
         certificates=ending_certificates(engine.workers.certificates()),
-        emptied=engine.workers.saw_loss(), any_topic=bool(engine.topics.all()),
-    )  # fmt: skip
+        emptied=engine.workers.saw_loss(),
+        any_topic=bool(engine.topics.all()),
+    )
     findings: list[Finding] | str | None = []
     if sees_cluster:
         state = [each.sentence for each in cluster], [each.rejects for each in masters]
         findings = await console.checkup.newest(state, 0 if cluster else WAIT_S)
     verdict = Verdict(
-        cluster if sees_cluster else without_names(cluster), of_checks(findings, cluster),
-        of_groups(groups, current=history.is_current), of_letters(await new_letters(console, visitor)),
-    )  # fmt: skip
+        cluster if sees_cluster else without_names(cluster),
+        of_checks(findings, cluster),
+        of_groups(groups, current=history.is_current),
+        of_letters(await new_letters(console, visitor)),
+    )
     topics = busiest(console, visitor)
     await count_messages(console, topics[:ROWS], "topic")
     late = sorted((row for row in groups if row["lag"]), key=lambda row: -row["lag_s"])
@@ -128,7 +136,8 @@ async def new_letters(console: Console, visitor: Visitor) -> dict[str, int] | No
 
     Only topics with a usual name such as orders.dlq are checked, because the page is loaded every few seconds.
     """
-    since_ms, found = (time.time() - NEW_LETTERS_S) * 1_000, {}
+    since_ms = (time.time() - NEW_LETTERS_S) * 1_000
+    found = {}
     usual = [
         topic
         for name, state in console.history.topics.items()
@@ -159,7 +168,8 @@ def master_of(engine: Engine, address: str, slot: int | None, found: MasterStatu
     """Return a master with its memory and replicas."""
     if found is None:
         return Master(address, replies=False)
-    info, pressure = found.info, engine.pressure
+    info = found.info
+    pressure = engine.pressure
     loses_records = info.get("maxmemory_policy", "").startswith("allkeys")
     return Master(
         address,

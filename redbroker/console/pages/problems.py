@@ -78,9 +78,16 @@ class Master(NamedTuple):
 
 
 def of_cluster(
-    masters: Iterable[Master], voters: Health | None, *, lost: bool, live: int, missing: Iterable[str] | None,
-    certificates: Mapping[str, str], emptied: bool = False, any_topic: bool = True,
-) -> list[Problem]:  # fmt: skip
+    masters: Iterable[Master],
+    voters: Health | None,
+    *,
+    lost: bool,
+    live: int,
+    missing: Iterable[str] | None,
+    certificates: Mapping[str, str],
+    emptied: bool = False,
+    any_topic: bool = True,
+) -> list[Problem]:
     """Return what is wrong with Redis, its voters, and the workers.
 
     `lost`: whether Redis is empty, although the bucket has records. `live`: how many workers run. `missing`: the
@@ -156,7 +163,8 @@ def of_checks(findings: Sequence[Finding] | str | None, cluster: Iterable[Proble
     if isinstance(findings, str):
         yield Problem("unknown", "checks", "", "The settings could not be checked", findings, "redbroker doctor")
         return
-    explained, notes = any(each.level == "bad" and each.part != "workers" for each in cluster), 0
+    explained = any(each.level == "bad" and each.part != "workers" for each in cluster)
+    notes = 0
     for each, servers in alike(findings):
         notes += each.level == "note"
         cause = f"{', '.join(servers)}: {each.sentence}"
@@ -175,7 +183,8 @@ def of_groups(rows: Sequence[Mapping[str, Any]], *, current: bool) -> Iterator[P
         effect = "Redis is slow, or returns errors. Numbers below may be old, or missing."
         yield Problem("unknown", "groups", "", "Topics and groups could not be read", effect)
     for row in rows:
-        group, empty = row["group"], row["state"] == "Empty"
+        group = row["group"]
+        empty = row["state"] == "Empty"
         if row["error"]:
             yield Problem("warn", "groups", group, f"The lag of group {group} cannot be read", row["error"])
         elif row["lag_s"] >= (STOPPED_S if empty else BEHIND_S):

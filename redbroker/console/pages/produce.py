@@ -145,9 +145,13 @@ async def _copied(request: Request, topic: Topic) -> dict[str, Any]:
         colons = {"null": "", "base64": ":: "}.get(kind, ": ")
         lines.append(f"{name}{colons}{text}")
     return {
-        "partition": "", "key": key, "key_as": "text" if record.key is None else key_as,
-        "value": value, "value_as": value_as, "headers": "\n".join(lines),
-    }  # fmt: skip
+        "partition": "",
+        "key": key,
+        "key_as": "text" if record.key is None else key_as,
+        "value": value,
+        "value_as": value_as,
+        "headers": "\n".join(lines),
+    }
 
 
 def _editable(data: bytes | None, *, one_line: bool = False) -> tuple[str, str]:

@@ -26,18 +26,22 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
 
-QUEUES_MAX, JOBS_MAX, ROWS_MAX = 50, 50, 100
+QUEUES_MAX = 50
+JOBS_MAX = 50
+ROWS_MAX = 100
 """On a page: queues, jobs, and functions, schedules or processes."""
 DONE = {
     "cancel": "It is cancelled. A function that runs in a thread goes on until it asks, or its process stops.",
     "run": "The job starts as soon as a process has room for it, unless the queue is paused.",
-    "pause": "The queue is paused. Jobs that run now will finish.", "resume": "The queue continues.",
-}  # fmt: skip
+    "pause": "The queue is paused. Jobs that run now will finish.",
+    "resume": "The queue continues.",
+}
 
 
 async def queues(request: Request) -> Response:
     """`/queues?q=…&page=…`."""
-    cluster, listing = cluster_of(request), Listing(request, QUEUES_MAX)
+    cluster = cluster_of(request)
+    listing = Listing(request, QUEUES_MAX)
     names = await admin.queue_names(cluster)
     rows = await rows_of(cluster.engine, listing.page(filter(listing.fits, names)), _question(request))
     dlq_of = cluster.engine.topics.configs.letters_of
@@ -46,7 +50,9 @@ async def queues(request: Request) -> Response:
 
 async def queue(request: Request, refused: str = "") -> Response:
     """`/queues/{queue}`, and with `?state=waiting&after=…` its jobs."""
-    console, visitor, name = console_of(request), visitor_of(request), request.path_params["queue"]
+    console = console_of(request)
+    visitor = visitor_of(request)
+    name = request.path_params["queue"]
     engine, state, after = console.engine, *(request.query_params.get(key, "") for key in ("state", "after"))
     visitor.require(Right.DESCRIBE_GROUP, name)
     await engine.topics.reload()
@@ -56,27 +62,39 @@ async def queue(request: Request, refused: str = "") -> Response:
     if (seen := await snapshot(engine, _question(request, name))) is None:
         raise await admin.not_found(cluster_of(request), name)
     values: dict[str, Any] = {
-        "queue": seen, "state": state, "states": STATES, "refused": refused, "done": DONE,
+        "queue": seen,
+        "state": state,
+        "states": STATES,
+        "refused": refused,
+        "done": DONE,
         "dlq": engine.topics.configs.letters_of(name),
         "reads": all(visitor.allows(Right.READ_TOPIC, each) for each in topics),
         "may": {
             change: all(visitor.changes(*each) for each in admin.rights_for(change, name, topics)) for change in DONE
         },
-    }  # fmt: skip
+    }
     if state:
         found = await list_jobs(engine, name, state, after=after, limit=JOBS_MAX)
         return page(request, "queues/jobs.html", 409 if refused else 200, after=after, **found, **values)
     members = seen["members"][:ROWS_MAX]
     running = await running_of(engine, name, [each["member"] for each in members if each["running"]])
     return page(
-        request, "queues/queue.html", 409 if refused else 200, members=members, running=running, most=ROWS_MAX,
-        charted=visitor.sees_whole_group(name, console.history.lag_rows), **values,
-    )  # fmt: skip
+        request,
+        "queues/queue.html",
+        409 if refused else 200,
+        members=members,
+        running=running,
+        most=ROWS_MAX,
+        charted=visitor.sees_whole_group(name, console.history.lag_rows),
+        **values,
+    )
 
 
 async def change(request: Request) -> Response:
     """`POST` to the page that the person sees, with `change` and perhaps `job`."""
-    cluster, name, form = cluster_of(request), request.path_params["queue"], await form_of(request)
+    cluster = cluster_of(request)
+    name = request.path_params["queue"]
+    form = await form_of(request)
     if (kind := form.get("change", "")) not in DONE:
         raise UsageError("The form does not say what to change. Open the page again.")
     if kind in ("pause", "resume"):
@@ -98,5 +116,7 @@ def _question(request: Request, name: str = "") -> Question:
 
 
 routes = [
-    Route("/queues", queues), Route("/queues/{queue}", queue), Route("/queues/{queue}", change, methods=["POST"]),
-]  # fmt: skip
+    Route("/queues", queues),
+    Route("/queues/{queue}", queue),
+    Route("/queues/{queue}", change, methods=["POST"]),
+]

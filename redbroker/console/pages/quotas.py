@@ -42,10 +42,15 @@ async def quotas(request: Request, form: Mapping[str, str] | None = None, error:
     found = (entity for entity in stored if any(listing.fits(name or EACH) for name in entity if name is not None))
     entities = listing.page(sorted(found, key=lambda entity: [(name is None, name) for name in entity]))
     return page(
-        request, "security/quotas.html", status_of(error), rows=[(entity,
-        texts_of(stored[entity])) for entity in entities],
-        listing=listing, names=NAMES.values(), form=form or request.query_params, error=sentence_of(error),
-    )  # fmt: skip
+        request,
+        "security/quotas.html",
+        status_of(error),
+        rows=[(entity, texts_of(stored[entity])) for entity in entities],
+        listing=listing,
+        names=NAMES.values(),
+        form=form or request.query_params,
+        error=sentence_of(error),
+    )
 
 
 def texts_of(values: Mapping[str, float]) -> dict[str, str]:
@@ -126,9 +131,14 @@ async def edit(request: Request, form: Mapping[str, str] | None = None, error: E
     await security_of(request, Right.DESCRIBE_CONFIGS_CLUSTER)
     texts = texts_of(values)
     return page(
-        request, "security/quota.html", status_of(error), entity=entity, names=keys_of(entity).values(),
-        form=form or texts | {f"was-{name}": text for name, text in texts.items()}, error=sentence_of(error),
-    )  # fmt: skip
+        request,
+        "security/quota.html",
+        status_of(error),
+        entity=entity,
+        names=keys_of(entity).values(),
+        form=form or texts | {f"was-{name}": text for name, text in texts.items()},
+        error=sentence_of(error),
+    )
 
 
 async def change(request: Request) -> Response:

@@ -37,7 +37,8 @@ PLACE = re.compile(r"letter-(\d{1,9}):(\d{1,18})")
 
 async def ask(request: Request) -> Response:
     """`/dead-letters/NAME/resend?cause=KIND`: how many letters would be sent, and where."""
-    console, topic = console_of(request), await topic_of(request, Right.READ_TOPIC, change=True)
+    console = console_of(request)
+    topic = await topic_of(request, Right.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
     starts, ends = await span_of(console.cluster, topic, ())
     found = await recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
@@ -50,9 +51,16 @@ async def ask(request: Request) -> Response:
     )
     waiting, _ = await waiting_in(console.cluster, topic)
     return page(
-        request, "dead_letters/resend.html", topic=topic, cause=cause, targets=targets.most_common(), waiting=waiting,
-        complete=found.ends_after(len(found.letters)) is None, next=offsets_text(starts), ends=offsets_text(ends),
-    )  # fmt: skip
+        request,
+        "dead_letters/resend.html",
+        topic=topic,
+        cause=cause,
+        targets=targets.most_common(),
+        waiting=waiting,
+        complete=found.ends_after(len(found.letters)) is None,
+        next=offsets_text(starts),
+        ends=offsets_text(ends),
+    )
 
 
 async def send(request: Request) -> Response:
@@ -61,7 +69,8 @@ async def send(request: Request) -> Response:
     `cause` selects letters with this kind of cause. `value` replaces the value of a single letter, and
     `value_as=json` checks it first: apps without a dead-letter topic stop at a value that they cannot read.
     """
-    console, visitor = console_of(request), visitor_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
     topic = await topic_of(request, Right.READ_TOPIC, change=True)
     form = await form_of(request)
     places = {(int(match[1]), int(match[2])) for match in map(PLACE.fullmatch, form) if match}
@@ -78,34 +87,50 @@ async def send(request: Request) -> Response:
     if "ends" in form:
         ends = offsets_of(form["ends"], ends)
         starts = {each: max(offset, starts[each]) for each, offset in offsets_of(form.get("next", ""), ends).items()}
-    sent, left = _counts(form.get("sent", "")), _counts(form.get("left", ""))
+    sent = _counts(form.get("sent", ""))
+    left = _counts(form.get("left", ""))
 
     def refusal(name: str) -> str:
         allowed = visitor.allows(Right.WRITE_TOPIC, name)
         return "" if allowed else Right.WRITE_TOPIC.missing(visitor.session.principal, name)
 
     selection = Selection(frozenset(places), cause=form.get("cause", ""), corrected=corrected)
-    busy, following = "", dict(starts)
+    busy = ""
+    following = dict(starts)
     try:
         sender = RedisSender(console.connection, topic, visitor)
         outcome = await resend(sender, selection, span=(starts, ends), seconds_max=REQUEST_S, refusal=refusal)
     except BusyError as error:
         busy = str(error)
     else:
-        sent, left, following = sent + outcome.sent, left + outcome.left, outcome.next
+        sent = sent + outcome.sent
+        left = left + outcome.left
+        following = outcome.next
     done = not busy and all(following[partition] >= end for partition, end in ends.items())
     if done and (gone := len(places) - sent.total() - left.total()) > 0:
         left["no longer in the topic"] += gone
     first = offsets_of(form.get("first", ""), ends) if "first" in form else starts
     return page(
-        request, "dead_letters/resending.html", topic=topic, done=done, busy=busy, sent=sent, left=left,
+        request,
+        "dead_letters/resending.html",
+        topic=topic,
+        done=done,
+        busy=busy,
+        sent=sent,
+        left=left,
         places=sorted(places),
-        total=sum(ends.values()) - sum(first.values()), reached=sum(following.values()) - sum(first.values()),
+        total=sum(ends.values()) - sum(first.values()),
+        reached=sum(following.values()) - sum(first.values()),
         state={
-            "first": offsets_text(first), "next": offsets_text(following), "ends": offsets_text(ends),
-            "cause": selection.cause, "sent": orjson.dumps(sent).decode(), "left": orjson.dumps(left).decode(),
-        } | ({"value": form["value"]} if "value" in form else {}),
-    )  # fmt: skip
+            "first": offsets_text(first),
+            "next": offsets_text(following),
+            "ends": offsets_text(ends),
+            "cause": selection.cause,
+            "sent": orjson.dumps(sent).decode(),
+            "left": orjson.dumps(left).decode(),
+        }
+        | ({"value": form["value"]} if "value" in form else {}),
+    )
 
 
 def _value(form: Mapping[str, str]) -> bytes | None:
@@ -127,5 +152,6 @@ def _counts(text: str) -> Counter[str]:
 
 
 routes = [
-    Route("/dead-letters/{topic}/resend", ask), Route("/dead-letters/{topic}/resend", send, methods=["POST"]),
-]  # fmt: skip
+    Route("/dead-letters/{topic}/resend", ask),
+    Route("/dead-letters/{topic}/resend", send, methods=["POST"]),
+]

@@ -29,7 +29,8 @@ async def security_of(request: Request, right: Right, *, change: bool = False) -
 
     `change`: the visitor must also be able to change them here.
     """
-    visitor, security = visitor_of(request), console_of(request).engine.security
+    visitor = visitor_of(request)
+    security = console_of(request).engine.security
     if change:
         visitor.require_managing(right)
     else:
@@ -40,7 +41,8 @@ async def security_of(request: Request, right: Right, *, change: bool = False) -
 
 def stored_acls(request: Request) -> Collection[AclBinding]:
     """Return all ACLs, after `security_of`. If they are off, there are none, as at the Kafka port."""
-    console, rules = console_of(request), visitor_of(request).authorizer.rules
+    console = console_of(request)
+    rules = visitor_of(request).authorizer.rules
     if rules is not None:
         return rules.acls
     return () if console.access.acls_off else [*filter(None, unpack_acls(console.engine.security.acls).values())]

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
 
-APPLICATIONS_MAX, TASKS_MAX = 25, 50
+APPLICATIONS_MAX = 25
+TASKS_MAX = 50
 """Rows on a page."""
 LISTED_TASKS_MAX = 2_000
 """After so many tasks, the other applications of the list have no numbers."""
@@ -42,7 +43,8 @@ COLUMNS: Mapping[str, Callable[[Any], Any]] = {
 
 async def visible_applications(request: Request, topic: str = "") -> dict[str, bytes]:
     """Return the descriptions that the visitor may know, by name. With a topic, only of those that use it."""
-    found, sees = await applications_of(console_of(request).engine).all(), visitor_of(request).sees_group
+    found = await applications_of(console_of(request).engine).all()
+    sees = visitor_of(request).sees_group
     part = f'"topic":"{topic}"'.encode() if topic else b""
     return {name: text for name, text in sorted(found.items()) if part in text and sees(name)}
 
@@ -56,11 +58,15 @@ def _is_whole(request: Request, application: Application) -> bool:
 
 async def applications(request: Request) -> Response:
     """`/streams?q=…&page=…`."""
-    engine, listing = console_of(request).engine, Listing(request, APPLICATIONS_MAX)
+    engine = console_of(request).engine
+    listing = Listing(request, APPLICATIONS_MAX)
     await engine.topics.reload()
-    texts, rows, tasks = await visible_applications(request), [], 0
+    texts = await visible_applications(request)
+    rows = []
+    tasks = 0
     for name in listing.page(filter(listing.fits, texts)):
-        seen, error = None, ""
+        seen = None
+        error = ""
         try:
             if tasks < LISTED_TASKS_MAX and _is_whole(request, found := read_application(name, texts[name])):
                 seen = await snapshot(engine, found)
@@ -73,22 +79,30 @@ async def applications(request: Request) -> Response:
 
 async def application(request: Request) -> Response:
     """`/stream?name=…&sort=…&page=…`."""
-    engine, name = console_of(request).engine, request.query_params.get("name", "")
+    engine = console_of(request).engine
+    name = request.query_params.get("name", "")
     visitor_of(request).require(Right.DESCRIBE_GROUP, name)
     if (text := await applications_of(engine).read(name)) is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"There is no stream application {name!r}.")
     values: dict[str, Any] = {"name": name, "has_group": await engine.groups.get(name) is not None, "seen": None}
     if _is_whole(request, found := read_application(name, text)):
         await engine.topics.reload()
-        seen, lags = await snapshot(engine, found), Counter[str]()
+        seen = await snapshot(engine, found)
+        lags = Counter[str]()
         for each in (each for row in seen["tasks"] for each in row["inputs"]):
             lags[each["topic"]] += each["lag"] or 0
         measured = await console_of(request).stores.of(engine, found)
         listing = Listing(request, TASKS_MAX, COLUMNS, "-lag")
         values.update(
-            seen=seen, parts=found.parts, steps=arranged(found), lags=lags, measured=measured, listing=listing,
-            tasks=listing.page(seen["tasks"]), dropped={each["operation"]: each for each in seen["dropped"]},
-        )  # fmt: skip
+            seen=seen,
+            parts=found.parts,
+            steps=arranged(found),
+            lags=lags,
+            measured=measured,
+            listing=listing,
+            tasks=listing.page(seen["tasks"]),
+            dropped={each["operation"]: each for each in seen["dropped"]},
+        )
     return page(request, "streams/stream.html", **values)
 
 

@@ -35,11 +35,13 @@ PARTITIONS_SHOWN = 500
 
 async def partitions(request: Request) -> Response:
     """`/topics/NAME/partitions?page=…`."""
-    topic, console = await topic_of(request), console_of(request)
+    topic = await topic_of(request)
+    console = console_of(request)
     listing = Listing(request, PARTITIONS_SHOWN)
     shown = listing.page(range(topic.partitions))
     await console.history.refresh()
-    rates, workers = console.history.rates(topic.name), console.engine.workers
+    rates = console.history.rates(topic.name)
+    workers = console.engine.workers
     memory = dict(enumerate(console.history.memory.get(topic.name, ())))
     logs = await console.engine.status.partitions([(topic, index) for index in shown])
     known = {index: log for index, log in zip(shown, logs, strict=True) if log}
@@ -80,7 +82,8 @@ def meaning(name: str, value: str | None) -> str:
 
 async def configs(request: Request) -> Response:
     """`/topics/NAME/configs?edit=CONFIG`: all configs, and a form for one of them."""
-    topic, edited = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC), request.query_params.get("edit", "")
+    topic = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC)
+    edited = request.query_params.get("edit", "")
     deletes = edited in ("retention.ms", "retention.bytes", "cleanup.policy")
     said = await effects(cluster_of(request), "configure", topic.name) if deletes else []
     return await listed(request, edited=edited, warnings=said)
@@ -91,10 +94,14 @@ async def change_config(request: Request) -> Response:
 
     If that harms jobs or streams, the form returns with the warnings, unless it has `seen` them, or lacks this field.
     """
-    topic, form = await topic_of(request, Right.ALTER_CONFIGS_TOPIC, change=True), await form_of(request)
-    name, value = form.get("config", ""), form.get("value", "")
+    topic = await topic_of(request, Right.ALTER_CONFIGS_TOPIC, change=True)
+    form = await form_of(request)
+    name = form.get("config", "")
+    value = form.get("value", "")
     unset = "default" in form
-    cluster, put, wanted = cluster_of(request), {} if unset else {name: value}, "default" if unset else f"={value}"
+    cluster = cluster_of(request)
+    put = {} if unset else {name: value}
+    wanted = "default" if unset else f"={value}"
     try:
         after = await alter_configs(cluster, topic.name, put, [name] * unset, dry_run=True)
         if form.get("seen", wanted) != wanted and (
@@ -113,18 +120,27 @@ async def listed(
     request: Request, *, edited: str, value: str | None = None, error: Exception | None = None, **more: Any
 ) -> Response:
     """Return the configs. Those that are set on the topic come first, and those without an effect last."""
-    topic, visitor = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC), visitor_of(request)
+    topic = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC)
+    visitor = visitor_of(request)
     described = sorted(
         readable_configs(console_of(request).engine, topic),
         key=lambda each: ("No effect" in each.documentation, each.source != ConfigSource.TOPIC, each.name),
     )
     return page(
-        request, "topics/configs.html", status_of(error), topic=topic, edited=edited, value=value,
-        error=sentence_of(error), meaning=meaning, **more,
+        request,
+        "topics/configs.html",
+        status_of(error),
+        topic=topic,
+        edited=edited,
+        value=value,
+        error=sentence_of(error),
+        meaning=meaning,
+        **more,
         useful=[each for each in described if "No effect" not in each.documentation],
         useless=[each for each in described if "No effect" in each.documentation],
-        own=topic.configs, may_change=visitor.changes(Right.ALTER_CONFIGS_TOPIC, topic.name),
-    )  # fmt: skip
+        own=topic.configs,
+        may_change=visitor.changes(Right.ALTER_CONFIGS_TOPIC, topic.name),
+    )
 
 
 routes = [

@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 async def change(request: Request) -> Response:
     """`/topics/NAME/change`: the forms for all changes. With `?before=…&partition=…`, also a preview of a deletion."""
-    topic, cluster, query = await topic_of(request), cluster_of(request), request.query_params
+    topic = await topic_of(request)
+    cluster = cluster_of(request)
+    query = request.query_params
     if "before" not in query:
         return await forms(request)
     text = query.get("partition", "").strip()
@@ -42,7 +44,8 @@ async def change(request: Request) -> Response:
         targets, lost = await plan_trim(cluster, topic, position, [int(text)] if text else range(topic.partitions))
     except (KafkaError, UsageError) as error:
         return await forms(request, failed="messages", error=error)
-    offsets, empties = {TopicPartition(topic.name, index): to for index, to in targets.items()}, position.kind == "end"
+    offsets = {TopicPartition(topic.name, index): to for index, to in targets.items()}
+    empties = position.kind == "end"
     said = await effects(cluster, "trim", topic.name, offsets, emptied=offsets if empties else ())
     preview = [(index, to, lost[index]) for index, to in targets.items() if lost[index] or (empties and said)]
     return await forms(request, preview=preview, effects=said, empties=empties)
@@ -52,19 +55,30 @@ async def forms(
     request: Request, *, failed: str = "", error: Exception | None = None, preview: Any = None, **more: Any
 ) -> Response:
     """Return the forms. `failed` names the one with an `error`. `preview`: (partition, first offset kept, messages)."""
-    topic, cluster, visitor = await topic_of(request), cluster_of(request), visitor_of(request)
+    topic = await topic_of(request)
+    cluster = cluster_of(request)
+    visitor = visitor_of(request)
     return page(
-        request, "topics/topic_change.html", status_of(error), topic=topic, records=await records_in(cluster, topic),
-        warnings=await effects(cluster, "delete topic", topic.name), **more,
+        request,
+        "topics/topic_change.html",
+        status_of(error),
+        topic=topic,
+        records=await records_in(cluster, topic),
+        warnings=await effects(cluster, "delete topic", topic.name),
+        **more,
         may_grow=visitor.changes(Right.ALTER_TOPIC, topic.name),
         may_delete=visitor.changes(Right.DELETE_TOPIC, topic.name),
-        failed=failed, error=sentence_of(error), preview=preview, query=request.query_params,
-    )  # fmt: skip
+        failed=failed,
+        error=sentence_of(error),
+        preview=preview,
+        query=request.query_params,
+    )
 
 
 async def add_partitions(request: Request) -> Response:
     """`POST /topics/NAME/partitions`."""
-    topic, form = await topic_of(request, Right.ALTER_TOPIC, change=True), await form_of(request)
+    topic = await topic_of(request, Right.ALTER_TOPIC, change=True)
+    form = await form_of(request)
     text = form.get("count", "").strip()
     try:
         if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
@@ -77,9 +91,11 @@ async def add_partitions(request: Request) -> Response:
 
 async def delete_messages(request: Request) -> Response:
     """`POST /topics/NAME/delete-messages`: delete what the preview has shown."""
-    topic, form = await topic_of(request, Right.DELETE_TOPIC, change=True), await form_of(request)
+    topic = await topic_of(request, Right.DELETE_TOPIC, change=True)
+    form = await form_of(request)
     require_same(topic, form)
-    cluster, targets = cluster_of(request), read_targets(topic, form.get("targets", ""))
+    cluster = cluster_of(request)
+    targets = read_targets(topic, form.get("targets", ""))
     before = await bounds_of(cluster, topic)
     offsets = {TopicPartition(topic.name, number): to for number, to in targets.items()}
     starts = await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
@@ -105,7 +121,8 @@ def read_targets(topic: Topic, text: str) -> dict[int, int]:
 
 async def delete(request: Request) -> Response:
     """`POST /topics/NAME/delete`: needs the name of the topic in the form, too."""
-    topic, form = await topic_of(request, Right.DELETE_TOPIC, change=True), await form_of(request)
+    topic = await topic_of(request, Right.DELETE_TOPIC, change=True)
+    form = await form_of(request)
     if form.get("name", "").strip() != topic.name:
         error = UsageError(f"Nothing was deleted. Type {topic.name} to confirm.")
         return await forms(request, failed="topic", error=error)

@@ -59,12 +59,14 @@ async def topics(request: Request) -> Response:
 
 async def create(request: Request) -> Response:
     """`POST /topics`: create a topic. If a value is wrong, the form appears again with the reason."""
-    form, visitor = await form_of(request), visitor_of(request)
+    form = await form_of(request)
+    visitor = visitor_of(request)
     name = form.get("name", "").strip()
     if not visitor.allows(Right.CREATE_CLUSTER, CLUSTER_NAME) or not visitor.may_change:
         visitor.require_change(Right.CREATE_TOPIC, name)
     try:
-        partitions, configs = count_of(form.get("partitions", "")), configs_of(form.get("configs", ""))
+        partitions = count_of(form.get("partitions", ""))
+        configs = configs_of(form.get("configs", ""))
         await create_topic(cluster_of(request), name, partitions, configs)
     except (KafkaError, UsageError) as error:
         return await listed(request, form, error)
@@ -93,9 +95,11 @@ def configs_of(text: str) -> dict[str, str]:
 
 async def listed(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
     """Return the list, and the form for a new topic if the visitor can create one."""
-    console, visitor = console_of(request), visitor_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
     await console.history.refresh()
-    listing, internal = Listing(request, ROWS_MAX, COLUMNS, "name"), request.query_params.get("internal") == "1"
+    listing = Listing(request, ROWS_MAX, COLUMNS, "name")
+    internal = request.query_params.get("internal") == "1"
     known = console.engine.topics.all().values()
     fitting = [each for each in known if listing.fits(each.name) and visitor.sees_topic(each.name)]
     seen = fitting if internal or listing.part else [each for each in fitting if not INTERNAL.fullmatch(each.name)]
@@ -106,10 +110,14 @@ async def listed(request: Request, form: Mapping[str, str] | None = None, error:
         "topics/topics.html",
         status_of(error),
         rows=rows,
-        listing=listing, hidden=len(fitting) - len(seen), internal=internal,
+        listing=listing,
+        hidden=len(fitting) - len(seen),
+        internal=internal,
         may_create=visitor.may_change and may_create(visitor),
-        form=form or {}, error=sentence_of(error), default_partitions=console.engine.settings.num_partitions,
-    )  # fmt: skip
+        form=form or {},
+        error=sentence_of(error),
+        default_partitions=console.engine.settings.num_partitions,
+    )
 
 
 def may_create(visitor: Visitor) -> bool:

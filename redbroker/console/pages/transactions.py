@@ -47,8 +47,10 @@ COLUMNS: Mapping[str, Callable[[Any], Any]] = {
 
 async def transactions(request: Request) -> Response:
     """`/transactions?q=…&open=1&sort=…&page=…`: first the open ones, the oldest first."""
-    engine, visitor = console_of(request).engine, visitor_of(request)
-    listing, only_open = Listing(request, ROWS_MAX, COLUMNS, "-open"), request.query_params.get("open") == "1"
+    engine = console_of(request).engine
+    visitor = visitor_of(request)
+    listing = Listing(request, ROWS_MAX, COLUMNS, "-open")
+    only_open = request.query_params.get("open") == "1"
     names = sorted(name for name in await engine.transactions.names() if listing.fits(name))
     names = [name for name in names if visitor.sees_transaction(name)]
     await engine.topics.reload()
@@ -60,15 +62,21 @@ async def transactions(request: Request) -> Response:
         with contextlib.suppress(KafkaError):  # its own page has the reason
             each["held_up"] = await held_up(request, seen[each["transactional_id"]])
     return page(
-        request, "transactions/transactions.html", rows=rows, listing=listing, only_open=only_open,
-        hanging=sum(each["hangs"] for each in summaries), unread=max(0, len(names) - READ_MAX),
+        request,
+        "transactions/transactions.html",
+        rows=rows,
+        listing=listing,
+        only_open=only_open,
+        hanging=sum(each["hangs"] for each in summaries),
+        unread=max(0, len(names) - READ_MAX),
         renewed=len(names) <= RENEWED_MAX,
-    )  # fmt: skip
+    )
 
 
 def visible_part(request: Request, found: Transaction) -> Transaction:
     """Return a transaction without the topics and groups that the visitor may not know."""
-    topics, visitor = console_of(request).engine.topics, visitor_of(request)
+    topics = console_of(request).engine.topics
+    visitor = visitor_of(request)
     ids = {each for each, _ in found.partitions}
     seen = {each for each in ids if (topic := topics.by_id(UUID(each))) and visitor.sees_topic(topic.name)}
     return found._replace(
@@ -94,13 +102,15 @@ async def held_up(request: Request, found: Transaction) -> list[str]:
 
     Redis does not know which consumers use read_committed. But the others read past it.
     """
-    console, visitor = console_of(request), visitor_of(request)
+    console = console_of(request)
+    visitor = visitor_of(request)
     places = await first_offsets(console.engine, first_partitions(found))
     firsts = {TopicPartition(topic.name, number): first for topic, number, first in places if first is not None}
     topics = {at.topic for at in firsts}
     await console.history.refresh()
     readers = {each["group"] for each in console.history.lag_rows if each["topic"] in topics and visitor.sees_lag(each)}
-    names, groups = sorted(readers)[:ROWS_MAX], set(found.groups)
+    names = sorted(readers)[:ROWS_MAX]
+    groups = set(found.groups)
     for name, lags in zip(names, await console.engine.lags.read(names), strict=True):
         for at, lag in () if isinstance(lags, KafkaError) else lags.partitions.items():
             if at in firsts and not isinstance(lag, KafkaError) and lag.next_offset <= firsts[at]:
@@ -110,7 +120,9 @@ async def held_up(request: Request, found: Transaction) -> list[str]:
 
 async def transaction_of(request: Request) -> tuple[str, Transaction]:
     """Return the transactional id in the URL, and what the visitor may know of its last transaction."""
-    engine, visitor, name = console_of(request).engine, visitor_of(request), request.query_params.get("id", "")
+    engine = console_of(request).engine
+    visitor = visitor_of(request)
+    name = request.query_params.get("id", "")
     visitor.require(Right.DESCRIBE_TRANSACTIONAL_ID, name)
     await engine.topics.reload()
     return name, visible_part(request, await existing(engine, name, visitor.sees_transaction))
@@ -121,14 +133,19 @@ async def transaction(request: Request) -> Response:
     name, found = await transaction_of(request)
     try:
         rows = await partitions(console_of(request).engine, first_partitions(found))
-        groups, error = await held_up(request, found), ""
+        groups = await held_up(request, found)
+        error = ""
     except KafkaError as failure:  # a Redis master that does not reply is a usual reason why a transaction hangs
         groups, rows, error = [], [], sentence_of(failure)
     return page(
-        request, "transactions/transaction.html", transaction=summary(request, name, found), held_up=groups,
-        partitions=rows, error=error,
+        request,
+        "transactions/transaction.html",
+        transaction=summary(request, name, found),
+        held_up=groups,
+        partitions=rows,
+        error=error,
         may_abort=found.deadline_ms is not None and visitor_of(request).changes(Right.WRITE_TRANSACTIONAL_ID, name),
-    )  # fmt: skip
+    )
 
 
 async def ask_to_abort(request: Request) -> Response:
@@ -146,9 +163,12 @@ async def abort(request: Request) -> Response:
 
     It needs the right of InitProducerId, with which Kafka's admin clients end a transaction and fence its producer.
     """
-    engine, visitor, name = console_of(request).engine, visitor_of(request), request.query_params.get("id", "")
+    engine = console_of(request).engine
+    visitor = visitor_of(request)
+    name = request.query_params.get("id", "")
     visitor.require_change(Right.WRITE_TRANSACTIONAL_ID, name)
-    form, found = await form_of(request), await existing(engine, name, visitor.sees_transaction)
+    form = await form_of(request)
+    found = await existing(engine, name, visitor.sees_transaction)
     if form.get("number") != str(found.number) or not await cluster_of(request).abort_transaction(name, found.number):
         raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
     return RedirectResponse(f"/transaction?{urlencode({'id': name, 'result': 'aborted'})}", 303)

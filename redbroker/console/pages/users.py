@@ -81,18 +81,27 @@ def mechanisms_of(stored: Users, name: str) -> dict[str, int]:
 
 async def user(request: Request, error: Exception | None = None) -> Response:
     """`/access/user?name=…`. Users with a token or a certificate are not stored, so each name has a page."""
-    security, visitor = await security_of(request, Right.DESCRIBE_CLUSTER), visitor_of(request)
-    name, listing = request.query_params.get("name", ""), Listing(request, ROWS_MAX)
+    security = await security_of(request, Right.DESCRIBE_CLUSTER)
+    visitor = visitor_of(request)
+    name = request.query_params.get("name", "")
+    listing = Listing(request, ROWS_MAX)
     if not name:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, "The address of this page names no user.")
     acls = grouped(acl for acl in stored_acls(request) if acl.principal in (f"User:{name}", ANY_USER))
     acls.sort(key=lambda same: same[0].principal == ANY_USER)
     return page(
-        request, "security/user.html", status_of(error), name=name, mechanisms=mechanisms_of(security.users, name),
-        has_password=bool(fields_of(security.users, name)), rows=rows_of(listing.page(acls)), listing=listing,
-        limits=limits_of(security.quotas, name) if visitor.sees_quotas else None, error=sentence_of(error),
+        request,
+        "security/user.html",
+        status_of(error),
+        name=name,
+        mechanisms=mechanisms_of(security.users, name),
+        has_password=bool(fields_of(security.users, name)),
+        rows=rows_of(listing.page(acls)),
+        listing=listing,
+        limits=limits_of(security.quotas, name) if visitor.sees_quotas else None,
+        error=sentence_of(error),
         may_change=visitor.manages(Right.ALTER_CLUSTER) and not protected(request, name),
-    )  # fmt: skip
+    )
 
 
 def protected(request: Request, name: str) -> bool:
@@ -179,7 +188,8 @@ async def ask_to_delete(request: Request, error: Exception | None = None) -> Res
 
 async def delete(request: Request) -> Response:
     """`POST /access/user/delete?name=…`: needs the name in the form, too. With `acls`, these are removed with it."""
-    name, form = request.query_params.get("name", ""), await form_of(request)
+    name = request.query_params.get("name", "")
+    form = await form_of(request)
     stored = await users_to_change(request, name, exists=True)
     if form.get("confirm", "").strip() != name.strip():
         return await ask_to_delete(request, UsageError(f"Nothing was deleted. Type {name} to confirm."))

@@ -41,7 +41,9 @@ def field_pattern(console: Console, field: str, words: str, *, ignore_case: bool
         raise UsageError("The field has no name; fix: enter one, for example customer.city.")
     if len(path) > NAME_CHARS_MAX or len(words) > CHARS_MAX:
         raise UsageError(f"A field has at most {NAME_CHARS_MAX} characters, and its content {CHARS_MAX:,}.")
-    schemas, names, wanted = console.schemas, path.split("."), _parsed(words)
+    schemas = console.schemas
+    names = path.split(".")
+    wanted = _parsed(words)
     keys = [{".".join(names[at:end]): end for end in range(at + 1, len(names) + 1)} for at in range(len(names) + 1)]
     is_wanted = _comparison(words, wanted, str.lower if ignore_case else str)
 

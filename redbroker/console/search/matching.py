@@ -22,9 +22,11 @@ Kind = Literal["text", "regex", "key"]
 CHARS_MAX = 1_000
 """The longest text to search for."""
 
-PROGRAM_CHECKED, PROGRAM_MAX = 100, 20_000
+PROGRAM_CHECKED = 100
+PROGRAM_MAX = 20_000
 """RE2 needs linear time, but for some long expressions, each byte takes as long as all their steps: `a[ab]{900}c`."""
-SLICE_MIN, SLICE_MAX = 256, 4_096
+SLICE_MIN = 256
+SLICE_MAX = 4_096
 SLOW_S = 0.25
 BYTES_PER_S_MIN = 2_000_000
 """Normal expressions are a hundred times as fast."""
@@ -120,11 +122,13 @@ def _speed_check(search: Callable[..., Any]) -> Callable[[bytes, int], None]:
 
     It searches in small slices up to the first match. A call of RE2 cannot be interrupted.
     """
-    spent_s = nbytes = 0.0
+    spent_s = 0.0
+    nbytes = 0.0
 
     def check(data: bytes, at: int) -> None:
         nonlocal spent_s, nbytes
-        size, found = SLICE_MIN, None
+        size = SLICE_MIN
+        found = None
         while at < len(data) and not found:
             began_s = time.thread_time()
             found = search(data, at, at + size)

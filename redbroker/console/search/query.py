@@ -62,12 +62,19 @@ class Query:
         until = _until(params["until"]) if params.get("until") and not live else ""
         try:
             return cls(
-                start, _number(params["partition"]) if params.get("partition") else None,
-                params.get("q", ""), by, bool(params.get("case")), live,
+                start,
+                _number(params["partition"]) if params.get("partition") else None,
+                params.get("q", ""),
+                by,
+                bool(params.get("case")),
+                live,
                 tuple(_number(each) for each in params["at"].split(".")) if params.get("at") else (),
-                _number(params.get("read") or "0"), _number(params.get("found") or "0"),
-                _number(params.get("ms") or "0"), params.get("field", "") if by == "field" else "", until,
-            )  # fmt: skip
+                _number(params.get("read") or "0"),
+                _number(params.get("found") or "0"),
+                _number(params.get("ms") or "0"),
+                params.get("field", "") if by == "field" else "",
+                until,
+            )
         except ValueError as error:
             raise UsageError(f"The address of this page has a wrong number: {error}.") from None
 

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from redbroker.wire.record_set import Record
 
 
-WINDOW_BYTES_MIN, WINDOW_BYTES_MAX = 32 << 10, 512 << 10
+WINDOW_BYTES_MIN = 32 << 10
+WINDOW_BYTES_MAX = 512 << 10
 """The first and the largest window of a partition. Redis serves no other client while it reads one."""
 UNREAD_AT_ONCE = 32
 """Partitions whose first windows are read together."""
@@ -104,10 +105,22 @@ class Scan:
     """
 
     def __init__(
-        self, engine: Engine, topic: Topic, positions: dict[int, int], bounds: dict[int, Bounds], pattern: Pattern, *,
-        backwards: bool, floors: dict[int, int] | None = None, now: Callable[[], float] = time.monotonic,
-    ) -> None:  # fmt: skip
-        self._engine, self._topic, self._pattern, self._backwards, self._now = engine, topic, pattern, backwards, now
+        self,
+        engine: Engine,
+        topic: Topic,
+        positions: dict[int, int],
+        bounds: dict[int, Bounds],
+        pattern: Pattern,
+        *,
+        backwards: bool,
+        floors: dict[int, int] | None = None,
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._engine = engine
+        self._topic = topic
+        self._pattern = pattern
+        self._backwards = backwards
+        self._now = now
         self._sign = -1 if backwards else 1
         self._hidden = 0
         self._faults: list[str] = []
@@ -116,7 +129,8 @@ class Scan:
         self._lanes = []
         for partition, position in positions.items():
             bound = bounds[partition]
-            first, last = bound.log_start_offset, bound.last_stable_offset
+            first = bound.log_start_offset
+            last = bound.last_stable_offset
             at = min(max(position, first), last)
             end = min(max(first, (floors or {}).get(partition, 0)), at) if backwards else last
             size = bound.nbytes / max(1, bound.log_end_offset - first)
@@ -180,7 +194,9 @@ class Scan:
             else:
                 lane.at = min(max(lane.at, bound.log_start_offset), lane.end)
             return
-        span, enough, paused_s = range(first, last), len(lane.found) + count, self._now()
+        span = range(first, last)
+        enough = len(lane.found) + count
+        paused_s = self._now()
         for stored in reversed(batches) if self._backwards else batches:
             for found, border in self._search(lane.partition, stored, span):
                 inside = await self._matching(lane, [record for record in found if record.offset in span])
@@ -298,7 +314,8 @@ class Scan:
 
     def _candidates(self, payload: Payload, block: range) -> list[Record]:
         """The records of a block that may match, in the order of their offsets."""
-        starts, found = payload.starts, []
+        starts = payload.starts
+        found = []
         begin = starts[block.start]
         data = payload.data[begin : starts[block.stop]]
         place = block.start

@@ -57,8 +57,10 @@ class Unlogged:
     """A list of changes that workers write to their audit logs."""
 
     def __init__(self, storage: Storage, keys: MetaKeys | SecurityKeys) -> None:
-        self._storage, self._keys = storage, (keys.unlogged, keys.taken)
-        self._worker, self._calls = secrets.token_hex(8), 0
+        self._storage = storage
+        self._keys = (keys.unlogged, keys.taken)
+        self._worker = secrets.token_hex(8)
+        self._calls = 0
 
     async def take(self) -> list[bytes]:
         """Return some changes. Write them, and call this again: only then are they removed from Redis.
@@ -89,10 +91,13 @@ class Changes:
     """`author` is who runs this process, `api` is sdk or command. In a worker, there are no notes, and no author."""
 
     def __init__(self, storage: Storage, keys: MetaKeys, settings: Settings) -> None:
-        self._storage, self._keys, self._settings = storage, keys, settings
+        self._storage = storage
+        self._keys = keys
+        self._settings = settings
         self._changed = anyio.Event()
         self._unlogged = Unlogged(storage, keys)
-        self.author, self.api = "", "sdk"
+        self.author = ""
+        self.api = "sdk"
         self.stretch: Stretch = unstretched
 
     def note(self, change: str, **details: str | int) -> Note:
@@ -147,7 +152,8 @@ class Changes:
 async def record_alone(storage: Storage, settings: Settings, change: str, **details: str | int) -> None:
     """Note a change by a command that opens no engine."""
     changes = Changes(storage, MetaKeys(settings.key_prefix), settings)
-    changes.author, changes.api = this_user(), "command"
+    changes.author = this_user()
+    changes.api = "command"
     await changes.record(change, **details)
 
 

@@ -52,15 +52,22 @@ class Part(enum.StrEnum):
 
 KIB = 1_024
 BYTES_MAX = {
-    Part.SECURITY: 768 * KIB, Part.CLIENTS: 1_536 * KIB, Part.COMMANDS: 1_024 * KIB, Part.OFFSETS: 512 * KIB,
-    Part.DENIED: 512 * KIB, Part.LOGINS: 256 * KIB, Part.ALLOWED: 256 * KIB,
-}  # fmt: skip
+    Part.SECURITY: 768 * KIB,
+    Part.CLIENTS: 1_536 * KIB,
+    Part.COMMANDS: 1_024 * KIB,
+    Part.OFFSETS: 512 * KIB,
+    Part.DENIED: 512 * KIB,
+    Part.LOGINS: 256 * KIB,
+    Part.ALLOWED: 256 * KIB,
+}
 """With the list of writers, this is less than 5 MiB."""
 CHANGES = (Part.SECURITY, Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
 """These are also stored when Redis is full, because that is when people delete something."""
 WRITERS_MAX = 500
 BATCH_BYTES = 64 * KIB
-FIELDS_MAX, NAME_CHARACTERS_MAX, VALUE_CHARACTERS_MAX = 16, 40, 500
+FIELDS_MAX = 16
+NAME_CHARACTERS_MAX = 40
+VALUE_CHARACTERS_MAX = 500
 READ_LINES = 500
 """So many are read with one call."""
 GATHER_S = 0.1
@@ -112,7 +119,9 @@ class _Queue:
         """What is being sent. It stays the same until Redis has confirmed it."""
         self.number = 0
         self.sending = asyncio.Lock()
-        self.bytes_max, self._bytes, self._dropped = bytes_max, 0, 0
+        self.bytes_max = bytes_max
+        self._bytes = 0
+        self._dropped = 0
 
     def __len__(self) -> int:
         return len(self.lines) + len(self.batch)
@@ -145,7 +154,9 @@ class StoredAudit:
     """Stores the lines of this process, and reads those of all."""
 
     def __init__(self, storage: Storage, keys: SecurityKeys) -> None:
-        self._storage, self._keys, self._name = storage, keys, secrets.token_hex(8)
+        self._storage = storage
+        self._keys = keys
+        self._name = secrets.token_hex(8)
         self._queues = {part: _Queue(BYTES_MAX[part]) for part in Part}
         self._added = asyncio.Event()
         self.problem = ""
@@ -195,7 +206,8 @@ class StoredAudit:
         return not problem
 
     async def _send(self, part: Part) -> None:
-        queue, keys = self._queues[part], (getattr(self._keys, part), self._keys.audit_writers)
+        queue = self._queues[part]
+        keys = (getattr(self._keys, part), self._keys.audit_writers)
         async with queue.sending:
             for _ in range(queue.bytes_max // BATCH_BYTES + 2):  # all that wait now; then the other parts have a turn
                 if not queue:
@@ -209,7 +221,8 @@ class StoredAudit:
 
     async def read(self, part: Part) -> tuple[list[Line], bool]:
         """Return the lines of a part in the order of their arrival, and whether older ones were removed."""
-        key, start = getattr(self._keys, part), b"-"
+        key = getattr(self._keys, part)
+        start = b"-"
         lines: list[Line] = []
         removed = False
         for _ in range(BYTES_MAX[part] // memory(b"") // READ_LINES + 1):

@@ -30,7 +30,8 @@ class PendingEvent:
     __slots__ = ("event", "response")
 
     def __init__(self, event: Any, response: asyncio.Future[Any]) -> None:
-        self.event, self.response = event, response
+        self.event = event
+        self.response = response
 
     def complete(self, result: Any) -> None:
         """Set the response, or raise it if it is an exception. A cancelled request is ignored."""
@@ -86,7 +87,9 @@ class CachedGroup:
     )
 
     def __init__(self, name: str, keys: GroupKeys, loop: asyncio.AbstractEventLoop) -> None:
-        self.name, self.keys, self._loop = name, keys, loop
+        self.name = name
+        self.keys = keys
+        self._loop = loop
         self.version: bytes | None = None
         self.group: Group | None = None
         self.index = MemberIndex(None)
@@ -110,7 +113,8 @@ class CachedGroup:
 
     def update(self, version: bytes, group: Group | None, index: MemberIndex | None = None) -> None:
         """Store what Redis has."""
-        self.version, self.group = version, group
+        self.version = version
+        self.group = group
         self.index = index or MemberIndex(group)
 
     @property
@@ -125,8 +129,11 @@ class EventBatch:
     def __init__(
         self, cached: CachedGroup, events: Sequence[PendingEvent], settings: Settings, context: GroupContext
     ) -> None:
-        self.before, self.version, self.group = cached.group, cached.version or b"0", cached.group
-        self.now_ms, self._paused_ms = cached.now_ms(), cached.paused_ms
+        self.before = cached.group
+        self.version = cached.version or b"0"
+        self.group = cached.group
+        self.now_ms = cached.now_ms()
+        self._paused_ms = cached.paused_ms
         self._events = list(events)
         self._responses: list[Any] = [None] * len(events)
         self._touched: set[str] = set()
@@ -164,7 +171,8 @@ class EventBatch:
             log.exception("%s failed in the state machine of a group", type(event).__name__)
             self._responses[place] = unexpected
             return False
-        self.group, self._responses[place] = result.group, result.response
+        self.group = result.group
+        self._responses[place] = result.response
         self._touched |= result.touched
         return result.wake
 
@@ -187,14 +195,17 @@ class EventBatch:
 
     def changes(self) -> dict[str, Any]:
         """The `changes` of swap_group.lua: only what differs from before."""
-        group, before, after = self.group, self._index_before, self.index
+        group = self.group
+        before = self._index_before
+        after = self.index
         expired = [member_id for expiry in self.expiries for member_id in expiry.event.member_ids]
         if group is None:
             return {"expired": expired}
         changed = {name for name, each in after.sessions.items() if before.sessions.get(name) != each}
         renewed = {name for name in changed if begins_again(before.sessions.get(name), after.sessions[name])}
         renewed |= self._touched & after.sessions.keys()
-        owners_before, owners = before.owners or {}, after.owners or {}
+        owners_before = before.owners or {}
+        owners = after.owners or {}
         return {
             "head": {
                 "type": group.type,

@@ -47,7 +47,8 @@ class GroupList:
     def __init__(self, storage: Storage, settings: Settings) -> None:
         self._storage = storage
         keys = MetaKeys(settings.key_prefix)
-        self._key, self._changed = keys.groups, keys.changed_groups
+        self._key = keys.groups
+        self._changed = keys.changed_groups
         self._copy = ListCopy(storage, keys.groups, keys.changed_groups, keys.workers)
         self._creators = Creators(storage, keys.groups, keys.group_creators, "groups_max", settings.groups_max)
         self.summaries: dict[str, bytes] = {}

@@ -73,7 +73,8 @@ def outgrows(before: Group | None, after: Group | None, bytes_max: int) -> bool:
     """Whether the members have grown, to more than `bytes_max`. A classic group checks this itself."""
     if after is None or after is before or after.type == "classic":
         return False
-    old, new = before.members if before and before.type == after.type else {}, after.members
+    old = before.members if before and before.type == after.type else {}
+    new = after.members
     added = sum(each.nbytes for name, each in new.items() if old.get(name) is not each)
     grown = added > 0 and added > sum(each.nbytes for name, each in old.items() if new.get(name) is not each)
     return bool(grown and sum(each.nbytes for each in new.values()) > bytes_max)
@@ -91,7 +92,8 @@ def pack(group: Group | None, packed: PackedMembers) -> bytes:
     """
     if group is None:
         return b""
-    group_type, without_members = GROUP_TYPES[group.type], replace(cast(Any, group), members={})
+    group_type = GROUP_TYPES[group.type]
+    without_members = replace(cast(Any, group), members={})
     for member_id in packed.keys() - group.members.keys():
         del packed[member_id]
     for member_id, member in group.members.items():
@@ -218,16 +220,30 @@ def streams_from_json(value: Mapping[str, Any]) -> Group:
 GROUP_TYPES = {
     "classic": GroupType(classic_step, ClassicGroup.from_json, Member.to_json, classic_owners, classic_subscribed),
     "consumer": GroupType(
-        migration.step, consumer_group.from_json, member_to_json, ConsumerGroup.owners, ConsumerGroup.subscribed,
-        events=("ConsumerHeartbeat",), converts=("classic",),
+        migration.step,
+        consumer_group.from_json,
+        member_to_json,
+        ConsumerGroup.owners,
+        ConsumerGroup.subscribed,
+        events=("ConsumerHeartbeat",),
+        converts=("classic",),
     ),
     "share": GroupType(
-        share_step, share_group.from_json, member_to_json, lambda group: {}, ShareGroup.subscribed,
+        share_step,
+        share_group.from_json,
+        member_to_json,
+        lambda group: {},
+        ShareGroup.subscribed,
         events=("ShareHeartbeat", "ChangeOffsets"),
     ),
     "streams": GroupType(
-        streams_step, streams_from_json, lambda member: member.to_json(), lambda group: group.owners(),
-        lambda group, topic: group.subscribed(topic), events=("StreamsHeartbeat",), converts=("classic",),
+        streams_step,
+        streams_from_json,
+        lambda member: member.to_json(),
+        lambda group: group.owners(),
+        lambda group, topic: group.subscribed(topic),
+        events=("StreamsHeartbeat",),
+        converts=("classic",),
     ),
-}  # fmt: skip
+}
 TYPE_BY_EVENT = {event: name for name, each in GROUP_TYPES.items() for event in each.events}

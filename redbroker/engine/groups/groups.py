@@ -77,7 +77,8 @@ Events = list[PendingEvent]
 
 def batch_size(cached: CachedGroup) -> int:
     """How many of the waiting events the next batch has. It blocks the event loop, so it must be short."""
-    members, assigned = len(cached.group.members) if isinstance(cached.group, AssignedGroup) else 0, 0
+    members = len(cached.group.members) if isinstance(cached.group, AssignedGroup) else 0
+    assigned = 0
     for count, pending in enumerate(itertools.islice(cached.events, BATCH_MAX), 1):
         if isinstance(pending.event, ConsumerHeartbeat | ShareHeartbeat) and pending.event.member_epoch <= 0:
             assigned += members
@@ -95,11 +96,20 @@ class Groups:
     """
 
     def __init__(
-        self, storage: Storage, announcements: Announcements, settings: Settings, durability: Durability,
-        topics: Topics, shares: Shares,
-    ) -> None:  # fmt: skip
-        self._storage, self._announcements, self._settings = storage, announcements, settings
-        self._durability, self._topics, self._shares = durability, topics, shares
+        self,
+        storage: Storage,
+        announcements: Announcements,
+        settings: Settings,
+        durability: Durability,
+        topics: Topics,
+        shares: Shares,
+    ) -> None:
+        self._storage = storage
+        self._announcements = announcements
+        self._settings = settings
+        self._durability = durability
+        self._topics = topics
+        self._shares = shares
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedGroup] = {}
         self._tasks = Tasks()
@@ -156,7 +166,8 @@ class Groups:
         """
         keys = self._cached(name).keys
         instance = "" if instance_id is None else f"={instance_id}"
-        names, args = (keys.head, keys.sessions, keys.beats), (member_id, epoch, instance, protocol)
+        names = (keys.head, keys.sessions, keys.beats)
+        args = (member_id, epoch, instance, protocol)
         return bool(await self.run(name, "member_heartbeat", names, args))
 
     async def consumer_heartbeat(self, name: str, heartbeat: ConsumerHeartbeat) -> HeartbeatResponse:
@@ -256,9 +267,17 @@ class Groups:
     async def _delete(self, name: str, unused: int, version: bytes) -> None:
         keys = self._cached(name).keys
         names = (
-            keys.state, keys.head, keys.sessions, keys.beats, keys.assignment, keys.offsets, keys.wake,
-            keys.pending_offsets, keys.offset_transactions, *keys.activity(*LIMITS),
-        )  # fmt: skip
+            keys.state,
+            keys.head,
+            keys.sessions,
+            keys.beats,
+            keys.assignment,
+            keys.offsets,
+            keys.wake,
+            keys.pending_offsets,
+            keys.offset_transactions,
+            *keys.activity(*LIMITS),
+        )
         if await self.write(name, "delete_group", names, (unused, version)):
             await self.remove_from_list(name)
 
@@ -266,7 +285,8 @@ class Groups:
         """Every group, also those that only have offsets. The filters are those of ListGroups."""
         await self.catch_up(self.listed.summaries)
         listed = [ListedGroup.read(name, text) for name, text in (await self.listed.read()).items()]
-        types, states = {each.lower() for each in types}, {each.lower() for each in states}
+        types = {each.lower() for each in types}
+        states = {each.lower() for each in states}
         return [
             each
             for each in listed
@@ -372,7 +392,8 @@ class Groups:
         """Store the group if it is unchanged in Redis. `check_time`: and if the batch is not late for a deadline."""
         if batch.before is None:
             await self.listed.add(cached.name, batch.group)  # first: no group may exist without maintenance
-        keys, token = cached.keys, secrets.token_hex(6)
+        keys = cached.keys
+        token = secrets.token_hex(6)
         swapped, version, now_ms, value = await self._storage.run(
             script("swap_group"),
             (keys.state, keys.head, keys.sessions, keys.beats, keys.assignment, keys.wake),
@@ -403,7 +424,8 @@ class Groups:
 
     def _count_change(self, cached: CachedGroup, batch: EventBatch) -> None:
         """Update the metrics and the list of groups."""
-        before, after = batch.before, batch.group
+        before = batch.before
+        after = batch.group
         if after is not None and after.epoch > (0 if before is None else before.epoch):
             self.rebalances[cached.name] = self.rebalances.get(cached.name, 0) + 1
         self.on_change(cached.name, before is None)
@@ -414,7 +436,9 @@ class Groups:
 
     async def _load(self, cached: CachedGroup) -> bool:
         """Read a group unless the cached one is up to date. True if there are offsets but no group."""
-        keys, began_s, known = cached.keys, self._loop.time(), cached.version or b""
+        keys = cached.keys
+        began_s = self._loop.time()
+        known = cached.version or b""
         version, now_ms, offsets_only, value = await self._storage.run(
             script("load_group"),
             (keys.state, keys.head, keys.offsets, keys.pending_offsets, *keys.earlier_state),

@@ -66,11 +66,15 @@ class Backlog(NamedTuple):
         running = min(sum(share.locked.values()), unfinished - waiting)
         unbegun = min(share.unbegun, unfinished - waiting - running)
         return cls(
-            share.next_offset, max(0, waiting - share.cancelled) + unbegun + share.late, running,
-            unfinished - waiting - running - unbegun, share.later,
-            -1 if share.due_ms < 0 else max(share.late_ms, share.due_ms) / 1000, share.locked,
+            share.next_offset,
+            max(0, waiting - share.cancelled) + unbegun + share.late,
+            running,
+            unfinished - waiting - running - unbegun,
+            share.later,
+            -1 if share.due_ms < 0 else max(share.late_ms, share.due_ms) / 1000,
+            share.locked,
             share.next_offset - unfinished + waiting,
-        )  # fmt: skip
+        )
 
 
 class Lag(NamedTuple):
@@ -105,11 +109,13 @@ class Lag(NamedTuple):
 
         `first` are the records from `first_offset` on, and `new` those from `next_offset` on. None: unknown.
         """
-        age_s, new_s = age(first, now_ms), age(new, now_ms)
+        age_s = age(first, now_ms)
+        new_s = age(new, now_ms)
         if self.backlog is None:
             return self._replace(records=self.records if first is None else first.records, seconds=age_s)
         hidden = 0 if new is None else self.high_watermark - self.next_offset - new.records
-        hidden, due_s = min(hidden, self.backlog.waiting), self.backlog.waiting_s
+        hidden = min(hidden, self.backlog.waiting)
+        due_s = self.backlog.waiting_s
         waiting = self.backlog.waiting - hidden
         waiting_s = max(new_s if waiting else 0.0, age_s if due_s < 0 else due_s)
         backlog = self.backlog._replace(waiting=waiting, waiting_s=waiting_s)
@@ -142,8 +148,12 @@ class Lags:
     def __init__(
         self, groups: Groups, offsets: Offsets, shares: Shares, topics: Topics, logs: Log, status: ClusterStatus
     ) -> None:
-        self._groups, self._offsets, self._shares = groups, offsets, shares
-        self._topics, self._logs, self._status = topics, logs, status
+        self._groups = groups
+        self._offsets = offsets
+        self._shares = shares
+        self._topics = topics
+        self._logs = logs
+        self._status = status
 
     async def read(self, names: Sequence[str], *, partitions_max: int | None = None) -> list[GroupLag | KafkaError]:
         """The lag of each group, in the order of `names`. `partitions_max` limits the partitions of all groups."""
@@ -199,13 +209,16 @@ class Lags:
         found = GroupLag(group, {})
         return found, [
             Reading(
-                found, topic, number, committed.get(TopicPartition(topic.name, number), NO_COMMIT),
+                found,
+                topic,
+                number,
+                committed.get(TopicPartition(topic.name, number), NO_COMMIT),
                 self._shares.of(topic, number, name) if isinstance(group, ShareGroup) else None,
             )
             for topic in map(self._topics.get, sorted(names))
             if topic is not None
             for number in range(topic.partitions)
-        ]  # fmt: skip
+        ]
 
     def _lag(self, read: Reading, log: Bounds | KafkaError, share: ShareState | KafkaError | None) -> Lag | KafkaError:
         """The lag without its time."""
@@ -221,7 +234,8 @@ class Lags:
         if share.next_offset < 0:
             begin = self._groups.settings_of(read.share.group).group_share_auto_offset_reset
             first = end if begin == "latest" else log.log_start_offset
-            committed, share = NO_COMMIT, share._replace(first_offset=first, next_offset=first)
+            committed = NO_COMMIT
+            share = share._replace(first_offset=first, next_offset=first)
         backlog = Backlog.of(share, end)
         behind = backlog.waiting + backlog.running + backlog.retrying
         return Lag(committed, end, behind, behind, backlog=backlog)

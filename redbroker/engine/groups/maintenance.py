@@ -101,7 +101,8 @@ async def require_empty(groups: Groups, settings: Settings, name: str) -> None:
     await groups.step(name, Expire(status.expired))
     group = await groups.get(name)
     if group is not None and group.members:
-        count, session_ms = len(group.members), max(each.timeout_ms for each in group.sessions().values())
+        count = len(group.members)
+        session_ms = max(each.timeout_ms for each in group.sessions().values())
         raise KafkaError(
             ErrorCode.NON_EMPTY_GROUP,
             f"Group {name} has {count} member{'' if count == 1 else 's'}. Fix: stop its processes first."
@@ -116,12 +117,21 @@ class Schedule:
     """
 
     __slots__ = (
-        "clock_ms", "coordinated", "expiry_s", "missing", "next_s", "offsets_s", "sessions_valid", "turn", "workers",
-    )  # fmt: skip
+        "clock_ms",
+        "coordinated",
+        "expiry_s",
+        "missing",
+        "next_s",
+        "offsets_s",
+        "sessions_valid",
+        "turn",
+        "workers",
+    )
 
     def __init__(self, offsets_s: float) -> None:
         self.workers: Sequence[Worker] | None = None  # the live workers that `coordinated` was computed from
-        self.coordinated = self.sessions_valid = False
+        self.coordinated = False
+        self.sessions_valid = False
         self.next_s = 0.0
         self.expiry_s = math.inf  # no session ends earlier, as far as this process knows
         self.turn = asyncio.Lock()  # one check at a time
@@ -138,23 +148,33 @@ class Maintenance:
     """
 
     def __init__(
-        self, groups: Groups, offsets: Offsets, workers: Workers, settings: Settings,
+        self,
+        groups: Groups,
+        offsets: Offsets,
+        workers: Workers,
+        settings: Settings,
         on_expired: Callable[[str, Collection[str]], Awaitable[None]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._on_expired = on_expired
-        self._groups, self._offsets, self._workers, self._settings = groups, offsets, workers, settings
+        self._groups = groups
+        self._offsets = offsets
+        self._workers = workers
+        self._settings = settings
         self._loop = asyncio.get_running_loop()
         self._schedules: dict[str, Schedule] = {}
         self._refresh_s = 0.0
         self._tasks = Tasks()
-        groups.on_unavailable, groups.on_change = self._renew, self._check_soon
+        groups.on_unavailable = self._renew
+        groups.on_change = self._check_soon
         groups.catch_up = self.catch_up
         groups.pauses.on_long_pause = self._paused
 
     def _renew(self, name: str) -> None:
         """Redis did not respond for a group, so heartbeats may have failed: renew its sessions."""
         if schedule := self._schedules.get(name):
-            schedule.sessions_valid, schedule.next_s, schedule.expiry_s = False, 0.0, math.inf
+            schedule.sessions_valid = False
+            schedule.next_s = 0.0
+            schedule.expiry_s = math.inf
 
     def _check_soon(self, name: str, created: bool) -> None:
         """This process changed a group, so a deadline may be earlier now."""
@@ -241,13 +261,15 @@ class Maintenance:
             schedule.sessions_valid = not live  # without workers, the other members maintain the group already
         if not live:
             if schedule.workers:
-                schedule.sessions_valid, schedule.next_s = False, 0.0
+                schedule.sessions_valid = False
+                schedule.next_s = 0.0
             schedule.workers, schedule.coordinated = None, self._groups.is_cached(name)
         elif schedule.workers is not live:
             schedule.workers = live
             coordinated = self._workers.owns(name)
             if coordinated and not schedule.coordinated:
-                schedule.sessions_valid, schedule.next_s = False, 0.0
+                schedule.sessions_valid = False
+                schedule.next_s = 0.0
             schedule.coordinated = coordinated
         return schedule
 
@@ -260,7 +282,8 @@ class Maintenance:
         except KafkaError as error:
             later = error.code is ErrorCode.UNSUPPORTED_VERSION  # only a later version can read the group
             if later:
-                schedule.next_s, schedule.expiry_s = self._loop.time() + LATER_S, math.inf
+                schedule.next_s = self._loop.time() + LATER_S
+                schedule.expiry_s = math.inf
             log.log(logging.WARNING if later else logging.DEBUG, "Group %r is not maintained: %s", name, error.message)
         except Exception:
             log.exception("Group %r could not be maintained", name)
@@ -308,7 +331,8 @@ class Maintenance:
         names = (keys.head, keys.sessions, keys.beats, keys.offsets, keys.pending_offsets)
         while True:
             self._groups.pauses.check()
-            renew, sent_s = not schedule.sessions_valid, self._loop.time()
+            renew = not schedule.sessions_valid
+            sent_s = self._loop.time()
             status = GroupStatus.of(await self._groups.run(name, "expired_members", names, (int(renew), OVERDUE_MS)))
             clock_ms = status.now_ms - self._loop.time() * 1000
             jumped = schedule.clock_ms is not None and abs(clock_ms - schedule.clock_ms) > CLOCK_JUMP_MS

@@ -58,7 +58,9 @@ class Offsets:
     """The committed offsets of one key space: `engine.offsets`."""
 
     def __init__(self, groups: Groups, settings: Settings, topics: Topics) -> None:
-        self._groups, self._settings, self._topics = groups, settings, topics
+        self._groups = groups
+        self._settings = settings
+        self._topics = topics
         self.held_up: set[str] = set()
         """Groups that could not read an offset, because a transaction has a later one. `HeldUp` empties it."""
 
@@ -223,10 +225,13 @@ class Offsets:
             await self._topics.reload()  # a topic that this process does not know is new, or deleted
             deleted = self._unknown(deleted)
         return [
-            UNSTABLE if entry == b"" else NO_COMMIT if not each or deleted.intersection(each[4:5])
+            UNSTABLE
+            if entry == b""
+            else NO_COMMIT
+            if not each or deleted.intersection(each[4:5])
             else Committed(*each[:4])
             for entry, each in zip(entries, decoded, strict=True)
-        ]  # fmt: skip
+        ]
 
     def _unknown(self, topic_ids: set[str]) -> set[str]:
         return {each for each in topic_ids if self._topics.by_id(UUID(each)) is None}

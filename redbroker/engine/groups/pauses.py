@@ -39,7 +39,8 @@ class Pauses:
     def check(self) -> None:
         """Notice a pause that has just ended."""
         now_s = self._loop.time()
-        paused_s, self._awake_s = now_s - self._awake_s, now_s
+        paused_s = now_s - self._awake_s
+        self._awake_s = now_s
         if paused_s > NOTED_S:
             self._past.append((now_s, paused_s))
         if paused_s > LONG_S:

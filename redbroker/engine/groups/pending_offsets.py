@@ -18,12 +18,23 @@ class PendingOffsets:
     """The pending offsets of all groups in one key space."""
 
     def __init__(self, groups: Groups, offsets: Offsets, settings: Settings) -> None:
-        self._groups, self._offsets, self._prefix = groups, offsets, settings.key_prefix
+        self._groups = groups
+        self._offsets = offsets
+        self._prefix = settings.key_prefix
 
     async def commit(
-        self, group: str, commits: Sequence[Commit], producer_id: int, transactional_id: str, number: int, *,
-        member_id: str = "", epoch: int = -1, instance_id: str | None = None, unchecked: bool = False,
-    ) -> list[KafkaError | None]:  # fmt: skip
+        self,
+        group: str,
+        commits: Sequence[Commit],
+        producer_id: int,
+        transactional_id: str,
+        number: int,
+        *,
+        member_id: str = "",
+        epoch: int = -1,
+        instance_id: str | None = None,
+        unchecked: bool = False,
+    ) -> list[KafkaError | None]:
         """Store offsets in the transaction with this number. Errors as `Offsets.commit`, but no REBALANCE_IN_PROGRESS.
 
         INVALID_TXN_STATE: the transaction has ended. CONCURRENT_TRANSACTIONS: an older one has not ended here.

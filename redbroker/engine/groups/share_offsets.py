@@ -29,7 +29,9 @@ class ShareOffsets:
     """
 
     def __init__(self, groups: Groups, shares: Shares, topics: Topics) -> None:
-        self._groups, self._shares, self._topics = groups, shares, topics
+        self._groups = groups
+        self._shares = shares
+        self._topics = topics
 
     async def create(self, name: str, topics: Collection[str]) -> None:
         """Create a group that will read topics from their beginning, unless there is a group with this name."""

@@ -23,15 +23,19 @@ if TYPE_CHECKING:
 
 LOOK_MS = 60_000
 """When a changed hash is looked at: the change has arrived by then. Also the time until a failed look is repeated."""
-ROUND_S, IDLE_S = 2.0, 60.0
-AT_ONCE, UNNOTED_MAX = 200, 100_000
+ROUND_S = 2.0
+IDLE_S = 60.0
+AT_ONCE = 200
+UNNOTED_MAX = 100_000
 
 
 class Expiry:
     """Each process deletes what is due."""
 
     def __init__(self, storage: Storage, pressure: Pressure, prefix: str) -> None:
-        self._storage, self._pressure, self._key = storage, pressure, MetaKeys(prefix).deadlines
+        self._storage = storage
+        self._pressure = pressure
+        self._key = MetaKeys(prefix).deadlines
         self._unnoted: set[bytes] = set()
 
     def holds(self, key: bytes, shortest_ms: int) -> int:

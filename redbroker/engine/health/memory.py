@@ -17,11 +17,13 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
 
-SAMPLES, FEW_SAMPLES = 10_000, 1_000
+SAMPLES = 10_000
+FEW_SAMPLES = 1_000
 """Elements of a key that MEMORY USAGE measures: about as many as Redis can in a millisecond, and a tenth."""
 NODE_BYTES = 2_000
 """Each node of a stream takes more."""
-AT_ONCE, RENEWED_MAX = 20, 200
+AT_ONCE = 20
+RENEWED_MAX = 200
 REFUSED_S = 600.0
 
 
@@ -54,7 +56,9 @@ async def partition_memory(
     (written, trimmed), has_rare = await asyncio.gather(
         storage.call(keys.state, "HMGET", keys.state, "written", "trimmed"), storage.call(keys.log, "EXISTS", *rare)
     )
-    names, waiting, unique = usual, 0, 0
+    names = usual
+    waiting = 0
+    unique = 0
     if has_rare:
         questions = ("HKEYS", keys.shares), ("HLEN", keys.delayed_batches), ("HLEN", keys.unique)
         readers, waiting, unique = await asyncio.gather(*(storage.call(keys.log, *each) for each in questions))
@@ -73,7 +77,8 @@ class RecentMemory:
     """The memory of many partitions, for metrics and lists. Each call measures only the `RENEWED_MAX` oldest values."""
 
     def __init__(self, storage: Storage, prefix: str) -> None:
-        self._storage, self._prefix = storage, prefix
+        self._storage = storage
+        self._prefix = prefix
         self._beside: dict[tuple[UUID, int], int] = {}  # what a partition needs beside its batches; the oldest first
         self._next_s = 0.0
 

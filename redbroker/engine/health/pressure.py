@@ -52,7 +52,8 @@ class Pressure:
     """The used memory of each master at the last check."""
 
     def __init__(self, storage: Storage, settings: Settings) -> None:
-        self._storage, self._settings = storage, settings
+        self._storage = storage
+        self._settings = settings
         self.shares: dict[str, float] = {}
         """The used share of maxmemory, by address. Masters without a limit are missing."""
         self.levels: dict[str, int] = {}
@@ -96,10 +97,12 @@ class Pressure:
         """How long a producer that writes to the master of this key must pause."""
         if not self.active:
             return 0
-        settings, address = self._settings, str(self._storage.master_of(key))
+        settings = self._settings
+        address = str(self._storage.master_of(key))
         if self.levels.get(address, NORMAL) == NORMAL:
             return 0
-        low, high = settings.memory_throttle_share, settings.memory_refuse_share
+        low = settings.memory_throttle_share
+        high = settings.memory_refuse_share
         part = (self.shares[address] - low) / (high - low) if high > low else 1.0
         return int(settings.throttle_ms_max * min(1.0, max(0.01, part)))
 
@@ -131,7 +134,8 @@ class Pressure:
         await asyncio.gather(*calls.values(), return_exceptions=True)
         replies = {address: call.result() for address, call in calls.items() if not call.exception()}
         await asyncio.gather(*map(self._check_policy, replies, replies.values()))
-        shares, limits = {}, {}
+        shares = {}
+        limits = {}
         for address, call in calls.items():
             failed = isinstance(call.exception(), KafkaError)
             share = self.shares.get(address) if failed else memory_share(call.result(), self.evictable.get(address, 0))
@@ -142,10 +146,13 @@ class Pressure:
         for address, level in levels.items():
             if level != self.levels.get(address, NORMAL):
                 log.warning(
-                    "Redis at %s has used %.0f%% of its maxmemory: RedBroker %s.", address, 100 * shares[address],
+                    "Redis at %s has used %.0f%% of its maxmemory: RedBroker %s.",
+                    address,
+                    100 * shares[address],
                     ("accepts all records again", "slows down producers", "rejects records")[level],
-                )  # fmt: skip
-        self.shares, self.levels = shares, levels
+                )
+        self.shares = shares
+        self.levels = levels
         relief = self._settings.memory_throttle_share - RELIEF_SHARE
         rooms = ((relief - share) * limits.get(address, 0) for address, share in shares.items())
         self._room = min(rooms, default=math.inf)
@@ -161,7 +168,8 @@ class Pressure:
                 event.clear()
 
     async def _check_policy(self, address: str, reply: bytes) -> None:
-        info, share = parse_info(reply), memory_share(reply) or 0
+        info = parse_info(reply)
+        share = memory_share(reply) or 0
         if not info.get("maxmemory_policy", "").startswith("volatile"):
             self.evictable.pop(address, None)
         elif self.measure is None or share <= max(0, self._settings.memory_throttle_share - RELIEF_SHARE):

@@ -30,8 +30,18 @@ COUNT_CALLS_MAX = 4
 """Calls to count the records of a partition. Each one reads up to 500 batches."""
 
 FIELDS = (
-    "id", "start", "next", "epoch", "written", "trimmed", "batches", "time", "first", "tiered_written", "first_written",
-)  # fmt: skip
+    "id",
+    "start",
+    "next",
+    "epoch",
+    "written",
+    "trimmed",
+    "batches",
+    "time",
+    "first",
+    "tiered_written",
+    "first_written",
+)
 """The fields of a partition's state hash that `PartitionStatus` needs."""
 
 T = TypeVar("T")
@@ -70,7 +80,8 @@ class ClusterStatus:
     """Reads the state of partitions and masters: `engine.status`."""
 
     def __init__(self, storage: Storage, settings: Settings) -> None:
-        self._storage, self._prefix = storage, settings.key_prefix
+        self._storage = storage
+        self._prefix = settings.key_prefix
 
     async def partitions(self, wanted: Sequence[tuple[Topic, int]]) -> list[PartitionStatus | None]:
         """The status of each partition."""

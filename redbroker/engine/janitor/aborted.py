@@ -35,7 +35,8 @@ class AbortedTransactions:
                 firsts, markers = self._by_producer.setdefault(each.producer_id, (array("q"), array("q")))
                 firsts.append(each.first_offset)
                 markers.append(each.marker)
-            loaded, first = loaded + len(page), page[-1].marker + 1
+            loaded = loaded + len(page)
+            first = page[-1].marker + 1
             complete = page[-1].last_stable_offset
             if complete >= limit:
                 break

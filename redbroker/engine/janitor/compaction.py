@@ -54,9 +54,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 READ_BYTES = 262_144
-WRITE_BYTES, WRITE_BATCHES = 262_144, 128
-COPY_BYTES, COPY_ENTRIES = 524_288, 200
-INDEX_BATCHES, INDEX_BYTES, INDEX_PAGE = 64, 1 << 20, 500
+WRITE_BYTES = 262_144
+WRITE_BATCHES = 128
+COPY_BYTES = 524_288
+COPY_ENTRIES = 200
+INDEX_BATCHES = 64
+INDEX_BYTES = 1 << 20
+INDEX_PAGE = 500
 COPIES_MAX = 1_000_000
 SLICE_S = 0.001
 SLICE_RECORDS = 256
@@ -118,8 +122,11 @@ class Compaction:
     def __init__(
         self, storage: Storage, partitions: Partitions, partition: Partition, settings: Settings, stats: JanitorStats
     ) -> None:
-        self._storage, self._partitions, self._partition = storage, partitions, partition
-        self._settings, self._stats = settings, stats
+        self._storage = storage
+        self._partitions = partitions
+        self._partition = partition
+        self._settings = settings
+        self._stats = stats
         self._keys = partition.keys
         self._holder = secrets.token_hex(16)
         self._pacer = Pacer(settings.compaction_cpu_share)
@@ -128,7 +135,9 @@ class Compaction:
         self._last_written = b""  # the last ID of the second stream
         self._last_read = b""  # the last ID of the log that was processed
         self._unwritten: list[Any] = []  # ID, batch, ID, batch …
-        self._unwritten_bytes = self._kept_bytes = self._kept_batches = 0
+        self._unwritten_bytes = 0
+        self._kept_bytes = 0
+        self._kept_batches = 0
         self._index: list[tuple[int, int, int]] = []  # (largest timestamp, last offset, kept bytes) up to a batch
         self._max_timestamp = -1
         self._tombstones = 0
@@ -137,7 +146,8 @@ class Compaction:
 
     async def run(self) -> bool:
         """Compact once. Returns True if not all keys fitted, so that another compaction must follow."""
-        keys, topic = self._keys, self._partition.topic
+        keys = self._keys
+        topic = self._partition.topic
         await self._partitions.confirm(self._partition)  # without readers, records with acks=1 may be unconfirmed
         args = (topic.hex, self._holder, self._lease_ms, *self._partitions.watermark(self._partition))
         reply = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
@@ -187,7 +197,8 @@ class Compaction:
 
         Returns where to stop, and whether there are more keys.
         """
-        lag_ms, newest = self._partition.topic.min_compaction_lag_ms, self._newest
+        lag_ms = self._partition.topic.min_compaction_lag_ms
+        newest = self._newest
         keys_max = self._settings.compaction_keys_bytes_max // KEY_BYTES
         end = first
         async for _, last, batch in self._entries(first, limit):
@@ -287,14 +298,17 @@ class Compaction:
         if self._unwritten:
             await self._step("compact_write", (self._keys.compacted,), (self._last_written, *self._unwritten))
             self._last_written = self._unwritten[-2]
-            self._unwritten, self._unwritten_bytes = [], 0
+            self._unwritten = []
+            self._unwritten_bytes = 0
 
     # --- 3 and 4: the newest batches, and the swap -------------------------------------------------------------------
 
     async def _swap(self, end: int) -> None:
         """Copy the batches from `end` on, and replace the log."""
-        lease, keys = self._lease, self._keys
-        copied_bytes, written = 0, -1
+        lease = self._lease
+        keys = self._keys
+        copied_bytes = 0
+        written = -1
         for _ in range(COPIES_MAX):
             limits: tuple[Any, ...] = (self._last_written, self._last_read or "0-0", COPY_ENTRIES, COPY_BYTES)
             reply = await self._step("compact_copy", (keys.compacted,), limits, log=True)
@@ -310,9 +324,14 @@ class Compaction:
         max_timestamp_lost = lease.max_timestamp_offset < end and not self._max_timestamp_kept
         tombstones = self._tombstones + sum(value & 1 for value in self._newest.values())
         args = (
-            end, cleaned_written, base, lease.max_timestamp_offset, int(max_timestamp_lost), tombstones,
+            end,
+            cleaned_written,
+            base,
+            lease.max_timestamp_offset,
+            int(max_timestamp_lost),
+            tombstones,
             self._horizons(),
-        )  # fmt: skip
+        )
         names = (keys.log, keys.state, keys.times, keys.aborted, *keys.compaction)
         for _ in range(COPIES_MAX):
             limits = (self._last_written, indexed, COPY_ENTRIES, COPY_BYTES)
@@ -329,8 +348,11 @@ class Compaction:
         self._stats.saved_bytes += saved
         log.info(
             "%s is compacted up to offset %d: %d bytes saved, %d bytes kept.",
-            self._partition.name, end, saved, self._kept_bytes,
-        )  # fmt: skip
+            self._partition.name,
+            end,
+            saved,
+            self._kept_bytes,
+        )
 
     async def _copy_index(self, first: int, base: int | None) -> int:
         """Write the index of the kept batches (if `base` is given), and copy the entries from offset `first` on.
@@ -389,7 +411,8 @@ class Compaction:
 
     async def _entries(self, first: int, end: int) -> AsyncIterator[tuple[bytes, int, bytes]]:
         """(ID, last offset, batch) of the log, from the batch with offset `first` to the last one before `end`."""
-        partition, log_key = self._partition, self._keys.log
+        partition = self._partition
+        log_key = self._keys.log
         await self._partitions.load_epochs(partition, first)
         at: bytes | str = partition.first_id(first)
         while True:

@@ -36,7 +36,11 @@ class FinishedJobs:
     """Workers and the processes that run jobs call it, also at the same time."""
 
     def __init__(self, log: Log, shares: Shares, settings: Settings, pressure: Pressure, stats: JanitorStats) -> None:
-        self._log, self._shares, self._settings, self._pressure, self._stats = log, shares, settings, pressure, stats
+        self._log = log
+        self._shares = shares
+        self._settings = settings
+        self._pressure = pressure
+        self._stats = stats
 
     async def delete(self, topic: Topic, number: int, queue: str, keep_ms: int, now_ms: int) -> None:
         """Delete those of a partition that all its share groups have finished. Raises KafkaError."""
@@ -69,7 +73,8 @@ class FinishedCompaction(Compaction):
         self, shares: Shares, log: Log, share: SharePartition, settings: Settings, stats: JanitorStats, end: int
     ) -> None:
         super().__init__(shares.storage, log.partitions, share.partition, settings, stats)
-        self._share, self._end = share, end
+        self._share = share
+        self._end = end
         self._unfinished: list[tuple[int, int]] = []
 
     async def _read_keys(self, first: int, limit: int) -> tuple[int, bool]:
@@ -80,7 +85,8 @@ class FinishedCompaction(Compaction):
 
     async def _filter(self, batch: bytes, last: int, newest: array[int] | None) -> bytes | None:
         header = read_header(batch)
-        base, after = last - header.last_offset_delta, bisect_right(self._unfinished, last, key=lambda each: each[0])
+        base = last - header.last_offset_delta
+        after = bisect_right(self._unfinished, last, key=lambda each: each[0])
         if header.control or self._aborted.has(header, base):
             return None
         return batch if last >= self._end or (after and self._unfinished[after - 1][1] >= base) else None

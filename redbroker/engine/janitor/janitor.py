@@ -80,8 +80,12 @@ class Janitor:
         settings: Settings,
         pressure: Pressure,
     ) -> None:
-        self._storage, self._partitions, self._settings = storage, log.partitions, settings
-        self._topics, self._workers, self._pressure = topics, workers, pressure
+        self._storage = storage
+        self._partitions = log.partitions
+        self._settings = settings
+        self._topics = topics
+        self._workers = workers
+        self._pressure = pressure
         self.stats = JanitorStats()
         self.retention = Retention(storage, log.partitions, topics, settings, pressure, self.stats)
         self.finished_jobs = FinishedJobs(log, shares, settings, pressure, self.stats)
@@ -89,9 +93,11 @@ class Janitor:
     async def run(self) -> None:
         """Run all tasks at their intervals, and more often while memory is short; never returns."""
         settings = self._settings
-        await asyncio.gather(self._every(lambda: settings.retention_check_ms, self.trim, self._pressure.short),
-                             self._every(lambda: settings.retention_bytes_check_ms, self.trim_by_size),
-                             self._every(self._compaction_check_ms, self.compact))  # fmt: skip
+        await asyncio.gather(
+            self._every(lambda: settings.retention_check_ms, self.trim, self._pressure.short),
+            self._every(lambda: settings.retention_bytes_check_ms, self.trim_by_size),
+            self._every(self._compaction_check_ms, self.compact),
+        )
 
     def _compaction_check_ms(self) -> int:
         backoff_ms = self._topics.configs.broker.get("log.cleaner.backoff.ms", self._settings.compaction_check_ms)
@@ -112,7 +118,8 @@ class Janitor:
 
     async def _pause(self, interval_ms: Callable[[], int], at_once: asyncio.Event) -> None:
         """Wait for about one interval, which a new rule of the cluster can change meanwhile."""
-        now, factor = asyncio.get_running_loop().time, random.uniform(0.8, 1.2) / 1000
+        now = asyncio.get_running_loop().time
+        factor = random.uniform(0.8, 1.2) / 1000
         if self._pressure.active:
             await asyncio.sleep(min(interval_ms() * factor / SPEEDUP, SHORT_INTERVAL_S))
             return
@@ -161,7 +168,8 @@ class Janitor:
 
     async def dirty_ratio(self, partition: Partition) -> float | None:
         """The dirty share of a partition that needs a compaction; None if it needs none."""
-        topic, keys = partition.topic, partition.keys
+        topic = partition.topic
+        keys = partition.keys
         names = (keys.log, keys.state, keys.epochs, keys.times)
         dirty = DirtyState._make(
             await self._storage.run(

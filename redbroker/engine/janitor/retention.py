@@ -43,11 +43,20 @@ class Retention:
     """Deletes the expired batches of partitions."""
 
     def __init__(
-        self, storage: Storage, partitions: Partitions, topics: Topics, settings: Settings, pressure: Pressure,
+        self,
+        storage: Storage,
+        partitions: Partitions,
+        topics: Topics,
+        settings: Settings,
+        pressure: Pressure,
         stats: JanitorStats,
-    ) -> None:  # fmt: skip
-        self._storage, self._settings, self._pressure, self._stats = storage, settings, pressure, stats
-        self._partitions, self._topics = partitions, topics
+    ) -> None:
+        self._storage = storage
+        self._settings = settings
+        self._pressure = pressure
+        self._stats = stats
+        self._partitions = partitions
+        self._topics = topics
         self._script = script("retain")
 
     async def run(self, partitions: Iterable[Partition], *, by_age: bool = True) -> None:
@@ -83,7 +92,8 @@ class Retention:
 
         Records are kept until replicas have confirmed them. If there are such records, this asks the replicas.
         """
-        topic, keys = partition.topic, partition.keys
+        topic = partition.topic
+        keys = partition.keys
         if topic.tiered:
             return await self._tiered_step(partition, by_age=by_age)
         ms = topic.retention_ms if topic.deleting and by_age else FOREVER
@@ -117,7 +127,8 @@ class Retention:
             return 0, False
         if current.configs.get("remote.log.delete.on.disable") != "true":
             return await self._tiered_step(partition, by_age=by_age)
-        keys, topic_id = (partition.keys.state, *partition.keys.tier), partition.topic.hex
+        keys = (partition.keys.state, *partition.keys.tier)
+        topic_id = partition.topic.hex
         while await self._storage.run(script("tier_leave"), keys, (topic_id, copied)):
             copied = 0
         log.info("%s is not tiered any more. Its records in the bucket will be deleted in an hour.", partition.name)
@@ -125,16 +136,22 @@ class Retention:
 
     async def _tiered_step(self, partition: Partition, *, by_age: bool) -> tuple[int, bool]:
         """The same for a partition with records in the bucket. What is copied leaves Redis early if memory is short."""
-        topic, keys = partition.topic, partition.keys
+        topic = partition.topic
+        keys = partition.keys
         names = (keys.log, keys.state, keys.epochs, keys.times, keys.aborted, *keys.tier)
         local = (topic.local_retention_ms, topic.local_retention_bytes) if topic.tiered else (FOREVER, FOREVER)
         args = (
-            topic.hex, topic.retention_ms if topic.deleting and by_age else FOREVER,
+            topic.hex,
+            topic.retention_ms if topic.deleting and by_age else FOREVER,
             topic.retention_bytes if topic.deleting else FOREVER,
-            local[0] if by_age else FOREVER, local[1],
-            min(STEP_BYTES, self._pressure.excess(keys.log)), SCAN_BATCHES, STEP_ENTRIES, STEP_BYTES,
+            local[0] if by_age else FOREVER,
+            local[1],
+            min(STEP_BYTES, self._pressure.excess(keys.log)),
+            SCAN_BATCHES,
+            STEP_ENTRIES,
+            STEP_BYTES,
             *self._partitions.watermark(partition),
-        )  # fmt: skip
+        )
         _, removed, removed_bytes, more, held, _ = await self._storage.run(script("tier_retain"), names, args)
         self._pressure.freed(keys.log, removed_bytes)
         return await self._after(partition, removed, removed_bytes, more, held)

@@ -40,7 +40,8 @@ REPLY_HEAD = 5
 """The fields in a reply of append.lua before the results."""
 CALL_BATCHES_MAX = 64
 CALL_BYTES_MAX = 4 * 1024 * 1024
-PRODUCER_ID, NO_PRODUCER = slice(PRODUCER_AT, PRODUCER_AT + 8), bytes([255] * 8)
+PRODUCER_ID = slice(PRODUCER_AT, PRODUCER_AT + 8)
+NO_PRODUCER = bytes([255] * 8)
 ALL_STORED = {int}
 """The types of the results if all batches are stored."""
 FAILED_S = 1.0
@@ -73,9 +74,12 @@ class PendingBatches:
     __slots__ = ("_done", "_left", "_results", "batches", "leader_epoch", "log_start_offset", "offsets")
 
     def __init__(self, batches: list[Buffer], done: Callable[[PendingBatches], object]) -> None:
-        self.batches, self._done, self._left = batches, done, len(batches)
+        self.batches = batches
+        self._done = done
+        self._left = len(batches)
         self.offsets: list[int] = []
-        self.log_start_offset = self.leader_epoch = -1
+        self.log_start_offset = -1
+        self.leader_epoch = -1
         self._results: list[Any] = []
 
     def results(self) -> list[Appended | KafkaError]:
@@ -86,7 +90,10 @@ class PendingBatches:
 
     def stored(self, offsets: list[int], log_start_offset: int, leader_epoch: int) -> None:
         """All batches are stored."""
-        self.offsets, self.log_start_offset, self.leader_epoch, self._left = offsets, log_start_offset, leader_epoch, 0
+        self.offsets = offsets
+        self.log_start_offset = log_start_offset
+        self.leader_epoch = leader_epoch
+        self._left = 0
         self._end()
 
     def set_result(self, place: int, result: Appended | KafkaError) -> None:
@@ -121,10 +128,15 @@ class AppendCall:
     __slots__ = ("copies", "count", "groups", "nbytes", "once", "partition", "sent_s", "timeout_ms", "transaction")
 
     def __init__(self, partition: Partition, copies: int, once: bool, transaction: bytes, timeout_ms: int = 0) -> None:
-        self.partition, self.copies, self.once, self.timeout_ms = partition, copies, once, timeout_ms
+        self.partition = partition
+        self.copies = copies
+        self.once = once
+        self.timeout_ms = timeout_ms
         self.transaction = transaction
         self.groups: list[PendingBatches] = []
-        self.count = self.nbytes = 0  # of all batches
+        # of all batches
+        self.count = 0
+        self.nbytes = 0
         self.sent_s = 0.0  # first
 
     def add(self, group: PendingBatches) -> None:
@@ -223,16 +235,30 @@ class Appends:
 
     async def append_due(self, partition: Partition, copies: int, timeout_ms: int) -> int:
         """Append the records of `delayed` that are due, and return their number. Raises KafkaError."""
-        keys, replicas = partition.keys, self._watermark.replicas(partition)
+        keys = partition.keys
+        replicas = self._watermark.replicas(partition)
         watermark = partition.unstored_watermark() if replicas else NO_WATERMARK
         others = self._storage.non_replicas(partition.slot) if copies > 1 else b""
         reply, acked = await self._storage.run_acked(
             self._script,
-            (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail, *keys.transactional, keys.stable,
-             keys.state, keys.delayed, keys.delayed_batches, keys.unique),  # `state` fills the place of `outcome`
+            (
+                keys.log,
+                keys.state,
+                keys.epochs,
+                keys.producers,
+                keys.times,
+                keys.tail,
+                *keys.transactional,
+                keys.stable,
+                keys.state,
+                keys.delayed,
+                keys.delayed_batches,
+                keys.unique,
+            ),  # `state` fills the place of `outcome`
             (partition.topic.hex, copies, others, *self._limits(), replicas, *watermark, 0, b""),
-            replicas=copies - 1, timeout_ms=timeout_ms,
-        )  # fmt: skip
+            replicas=copies - 1,
+            timeout_ms=timeout_ms,
+        )
         if len(reply) > REPLY_HEAD:
             self._watermark.appended(partition, reply, acked)
         return len(reply) - REPLY_HEAD
@@ -258,7 +284,8 @@ class Appends:
         return self._settings.producer_id_expiration_ms // 1000, self._settings.producers_max
 
     def _flush(self) -> None:
-        collected, self._collected = self._collected, {}
+        collected = self._collected
+        self._collected = {}
         for calls in collected.values():
             for call in calls.split():
                 self._send(call)
@@ -267,7 +294,8 @@ class Appends:
 
     def _send(self, call: AppendCall, *, opened: bool = False, early: int = 0) -> None:
         """Send a call, or send it again: after its log was `opened`, or as the `early` call of this number."""
-        partition, copies = call.partition, call.copies
+        partition = call.partition
+        copies = call.copies
         again = opened or early > 0
         if not again and partition in self._opening:
             self._opening[partition].queued.append(call)
@@ -369,7 +397,8 @@ class Appends:
             call.fail(KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, few))
             return []
         early: list[PendingBatches] = []
-        all_stored, begin = set(map(type, results)) == ALL_STORED, 0
+        all_stored = set(map(type, results)) == ALL_STORED
+        begin = 0
         for group in call.groups:
             found = results[begin : begin + len(group.batches)]
             begin += len(found)
@@ -415,7 +444,8 @@ class Appends:
 
     def _send_early(self, partition: Partition) -> None:
         """Send the batches of the oldest pending call again, if they came out of order."""
-        calls, oldest = self._early[partition], min(partition.pending_calls)
+        calls = self._early[partition]
+        oldest = min(partition.pending_calls)
         call = calls.pop(oldest, None)
         if not calls:
             del self._early[partition]

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-CODEC, LEVEL = "gzip", 1
+CODEC = "gzip"
+LEVEL = 1
 SMALL_BYTES = 1_024
 SIZE_RATIO_MAX = 0.9
 """A batch that compression leaves larger than this share is stored uncompressed, which is cheaper to read."""
@@ -30,7 +31,8 @@ class AutoCompression:
     __slots__ = ("_skip", "_skipped")
 
     def __init__(self) -> None:
-        self._skip = self._skipped = 0
+        self._skip = 0
+        self._skipped = 0
 
     def should_try(self, nbytes: int) -> bool:
         """Whether to compress a batch of `nbytes`."""
@@ -44,14 +46,22 @@ class AutoCompression:
     def pays(self, before: int, after: int) -> bool:
         """Whether a batch shrank enough from `before` to `after` bytes. Decides how many batches are skipped next."""
         pays = after < before * SIZE_RATIO_MAX
-        self._skip, self._skipped = 0 if pays else min(SKIPPED_MAX, 4 * self._skip or 4), 0
+        self._skip = 0 if pays else min(SKIPPED_MAX, 4 * self._skip or 4)
+        self._skipped = 0
         return pays
 
 
 def compressed_batch(
-    payload: bytes | bytearray, count: int, first_ms: int, max_ms: int, topic: Topic, compression: AutoCompression,
-    codec: str = "auto", last_delta: int | None = None, **fields: Any,
-) -> bytes:  # fmt: skip
+    payload: bytes | bytearray,
+    count: int,
+    first_ms: int,
+    max_ms: int,
+    topic: Topic,
+    compression: AutoCompression,
+    codec: str = "auto",
+    last_delta: int | None = None,
+    **fields: Any,
+) -> bytes:
     """Build a batch of `count` encoded records. The topic's compression.type overrides `codec`.
 
     `last_delta` is the offset of the last record in the batch, if the offsets have gaps.
@@ -65,7 +75,8 @@ def compressed_batch(
     last_delta = count - 1 if last_delta is None else last_delta
     auto = codec == "auto"
     if auto:
-        codec, level = CODEC if compression.should_try(len(payload)) else "none", LEVEL
+        codec = CODEC if compression.should_try(len(payload)) else "none"
+        level = LEVEL
     batch = batch_of_payload(payload, count, last_delta, first_ms, max_ms, codec, level=level, **fields)
     if codec != "none" and (
         len(batch) > topic.max_message_bytes or (auto and not compression.pays(len(payload), len(batch)))

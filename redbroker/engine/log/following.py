@@ -39,7 +39,9 @@ class Follower(Waiter):
         done: Callable[[list[ReadResult] | None], object],
     ) -> None:
         super().__init__(known, missing)
-        self._announcements, self._readings, self._done = announcements, readings, done
+        self._announcements = announcements
+        self._readings = readings
+        self._done = done
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = self._loop.call_later(timeout_s, self._expire)
         announcements.enter(self)

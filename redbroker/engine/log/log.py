@@ -245,7 +245,8 @@ class Log:
         fail after a tenth of `storage_timeout_ms`, and at once until it responds again.
         """
         results: list[ReadResult | KafkaError] = []
-        left, arriving = max_bytes, 0
+        left = max_bytes
+        arriving = 0
         while len(results) < len(reads):
             batch: list[PartitionRead] = []  # as many partitions as fit into `max_bytes`, in one round
             expected = 0
@@ -326,7 +327,8 @@ class Log:
 
         `done` gets the results, or None: then `read` knows more.
         """
-        readings, known = [], {}
+        readings = []
+        known = {}
         for read in reads:
             reading = PartitionRead(self.partitions, read, read.max_bytes)
             partition = reading.partition
@@ -410,7 +412,8 @@ class Log:
         """The leader epochs of partitions that one master has (see `by_master`). Most need no script."""
         epochs: list[int | KafkaError] = [0] * len(partitions)
         states = {name: PartitionKeys.states(self._prefix, name) for name in {topic.name for topic, _ in partitions}}
-        keys, ids = [states[topic.name] % number for topic, number in partitions], [each.hex for each, _ in partitions]
+        keys = [states[topic.name] % number for topic, number in partitions]
+        ids = [each.hex for each, _ in partitions]
         try:
             if self._storage.mixes_slots and len(keys) >= STEP_LOGS:
                 epochs = await self._storage.run(script("read_leader_epochs"), keys, ids)
@@ -466,7 +469,8 @@ class Log:
         self, partition: Partition, timestamp: int, first: int, state: LogState, fail_fast: bool
     ) -> tuple[int, int, int] | None:
         """The same for the records in Redis, from offset `first` on."""
-        keys, next_offset = partition.keys, first
+        keys = partition.keys
+        next_offset = first
         while True:
             found, next_offset, _, *entry = await self._storage.run(
                 script("find_timestamp"),
@@ -491,7 +495,8 @@ class Log:
             partition = self.partitions.get(topic, number)
             state = await self.partitions.confirmed_state(partition)
             while True:
-                found, before = await self._find_max_time(partition, state), state
+                found = await self._find_max_time(partition, state)
+                before = state
                 if not topic.tiered:
                     return found
                 state = await self.partitions.confirmed_state(partition)
@@ -577,7 +582,8 @@ class Log:
 
     async def expect_sequence(self, topic: Topic, number: int, producer_id: int, sequence: int) -> None:
         """Let a producer continue with this sequence although the batches before are lost. Its epoch must be 0."""
-        key, last = self.partitions.get(topic, number).keys.producers, (sequence - 1) % (1 << 31)
+        key = self.partitions.get(topic, number).keys.producers
+        last = (sequence - 1) % (1 << 31)
         entry = b"0 %d %d:%d:0" % (time.time(), last, last)
         await self._storage.call(key, "HSET", key, b"%016x" % producer_id, entry)
 

@@ -38,7 +38,8 @@ class OffsetRanges:
         if offset in self:
             return
         at = self._after(offset)
-        first = last = offset
+        first = offset
+        last = offset
         if at < len(self._ranges) and self._ranges[at][0] == offset + 1:
             last = self._ranges.pop(at)[1]
         if at and self._ranges[at - 1][1] == offset - 1:

@@ -123,10 +123,14 @@ class Partition:
 
         self.leader_epoch = 0  # 0: not known yet; Redis begins with 1
         self.epoch_start_offset = 0
-        self.log_start_offset = self.local_start_offset = -1  # the second one differs only if the topic is tiered
+        # the second one differs only if the topic is tiered
+        self.log_start_offset = -1
+        self.local_start_offset = -1
         self.high_watermark = -1
         self.written = -1  # bytes ever appended up to the high watermark
-        self.first_open_offset = self.newest_aborted = -1  # as in `LogState`
+        # as in `LogState`
+        self.first_open_offset = -1
+        self.newest_aborted = -1
         self.first_dirty_offset = 0  # as in `LogState`
         self.subscription = 0  # `Announcements.subscription` at the last read; 0: none
         self.loss_logged = False
@@ -135,7 +139,9 @@ class Partition:
         self._epoch_starts: list[int] = []
         self._epochs_of = (0, 0)  # the leader epoch and its first offset when the table of epochs was loaded
 
-        self.batch_bytes = self.batch_bytes_max = BATCH_BYTES_UNKNOWN  # of an average batch, and of the largest one
+        # of an average batch, and of the largest one
+        self.batch_bytes = BATCH_BYTES_UNKNOWN
+        self.batch_bytes_max = BATCH_BYTES_UNKNOWN
         self.updated_s = float("-inf")  # when a read has last returned the state
 
         self.append_calls = 0  # how many script calls have appended so far
@@ -159,9 +165,12 @@ class Partition:
 
     def update(self, state: LogState, now: float) -> None:
         """Store what a read has returned, except the high watermark."""
-        self.leader_epoch, self.epoch_start_offset = state.leader_epoch, state.epoch_start_offset
-        self.log_start_offset, self.local_start_offset = state.log_start_offset, state.local_start_offset
-        self.first_open_offset, self.newest_aborted = state.first_open_offset, state.newest_aborted
+        self.leader_epoch = state.leader_epoch
+        self.epoch_start_offset = state.epoch_start_offset
+        self.log_start_offset = state.log_start_offset
+        self.local_start_offset = state.local_start_offset
+        self.first_open_offset = state.first_open_offset
+        self.newest_aborted = state.newest_aborted
         self.first_dirty_offset = state.first_dirty_offset
         self.batch_bytes = max(1, state.written // max(1, state.batches))
         self.batch_bytes_max = max(1, state.batch_bytes_max)
@@ -179,7 +188,9 @@ class Partition:
 
         `stored`: Redis has it already.
         """
-        self.watermark_epoch, self.high_watermark, self.written = epoch, offset, written
+        self.watermark_epoch = epoch
+        self.high_watermark = offset
+        self.written = written
         self._unstored = NO_WATERMARK if stored else self.watermark()
 
     def watermark(self) -> tuple[int, bytes]:
@@ -188,7 +199,8 @@ class Partition:
 
     def unstored_watermark(self) -> tuple[int, bytes]:
         """The same for an append, but only once: storing it again would cost every copy a little."""
-        unstored, self._unstored = self._unstored, NO_WATERMARK
+        unstored = self._unstored
+        self._unstored = NO_WATERMARK
         return unstored
 
     # --- reading -----------------------------------------------------------------------------------------------
@@ -199,9 +211,11 @@ class Partition:
 
         Sizes older than a second are not used, because the log may have other batches by now. Each then counts 1 MiB.
         """
-        average = largest = BATCH_BYTES_UNKNOWN
+        average = BATCH_BYTES_UNKNOWN
+        largest = BATCH_BYTES_UNKNOWN
         if now - self.updated_s < SIZES_VALID_S:
-            average, largest = self.batch_bytes, self.batch_bytes_max
+            average = self.batch_bytes
+            largest = self.batch_bytes_max
         return max(1, min(nbytes // average + 1, (nbytes + overshoot) // largest, ENTRIES_MAX))
 
     def set_epochs(self, state: LogState, rows: Sequence[bytes]) -> None:

@@ -35,7 +35,8 @@ BATCH = b"b"
 """The only field of an entry."""
 LAST_OFFSET_DELTA = Struct(">i").unpack_from  # at byte 23 of a batch
 DROPPED_MARKER_MS = 600_000
-STEP_ENTRIES, STEP_BYTES = 250, 4 * 1024 * 1024
+STEP_ENTRIES = 250
+STEP_BYTES = 4 * 1024 * 1024
 """What one call deletes at most. Redis needs about half a millisecond for it and serves no other request meanwhile."""
 STEP_LOGS = 50
 """How many logs one call creates, in about the same time. Fewer partitions are handled one by one."""
@@ -99,9 +100,11 @@ def stored(id_: bytes, fields: Sequence[bytes]) -> StoredBatch:
 
 def split(slice_: Slice) -> list[StoredBatch]:
     """The batches of a slice, one by one."""
-    batches, at = [], 0
+    batches = []
+    at = 0
     for header in read_headers(slice_.batches):
-        end, next_offset = at + header.nbytes, header.base_offset + header.last_offset_delta + 1
+        end = at + header.nbytes
+        next_offset = header.base_offset + header.last_offset_delta + 1
         batch = bytes(slice_.batches[at:end])
         batches.append(StoredBatch(batch, header.base_offset, next_offset, header.partition_leader_epoch))
         at = end
@@ -242,7 +245,8 @@ class Partitions:
 
     async def open(self, topic: Topic, number: int, *, again: bool = False) -> bool:
         """Create an empty log if this topic has none; returns whether it did. `again`: there should have been one."""
-        keys, args = _cleared(self.get(topic, number).keys), (topic.hex, topic.created_ms, int(again))
+        keys = _cleared(self.get(topic, number).keys)
+        args = (topic.hex, topic.created_ms, int(again))
         return bool(await run_declaring(self._storage, "open_partition", keys, args))
 
     async def open_all(self, topic: Topic, numbers: Sequence[int]) -> None:
@@ -265,16 +269,18 @@ class Partitions:
         if await self.open(topic, partition.name.partition, again=True):
             log.warning(
                 "%s was missing in Redis and is now empty. If it had records, they are lost: Redis evicts keys, or was"
-                " restarted without its data.", partition.name,
-            )  # fmt: skip
+                " restarted without its data.",
+                partition.name,
+            )
 
     async def drop(self, topic: Topic, number: int) -> None:
         """Delete the log, unless it belongs to a newer topic with the same name."""
         keys = self.get(topic, number).keys
         names = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
         await run_declaring(
-            self._storage, "delete_partition",
+            self._storage,
+            "delete_partition",
             (*names, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue, keys.resending),
             (topic.hex, topic.created_ms, DROPPED_MARKER_MS, self.holds(keys.state, DROPPED_MARKER_MS)),
-        )  # fmt: skip
+        )
         self._cached.pop((topic.hex, number), None)

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from redbroker.engine.announcements import Announcements
     from redbroker.engine.storage import Address, Storage
 
-SMALL_BYTES, PART_BYTES, PARTS_AT_ONCE = 262_144, 4 << 20, 2
+SMALL_BYTES = 262_144
+PART_BYTES = 4 << 20
+PARTS_AT_ONCE = 2
 TURN_S = 1.0
 """A part that has waited for so long is sent without a turn: its master may hang."""
 NO_REPLY = (ErrorCode.REQUEST_TIMED_OUT, ErrorCode.NOT_LEADER_OR_FOLLOWER)
@@ -32,7 +34,8 @@ class ReadRounds:
     """The reads of one process."""
 
     def __init__(self, storage: Storage, announcements: Announcements) -> None:
-        self._storage, self._announcements = storage, announcements
+        self._storage = storage
+        self._announcements = announcements
         self._turns: WeakValueDictionary[Address, asyncio.Semaphore] = WeakValueDictionary()
 
     async def run(self, due: Sequence[PartitionRead], results: Results) -> None:

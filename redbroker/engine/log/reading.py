@@ -116,7 +116,8 @@ class ReadResult(NamedTuple):
             return self
         sizes = accumulate(len(each[0]) for each in self.slices or self.batches)
         kept = list(takewhile(lambda size: size <= nbytes, sizes))
-        end, size = len(kept), kept[-1] if kept else 0
+        end = len(kept)
+        size = kept[-1] if kept else 0
         return self._replace(batches=self.batches[:end], slices=self.slices[:end], nbytes=size, more=True)
 
 
@@ -124,10 +125,27 @@ class PartitionRead:
     """One partition that is being read: call `send` and `await receive()` until there is a result."""
 
     __slots__ = (
-        "_aborted", "_aborted_from", "_aborted_reply", "_batches", "_entries", "_epoch", "_gap", "_loads",
-        "_max_bytes", "_missing", "_nbytes", "_newest_aborted", "_offset", "_partitions", "_recent", "_state",
-        "_subscription", "_unlisted", "partition", "read",
-    )  # fmt: skip
+        "_aborted",
+        "_aborted_from",
+        "_aborted_reply",
+        "_batches",
+        "_entries",
+        "_epoch",
+        "_gap",
+        "_loads",
+        "_max_bytes",
+        "_missing",
+        "_nbytes",
+        "_newest_aborted",
+        "_offset",
+        "_partitions",
+        "_recent",
+        "_state",
+        "_subscription",
+        "_unlisted",
+        "partition",
+        "read",
+    )
 
     def __init__(self, partitions: Partitions, read: Read, max_bytes: int, *, loads: bool = True) -> None:
         """`loads`: if the records are in the bucket, begin to load them. Otherwise a later read does."""
@@ -181,7 +199,8 @@ class PartitionRead:
 
     def recent_result(self, now_s: float) -> ReadResult | None:
         """Records that this process has just appended, without a request to Redis."""
-        partition, recent = self.partition, self._recent
+        partition = self.partition
+        recent = self._recent
         if (
             recent is None
             or now_s - recent.proven_s > PROVEN_S
@@ -193,12 +212,20 @@ class PartitionRead:
             or not (slices := recent.read(self._offset, partition.high_watermark, self._max_bytes))
         ):
             return None
-        start, end = partition.log_start_offset, partition.high_watermark
+        start = partition.log_start_offset
+        end = partition.high_watermark
         more = slices[-1].next_offset < end
         return ReadResult(
-            start, end, recent.epoch, partition.written, [], sum(len(each.batches) for each in slices), more, end,
+            start,
+            end,
+            recent.epoch,
+            partition.written,
+            [],
+            sum(len(each.batches) for each in slices),
+            more,
+            end,
             slices=slices,
-        )  # fmt: skip
+        )
 
     def _reads_recent(self) -> bool:
         """Whether the records are in memory, and neither a transaction nor a compaction concerns them."""
@@ -226,7 +253,8 @@ class PartitionRead:
         if not self.has_all(announcements):
             return None
         partition = self.partition
-        start, end = partition.log_start_offset, partition.high_watermark
+        start = partition.log_start_offset
+        end = partition.high_watermark
         stable = stable_offset(start, end, partition.first_open_offset)
         return ReadResult(start, end, partition.leader_epoch, partition.written, [], 0, False, stable)
 
@@ -295,7 +323,8 @@ class PartitionRead:
                 return self._result(state) if self._batches else self._from_bucket(state)
             self._unlisted = False
             if self.read.committed and state.newest_aborted >= self._aborted_from:
-                earlier, self._newest_aborted = self._newest_aborted, state.newest_aborted
+                earlier = self._newest_aborted
+                self._newest_aborted = state.newest_aborted
                 if aborted is None or (earlier != state.newest_aborted and ends_before(aborted, state.newest_aborted)):
                     return None  # the next round reads the aborted transactions after this state
                 limit = min(limit, self._add_aborted(aborted, limit))
@@ -322,8 +351,14 @@ class PartitionRead:
             return error
 
     def _restart(self) -> None:
-        self._batches, self._nbytes, self._offset, self._missing = [], 0, self.read.offset, False
-        self._aborted, self._aborted_from, self._newest_aborted, self._unlisted = [], self.read.offset, -1, False
+        self._batches = []
+        self._nbytes = 0
+        self._offset = self.read.offset
+        self._missing = False
+        self._aborted = []
+        self._aborted_from = self.read.offset
+        self._newest_aborted = -1
+        self._unlisted = False
 
     async def _open(self) -> KafkaError | None:
         try:
@@ -361,7 +396,8 @@ class PartitionRead:
         if isinstance(found, asyncio.Future):
             result = self._result(state)
             return result and result._replace(arriving=found, more=False)
-        first, result = self._offset, self._result(state, [found.slice])
+        first = self._offset
+        result = self._result(state, [found.slice])
         if result is not None and self.read.committed:
             result = result._replace(
                 aborted=[
@@ -383,7 +419,8 @@ class PartitionRead:
                 if self._batches:
                     return True
                 raise lasting_error(self.partition, error.code, f"{self.partition.name}: {error.message}") from None
-            next_offset, nbytes = each.next_offset, len(each.batch)
+            next_offset = each.next_offset
+            nbytes = len(each.batch)
             if next_offset <= self._offset:
                 continue
             if next_offset > limit or (self._batches and self._nbytes + nbytes > self._max_bytes):
@@ -391,7 +428,8 @@ class PartitionRead:
             self._batches.append(each)
             self._nbytes += nbytes
             self._offset = next_offset
-        room, last = self._max_bytes - self._nbytes, len(self._batches[-1].batch) if self._batches else 0
+        room = self._max_bytes - self._nbytes
+        last = len(self._batches[-1].batch) if self._batches else 0
         return room <= 0 or (last >= LARGE_BYTES and last > room)
 
     def _aborted_here(self) -> list[AbortedTransaction] | None:
@@ -413,7 +451,8 @@ class PartitionRead:
 
     def _result(self, state: LogState, slices: Sequence[Slice] = ()) -> ReadResult | None:
         if slices:
-            self._offset, self._nbytes = slices[-1].next_offset, sum(len(each.batches) for each in slices)
+            self._offset = slices[-1].next_offset
+            self._nbytes = sum(len(each.batches) for each in slices)
         aborted = self._aborted_here() if self._aborted and self._batches else ()
         if aborted is None:
             self._restart()

@@ -40,7 +40,8 @@ PROVEN_S = 0.005
 LARGE_BYTES = 16_384
 FRAME_SHARE = 4
 """A batch that is a smaller part of its frame is copied, because it would keep the whole frame in memory."""
-FIRST_RUN_BYTES, LONGEST_RUN_BYTES = 1_024, 131_072
+FIRST_RUN_BYTES = 1_024
+LONGEST_RUN_BYTES = 131_072
 OVERHEAD_BYTES = 500
 """What a run needs besides its batches."""
 
@@ -62,12 +63,18 @@ class Run:
     __slots__ = ("base_offset", "buffer", "created_s", "ends", "next_offsets", "of", "records")
 
     def __init__(self, of: Recent, buffer: memoryview, base_offset: int, now_s: float) -> None:
-        self.of, self.buffer, self.base_offset, self.created_s = of, buffer, base_offset, now_s
-        self.ends, self.next_offsets, self.records = array("q"), array("q"), array("q")
+        self.of = of
+        self.buffer = buffer
+        self.base_offset = base_offset
+        self.created_s = now_s
+        self.ends = array("q")
+        self.next_offsets = array("q")
+        self.records = array("q")
 
     def slice(self, offset: int, limit: int, nbytes: int, *, one: bool) -> Slice | None:
         """The batches from `offset` on that end at or before `limit`: up to `nbytes`, but with `one` at least one."""
-        ends, next_offsets = self.ends, self.next_offsets
+        ends = self.ends
+        next_offsets = self.next_offsets
         first = bisect_right(next_offsets, offset)
         start, counted = (ends[first - 1], self.records[first - 1]) if first else (0, 0)
         readable = bisect_right(next_offsets, limit)
@@ -84,7 +91,8 @@ class Recent:
 
     def __init__(self) -> None:
         self.runs: deque[Run] = deque()
-        self.epoch = self.end = -1
+        self.epoch = -1
+        self.end = -1
         self.proven_s = float("-inf")  # when Redis has last confirmed the epoch and the end
         self.proven_offset = -1  # where that append began: no compaction had reached it then
         self.transactional_end = -1  # the offset after the last batch that is part of a transaction
@@ -95,7 +103,8 @@ class Recent:
 
     def read(self, offset: int, limit: int, nbytes: int) -> list[Slice]:
         """The batches from `offset` on that end at or before `limit`: at most `nbytes`, or one larger batch."""
-        runs, found = self.runs, list[Slice]()
+        runs = self.runs
+        found = list[Slice]()
         place = bisect_right(runs, offset, key=attrgetter("base_offset")) - 1
         while 0 <= place < len(runs):
             run = runs[place]
@@ -105,7 +114,9 @@ class Recent:
             found.append(part)
             if part.next_offset < run.next_offsets[-1]:
                 break
-            offset, nbytes, place = part.next_offset, nbytes - len(part.batches), place + 1
+            offset = part.next_offset
+            nbytes = nbytes - len(part.batches)
+            place = place + 1
         return found
 
 
@@ -142,7 +153,8 @@ class RecentRecords:
                 room = FIRST_RUN_BYTES
                 if run is not None and run.ends[0] < LARGE_BYTES:
                     room = min(2 * len(run.buffer), LONGEST_RUN_BYTES)
-                run, start = self._add_run(recent, memoryview(bytearray(max(room, size))), base_offset), 0
+                run = self._add_run(recent, memoryview(bytearray(max(room, size))), base_offset)
+                start = 0
             records = run.records[-1] if run.records else 0
             ends, next_offsets, counts = place_batches(run.buffer, start, batches, base_offset, epoch, records)
             run.ends.extend(ends)
@@ -155,7 +167,8 @@ class RecentRecords:
 
     def _add_large(self, recent: Recent, epoch: int, base_offset: int, batch: Buffer) -> None:
         """Keep a large batch where it was received."""
-        buffer, header = memoryview(batch), read_header(batch)
+        buffer = memoryview(batch)
+        header = read_header(batch)
         if buffer.readonly or memoryview(buffer.obj).nbytes > FRAME_SHARE * len(batch):
             buffer = memoryview(bytearray(batch))
         OFFSET_AND_EPOCH.pack_into(buffer, 0, base_offset, len(batch) - LENGTH_END, epoch)

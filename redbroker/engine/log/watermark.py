@@ -113,12 +113,14 @@ class Watermark:
         if state.confirmed:
             offset, written = map(int, state.confirmed.split()[:2])
         else:  # no append since there are replicas
-            offset, written = state.log_end_offset, state.written
+            offset = state.log_end_offset
+            written = state.written
         if partition.watermark_epoch < state.leader_epoch:
             partition.log_end_offset = state.log_end_offset
             if partition.watermark_epoch and offset < partition.high_watermark <= state.epoch_start_offset:
                 # All copies had these records, so the failover has kept them.
-                offset, written = partition.high_watermark, partition.written
+                offset = partition.high_watermark
+                written = partition.written
                 self._move(partition, state.leader_epoch, offset, written, stored=False)
             else:
                 self._move(partition, state.leader_epoch, offset, written, stored=True)
@@ -126,7 +128,8 @@ class Watermark:
             partition.log_end_offset = max(state.log_end_offset, partition.log_end_offset)
             if offset > partition.high_watermark:  # another process has moved it
                 self._move(partition, state.leader_epoch, offset, written, stored=True)
-            offset, written = partition.high_watermark, partition.written
+            offset = partition.high_watermark
+            written = partition.written
         if offset < state.log_end_offset and not partition.pending_calls:
             self.confirm_soon(partition)
         return state._replace(
@@ -190,7 +193,9 @@ class Watermark:
         """Store each high watermark when it has stopped moving; return when all are stored."""
         while self._unstored or self._moved:
             await self._store(self._unstored - self._moved)
-            self._unstored, self._moved = self._moved, set()  # only now: `close` stores both sets
+            # only now: `close` stores both sets
+            self._unstored = self._moved
+            self._moved = set()
             await asyncio.sleep(STORE_S)
         self._storing = None
 
@@ -249,7 +254,8 @@ class Watermark:
         calls: list[tuple[int, list[tuple[Partition, LogEnd | None]]]] = []
         shared: dict[int, list[tuple[Partition, LogEnd | None]]] = {}
         for partition in partitions:
-            end, replicas = partition.unconfirmed, self.replicas(partition)
+            end = partition.unconfirmed
+            replicas = self.replicas(partition)
             if end is None or end.log_end_offset < partition.log_end_offset:
                 calls.append((replicas, [(partition, None)]))
             else:

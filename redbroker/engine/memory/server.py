@@ -134,7 +134,8 @@ class MemoryServer:
 
     def _read(self, words: tuple[bytes, ...]) -> Any:
         """Most reads repeat an earlier one. Its reply holds until another command names the key, or the key is gone."""
-        item, known = self._database.get(words[1]), self._replies.get(words[1])
+        item = self._database.get(words[1])
+        known = self._replies.get(words[1])
         if known is None or known[0] is not item or len(known[1]) >= REPLIES_MAX:
             if len(self._replies) >= REPLIES_MAX:
                 self._replies.clear()

@@ -65,9 +65,12 @@ class MemoryStorage:
         """Run a script; there are no replicas to wait for."""
         return _answer(lambda: (self.server.run(script, keys, args), 0))
 
-    cluster = keeps_in_sync = mixes_slots = False
+    cluster = False
+    keeps_in_sync = False
+    mixes_slots = False
     database = 0
-    quorum = service = None
+    quorum = None
+    service = None
 
     def each_master(self, *command: Argument, fail_fast: bool = False) -> dict[str, asyncio.Future[Any]]:
         """There is no master."""

@@ -25,11 +25,14 @@ if TYPE_CHECKING:
 
 BROKER_CONFIGS_MAX = 1_000
 NONE: Mapping[str, str] = {}
-KEEP, PAUSED, DLQ = "queue.keep.ms", "queue.paused", "queue.dlq"
+KEEP = "queue.keep.ms"
+PAUSED = "queue.paused"
+DLQ = "queue.dlq"
 OF_QUEUES = {
-    "share.auto.offset.reset": "earliest", "share.partition.max.record.locks": "10000",
+    "share.auto.offset.reset": "earliest",
+    "share.partition.max.record.locks": "10000",
     "errors.deadletterqueue.copy.record.enable": "true",
-}  # fmt: skip
+}
 METADATA_MIN = 2_048
 DLQ_PREFIX = RULES["group_share_dlq_prefix"]
 ORDERS = (
@@ -66,8 +69,11 @@ class Configs:
     def __init__(
         self, settings: Settings, durability: Durability, keys: MetaKeys, store: Store, check_broker: Check
     ) -> None:
-        self._settings, self._durability, self._keys = settings, durability, keys
-        self._store, self._check_broker = store, check_broker
+        self._settings = settings
+        self._durability = durability
+        self._keys = keys
+        self._store = store
+        self._check_broker = check_broker
         self.own_settings = settings.model_copy(update={})
         """The settings of this process, without the rules of the cluster."""
         self.broker: Mapping[str, str] = {}
@@ -121,7 +127,8 @@ class Configs:
         """Replace all configs by those of the hashes. Returns whether the settings for a group may have changed."""
         set = {name: value.decode() for name, value in broker.items()}
         others = {name: value for name, value in set.items() if name not in BROKER_CONFIGS}  # for plugins of clients
-        before, usable = self._settings.model_copy(update={}), readable(BROKER_CONFIGS, set)
+        before = self._settings.model_copy(update={})
+        usable = readable(BROKER_CONFIGS, set)
         self.broker = others | {name: value for name, value in usable.items() if not _wrong_rule(name, value)}
         ruled = _without_contradictions(self._ruled_by(self.broker), self.broker)
         vars(self._settings).update({name: ruled[name] for name in RULES})
@@ -133,7 +140,8 @@ class Configs:
         known = {group: readable(GROUP_CONFIGS, stored) for group, stored in by_group.items()}
         if known == self._groups and before == self._settings:
             return False
-        self._groups, self._group_settings = known, {}
+        self._groups = known
+        self._group_settings = {}
         return True
 
     async def change_broker(
@@ -161,9 +169,14 @@ class Configs:
             self._durability.use_broker_configs(self.broker)
 
     async def change_group(
-        self, group: str, set: Mapping[str, str], unset: Iterable[str] = (), *, validate_only: bool = False,
+        self,
+        group: str,
+        set: Mapping[str, str],
+        unset: Iterable[str] = (),
+        *,
+        validate_only: bool = False,
         noted: bool = True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Change the configs of a group, `noted` for the audit log. Raises INVALID_CONFIG or POLICY_VIOLATION."""
         parsed = {name: parse_group_config(name, value) for name, value in set.items()}
         changed: dict[str, str | None] = dict.fromkeys(unset) | parsed
@@ -190,7 +203,8 @@ class Configs:
         for name, value in changes.items():
             if reason := _wrong_rule(name, value):
                 raise KafkaError(ErrorCode.INVALID_REQUEST, f"{name} = {value!r:.100} is wrong: {reason}.")
-        before, after = self._ruled_by(self.broker), self._ruled_by(broker)
+        before = self._ruled_by(self.broker)
+        after = self._ruled_by(broker)
         if before == after:  # there can be many groups to check
             return
         known = {*self._contradictions(before)}
@@ -201,11 +215,13 @@ class Configs:
     def _contradictions(self, settings: Settings) -> Iterator[str]:
         """Return why these rules do not fit together, or do not fit the configs of a group."""
         for lower, higher, gap in ORDERS:
-            low, high = getattr(settings, lower), getattr(settings, higher)
+            low = getattr(settings, lower)
+            high = getattr(settings, higher)
             if low + gap > high:
                 order = "be less than" if gap else "not exceed"
                 yield f"{RULES[lower]} ({low}) must {order} {RULES.get(higher, higher)} ({high})."
-        topic, prefix = settings.group_share_dlq_topic, settings.group_share_dlq_prefix
+        topic = settings.group_share_dlq_topic
+        prefix = settings.group_share_dlq_prefix
         if topic and not topic.startswith(prefix):
             yield f"group.share.dlq.topic ({topic}) must begin with {DLQ_PREFIX} ({prefix})."
         for group, own in self._groups.items():
@@ -243,10 +259,12 @@ def _wrong_rule(name: str, value: str) -> str | None:
 def _problem(group: str, settings: Settings) -> str | None:
     """Return why the configs of a group do not fit together."""
     for protocol in ("consumer", "share", "streams"):
-        session, heartbeat = f"{protocol}_session_timeout_ms", f"{protocol}_heartbeat_interval_ms"
+        session = f"{protocol}_session_timeout_ms"
+        heartbeat = f"{protocol}_heartbeat_interval_ms"
         if getattr(settings, f"group_{session}") <= getattr(settings, f"group_{heartbeat}"):
             return f"{session} must be greater than {heartbeat}.".replace("_", ".")
-    topic, prefix = settings.group_share_dlq_topic, settings.group_share_dlq_prefix
+    topic = settings.group_share_dlq_topic
+    prefix = settings.group_share_dlq_prefix
     if topic and topic != dlq_of(group) and not topic.startswith(prefix):
         return f"errors.deadletterqueue.topic.name = {topic} is wrong: it must begin with {prefix} ({DLQ_PREFIX})."
     return None

@@ -53,8 +53,11 @@ class Creators:
     """
 
     def __init__(self, storage: Storage, listed: bytes, key: bytes, setting: str, most: int) -> None:
-        self._storage, self._listed, self._key = storage, listed, key
-        self._setting, self._most = setting, most
+        self._storage = storage
+        self._listed = listed
+        self._key = key
+        self._setting = setting
+        self._most = most
         self._counts: Counter[str] = Counter()
         self._counted_s = -math.inf
         self._counting = asyncio.Lock()
@@ -109,8 +112,12 @@ class Creators:
             holder, most = max(self._counts.items(), key=itemgetter(1), default=("", 0))
             log.warning(
                 "%s (%d) is reached; %s has created most: %d. fix: delete some that are not needed, or increase %s.",
-                self._setting, self._most, holder or "no known user", most, self._setting,
-            )  # fmt: skip
+                self._setting,
+                self._most,
+                holder or "no known user",
+                most,
+                self._setting,
+            )
 
     def _send(self, command: str, *words: str) -> None:
         """Change the creators. No client waits for this. If it fails, an entry counts for no user."""

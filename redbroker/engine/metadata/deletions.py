@@ -29,7 +29,9 @@ class Deletions:
     """Drops the logs of deleted topics."""
 
     def __init__(self, storage: Storage, keys: MetaKeys, drop_partitions: DropPartitions) -> None:
-        self._storage, self._key, self._drop_partitions = storage, keys.deleted, drop_partitions
+        self._storage = storage
+        self._key = keys.deleted
+        self._drop_partitions = drop_partitions
         self._unfinished: dict[UUID, tuple[Topic, float]] = {}  # by topic id: the topic, and when it was first seen
 
     async def drop(self, topic: Topic) -> None:

@@ -50,7 +50,8 @@ def _of_others(total: bytes, own: float | None) -> list[float]:
     if own == math.inf:
         waiting -= 1
     elif own is not None:
-        count, amount = count - 1, max(0.0, amount - own)
+        count = count - 1
+        amount = max(0.0, amount - own)
     return [math.inf] * int(waiting) + [amount / max(1, count)] * int(count)
 
 

@@ -41,9 +41,16 @@ class Durability:
     """The number of copies by topic and hash slot. `replica_counts.py` counts the replicas."""
 
     __slots__ = (
-        "_by_slot", "_dynamic_min_insync", "_in_sync_min", "_static_min_insync", "_timeout_ms",
-        "on_unconfirmed", "replicas_max", "replicas_min", "source",
-    )  # fmt: skip
+        "_by_slot",
+        "_dynamic_min_insync",
+        "_in_sync_min",
+        "_static_min_insync",
+        "_timeout_ms",
+        "on_unconfirmed",
+        "replicas_max",
+        "replicas_min",
+        "source",
+    )
 
     def __init__(self, settings: Settings, replicas_seen: int, source: ReplicaSource = "seen") -> None:
         self.replicas_min = self.replicas_max = replicas_seen if settings.replicas is None else settings.replicas
@@ -64,7 +71,8 @@ class Durability:
             replicas.append(number)
             for first, last in ranges:
                 self._by_slot[first : last + 1] = [number] * (last + 1 - first)
-        self.replicas_min, self.replicas_max = min(replicas), max(replicas)
+        self.replicas_min = min(replicas)
+        self.replicas_max = max(replicas)
 
     def use_in_sync_copies(self, copies_min: int) -> None:
         """Voters keep the in-sync copies, at least `copies_min`. acks=all waits for all of them."""
@@ -97,10 +105,12 @@ class Durability:
         copies = 1 + (self.replicas_max if slot is None else self._by_slot[slot])
         if self._in_sync_min or copies == 1:
             return ""
-        command, wanted = "redbroker cluster config", self._min_insync
+        command = "redbroker cluster config"
+        wanted = self._min_insync
         undo = f"{command} --unset {MIN_INSYNC}" if self._dynamic_min_insync else "unset min_insync_replicas"
         if topic is not None and MIN_INSYNC in topic.configs:
-            command, wanted = f"redbroker topic config {topic.name}", topic.min_insync_replicas
+            command = f"redbroker topic config {topic.name}"
+            wanted = topic.min_insync_replicas
             undo = f"{command} --unset {MIN_INSYNC}"
         if wanted is None or wanted >= copies:
             return (
@@ -113,9 +123,15 @@ class Durability:
         )
 
     async def write(
-        self, storage: Storage, operation: str, keys: tuple[bytes, ...], args: Sequence[Any], *,
-        repeatable: bool = True, required: bool = False,
-    ) -> Any:  # fmt: skip
+        self,
+        storage: Storage,
+        operation: str,
+        keys: tuple[bytes, ...],
+        args: Sequence[Any],
+        *,
+        repeatable: bool = True,
+        required: bool = False,
+    ) -> Any:
         """Run a script that changes metadata, and wait until as many copies have it as acks=all requires.
 
         Raises REQUEST_TIMED_OUT if the script ran, but too few copies confirmed it in time. If the change cannot be

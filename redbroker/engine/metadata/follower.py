@@ -30,7 +30,9 @@ class Follower:
     """The position of a copy in its journal. The script `reader` reads the journal, with these keys."""
 
     def __init__(self, storage: Storage, reader: str, keys: tuple[bytes, ...]) -> None:
-        self._storage, self._reader, self._reader_keys = storage, reader, keys
+        self._storage = storage
+        self._reader = reader
+        self._reader_keys = keys
         self._position: bytes | int = NOWHERE
         self._reading = anyio.Lock()
         self._calls = 0  # of `_catch_up`
@@ -46,12 +48,14 @@ class Follower:
         call = self._calls
         async with self._reading:
             if call > self._answered_calls or not shared:
-                calls, error = self._calls, None
+                calls = self._calls
+                error = None
                 try:
                     await read()
                 except KafkaError as failure:
                     error = failure
-                self._answered_calls, self._read_error = calls, error
+                self._answered_calls = calls
+                self._read_error = error
             if self._read_error is not None:
                 raise self._read_error
 

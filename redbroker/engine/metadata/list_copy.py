@@ -44,7 +44,8 @@ class ListCopy(Follower):
         self, storage: Storage, listed: bytes, changed: bytes, workers: bytes, clock: Callable[[], float] = monotonic
     ) -> None:
         super().__init__(storage, "read_list_changes", (listed, changed, workers))
-        self._keys, self._clock = (listed, changed), clock
+        self._keys = (listed, changed)
+        self._clock = clock
         self._entries: dict[str, bytes] = {}
         self._read_s = 0.0  # when the whole list was read
         self._spread = random.uniform(*SPREAD)
@@ -74,7 +75,8 @@ class ListCopy(Follower):
                 self._entries = entries
 
     async def _read_all(self) -> dict[str, bytes]:
-        key, entries = self._keys[0], dict[str, bytes]()
+        key = self._keys[0]
+        entries = dict[str, bytes]()
         for number, words in enumerate(portions(await self._storage.call(key, "HGETALL", key), WORDS_AT_ONCE)):
             if number:
                 await asyncio.sleep(0)

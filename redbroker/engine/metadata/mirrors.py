@@ -25,7 +25,8 @@ class MirrorSigns:
     """The signs of all mirrors, and those of this process."""
 
     def __init__(self, storage: Storage, key_prefix: str) -> None:
-        self._storage, self._key = storage, MetaKeys(key_prefix).mirrors
+        self._storage = storage
+        self._key = MetaKeys(key_prefix).mirrors
         self._process = uuid4().hex.encode()
 
     async def claim(self, topics: Iterable[str]) -> None:

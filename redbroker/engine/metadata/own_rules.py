@@ -50,7 +50,10 @@ class OwnRules:
     """Announces those of this process, and reads those of all."""
 
     def __init__(self, storage: Storage, keys: MetaKeys, configs: Configs, lifetime: Lifetime) -> None:
-        self._storage, self._key, self._configs, self._lifetime = storage, keys.own_rules, configs, lifetime
+        self._storage = storage
+        self._key = keys.own_rules
+        self._configs = configs
+        self._lifetime = lifetime
 
     def announce(self, process: str, instance: str = "", but: Collection[str] = ()) -> None:
         """Announce the settings that differ from their defaults, except `but`, until the engine closes.

@@ -45,12 +45,20 @@ class Security(NotifiedFollower):
     """The users, ACLs and quotas, as last read from Redis. Only workers and admin commands call `load`."""
 
     def __init__(
-        self, storage: Storage, keys: SecurityKeys, meta_keys: MetaKeys, settings: Settings, durability: Durability,
+        self,
+        storage: Storage,
+        keys: SecurityKeys,
+        meta_keys: MetaKeys,
+        settings: Settings,
+        durability: Durability,
         changes: Changes,
-    ) -> None:  # fmt: skip
+    ) -> None:
         followed = keys.users, keys.acls, keys.quotas, keys.secret, keys.versions, keys.journal
         super().__init__(storage, "load_security", followed, settings)
-        self._keys, self._meta_keys, self._durability, self._changes = keys, meta_keys, durability, changes
+        self._keys = keys
+        self._meta_keys = meta_keys
+        self._durability = durability
+        self._changes = changes
         self._unlogged = Unlogged(storage, keys)
         self.users: Mapping[str, bytes] = {}
         self.acls: dict[str, bytes] = {}

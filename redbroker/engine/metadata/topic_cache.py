@@ -63,7 +63,8 @@ class TopicCache:
         if broker_configs != self._broker_configs:
             self._broker_configs, defaults = broker_configs, topic_defaults(broker_configs, self._static)
             if defaults != self._defaults:  # they are part of each topic, so all must be unpacked again
-                self._defaults, topics = defaults, {**self._stored, **topics}
+                self._defaults = defaults
+                topics = {**self._stored, **topics}
         errors = []
         for name, stored in topics.items():
             try:
@@ -96,7 +97,8 @@ class TopicCache:
 
     def _remove(self, topic: Topic) -> None:
         """Remove a topic, unless another one has its name now."""
-        name, flat = topic.name, topic.name.replace(".", "_")
+        name = topic.name
+        flat = topic.name.replace(".", "_")
         cached = self._topics.get(name)
         if cached is not None and cached.id == topic.id:
             del self._topics[name], self._stored[name]

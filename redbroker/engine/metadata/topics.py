@@ -82,8 +82,11 @@ class Topics(TopicCache, NotifiedFollower):
         followed = keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs
         TopicCache.__init__(self, settings)
         NotifiedFollower.__init__(self, storage, "load_topics", (*followed, keys.journal), settings)
-        self._keys, self._durability, self._changes = keys, durability, changes
-        self._open_partitions, self._tier_problem = open_partitions, tier_problem
+        self._keys = keys
+        self._durability = durability
+        self._changes = changes
+        self._open_partitions = open_partitions
+        self._tier_problem = tier_problem
         self._deletions = Deletions(storage, keys, drop_partitions)
         self._creators = Creators(storage, keys.topics, keys.topic_creators, "topics_max", settings.topics_max)
         self.configs = Configs(settings, durability, keys, self._store_configs, self._check_defaults)
@@ -235,9 +238,13 @@ class Topics(TopicCache, NotifiedFollower):
         return UUID(ids[last].decode()), last + 1
 
     async def ensure(
-        self, name: str, partitions: int | None = None, configs: Mapping[str, ConfigValue | None] | None = None,
-        *, creating: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
-    ) -> Topic:  # fmt: skip
+        self,
+        name: str,
+        partitions: int | None = None,
+        configs: Mapping[str, ConfigValue | None] | None = None,
+        *,
+        creating: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+    ) -> Topic:
         """The topic with this name. If there is none, create it. Several processes can call this at the same time.
 
         If it is lost later, for example with the data of Redis, calls with only its name create it in the same way.
@@ -343,7 +350,8 @@ class Topics(TopicCache, NotifiedFollower):
 
     async def _reload(self, check: bool) -> None:
         # A failover may have lost what this process has written or found. Then the journal does not name it.
-        unread, self._unread = self._unread, {}
+        unread = self._unread
+        self._unread = {}
         try:
             await self._load(check, unread)
         except BaseException:
@@ -360,7 +368,8 @@ class Topics(TopicCache, NotifiedFollower):
         if not reply:
             return
         if self._lost:
-            call, lost_ms = partial(self._storage.call, keys.lost), LOST_REFRESHES * self._settings.metadata_refresh_ms
+            call = partial(self._storage.call, keys.lost)
+            lost_ms = LOST_REFRESHES * self._settings.metadata_refresh_ms
             _, (now_s, now_us) = await asyncio.gather(call("SET", keys.lost, "1", "PX", lost_ms), call("TIME"))
             await call("HSET", keys.versions, "lost_until", int(now_s) * 1000 + int(now_us) // 1000 + lost_ms)
         self.check_lost()
@@ -368,11 +377,13 @@ class Topics(TopicCache, NotifiedFollower):
             log.error(
                 "Redis was emptied, by FLUSHALL, FLUSHDB (as in a cache.clear()) or a lost disk. All topics (%d) and"
                 " groups are lost, with their jobs. fix: stop workers and apps, and restore a backup. Until then, new"
-                " records go to new topics.", len(self._topics),
-            )  # fmt: skip
+                " records go to new topics.",
+                len(self._topics),
+            )
         complete, changes, *others = reply
         with self._moving_to(position):
-            topics, (deleted, *configs) = parse_changes(changes), map(parse_hash, others)
+            topics = parse_changes(changes)
+            deleted, *configs = map(parse_hash, others)
             if complete:
                 topics = dict.fromkeys(self._topics.keys() - topics.keys()) | topics
             for name, written in self._unread.items():
@@ -386,7 +397,8 @@ class Topics(TopicCache, NotifiedFollower):
 
     async def _began_again(self, reply: list[Any]) -> bool:
         """Whether the very first change in Redis is newer than the last read: a topic was created after the loss."""
-        key, is_complete = self._keys.journal, reply and reply[0]
+        key = self._keys.journal
+        is_complete = reply and reply[0]
         first = await self._storage.call(key, "ZRANGE", key, 0, 0) if is_complete else ()
         return any(before == b"0" and int(at) > self._read_version for at, before, *_ in map(bytes.split, first))
 
@@ -416,7 +428,8 @@ class Topics(TopicCache, NotifiedFollower):
     def _check_configs(self, configs: Mapping[str, str], before: Topic | None) -> None:
         """Raise INVALID_CONFIG if a topic cannot have these configs. `before` is the topic if it exists."""
         self._durability.check(configs, before.configs if before else {})
-        values, tiered_before = {**self._defaults, **configs}, before is not None and before.tiered
+        values = {**self._defaults, **configs}
+        tiered_before = before is not None and before.tiered
         if is_tiered(values) and not tiered_before and (reason := self._tier_problem()):
             raise KafkaError(ErrorCode.INVALID_CONFIG, f"The topic cannot be tiered (remote.storage.enable). {reason}")
         check_tiering(values, tiered_before)
@@ -467,9 +480,12 @@ class Topics(TopicCache, NotifiedFollower):
         return await self._durability.write(self._storage, name, (*keys, *note[0]), (*args, *note[1]), repeatable=False)
 
     async def _swap(
-        self, name: str, change: Callable[[Topic], tuple[int, Mapping[str, str | None]]], validate_only: bool,
+        self,
+        name: str,
+        change: Callable[[Topic], tuple[int, Mapping[str, str | None]]],
+        validate_only: bool,
         note: Note,
-    ) -> tuple[Topic, Topic]:  # fmt: skip
+    ) -> tuple[Topic, Topic]:
         """Read a topic, change it, and store it unless it was changed meanwhile. Returns it before and after."""
         keys = self._keys
         for _ in range(SWAP_ATTEMPTS):
@@ -498,5 +514,6 @@ class Topics(TopicCache, NotifiedFollower):
         if version > self._read_version:
             self._unread[name] = version
             return self._put(name, stored)
-        written, newer = self._unpack(name, stored), self._topics.get(name)
+        written = self._unpack(name, stored)
+        newer = self._topics.get(name)
         return written if newer is None or newer.id != written.id else newer

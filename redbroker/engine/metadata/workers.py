@@ -77,7 +77,10 @@ class Workers:
 
         Not in apps: their producers send nothing through workers.
         """
-        self._storage, self._keys, self._settings, self._on_gone = storage, keys, settings, gone
+        self._storage = storage
+        self._keys = keys
+        self._settings = settings
+        self._on_gone = gone
         self._instance = secrets.token_hex(8)
         self.tiered = 0
         """A checksum of the URL of the bucket for tiered topics, which this worker registers; 0 without a bucket."""
@@ -136,7 +139,9 @@ class Workers:
 
     async def led(self, topics: Iterable[Topic]) -> list[tuple[Topic, int]]:
         """The partitions of these topics that this process leads. They are remembered until the workers change."""
-        own, live, known = self._own, self._live, self._led
+        own = self._own
+        live = self._live
+        known = self._led
         if own is None:
             return []
         if len(known) >= LED_TOPICS_MAX:
@@ -237,7 +242,8 @@ class Workers:
 
         A worker that is stopped is not missing. Neither is one that was replaced or forgotten.
         """
-        keys, live = self._keys, {f"{worker.host}:{worker.port}" for worker in self.live()}
+        keys = self._keys
+        live = {f"{worker.host}:{worker.port}" for worker in self.live()}
         stored = parse_hash(await self._storage.call(keys.missing, "HGETALL", keys.missing))
         found = {address: int(seen_ms) for address, seen_ms in stored.items()}
         if not live and not await self.hindered():  # no worker has removed the last ones
@@ -271,7 +277,9 @@ class Workers:
         """
         if listeners and not self._rank:
             self._rank = 1 + max(map(_rank, self.live()), default=0)
-        listeners, settings, features = tuple(listeners), tuple(sorted(settings)), self._features()
+        listeners = tuple(listeners)
+        settings = tuple(sorted(settings))
+        features = self._features()
         keys = self._keys
         node_id, replaced = await self._storage.run(
             script("register_worker"),
@@ -287,12 +295,16 @@ class Workers:
                 orjson.dumps(dict(features)),
             ),
         )
-        self._own, self._replaced = Worker(int(node_id), host, port, rack, listeners, settings, features), False
+        self._own = Worker(int(node_id), host, port, rack, listeners, settings, features)
+        self._replaced = False
         if replaced:
             log.info(  # no warning: usually the other one was killed just now, and if not, it logs an error
                 "This worker replaces another one at %s:%d (node %d). If the other one still runs, give each worker its"
-                " own --advertise address.", host, port, self.node_id,
-            )  # fmt: skip
+                " own --advertise address.",
+                host,
+                port,
+                self.node_id,
+            )
         if any(worker.node_id != self.node_id for worker in self._live.workers):
             self._on_gone()
         self.changed()  # `run` must now send heartbeats
@@ -301,7 +313,8 @@ class Workers:
 
     async def deregister(self) -> None:
         """Leave the live workers, and notify the others."""
-        own, self._own = self._own, None
+        own = self._own
+        self._own = None
         if own is None or self._replaced:
             return
         keys = self._keys
@@ -385,7 +398,8 @@ class Workers:
 
     def _yield_clients(self) -> None:
         """Send clients to the other workers if no Redis master has replied for `worker_timeout_ms`."""
-        own, last_reply_s = self._own, max(self._heartbeat_s, self._storage.last_reply_s)
+        own = self._own
+        last_reply_s = max(self._heartbeat_s, self._storage.last_reply_s)
         silent_s = anyio.current_time() - last_reply_s
         if own is None or self._replaced or silent_s < self._settings.worker_timeout_ms / 1000:
             return
@@ -396,7 +410,8 @@ class Workers:
             self._set_live(others)
 
     async def _send_heartbeat(self, own: Worker) -> bytes:
-        keys, address = self._keys, f"{own.host}:{own.port}"
+        keys = self._keys
+        address = f"{own.host}:{own.port}"
         status, *listed = await self._storage.run(
             script("worker_heartbeat"),
             (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
@@ -407,8 +422,11 @@ class Workers:
             self._replaced = True
             log.error(
                 "Another worker has replaced this one at %s:%d (node %d), and clients use the other one. Stop one of"
-                " them, or give each its own --advertise address.", own.host, own.port, own.node_id,
-            )  # fmt: skip
+                " them, or give each its own --advertise address.",
+                own.host,
+                own.port,
+                own.node_id,
+            )
         self._update(*listed)
         return bytes(status)
 
@@ -445,7 +463,8 @@ class Workers:
             self._set_live(found.values())
 
     def _set_live(self, workers: Iterable[Worker]) -> None:
-        before, self._live = self._live, Rendezvous(workers)
+        before = self._live
+        self._live = Rendezvous(workers)
         self._led = {}
         self._forget_gone()
         live = {worker.node_id: worker for worker in self._live.workers}

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 IN_SYNC_S = 15.0
 LATE_S = 2.0
 LOOK_S = 0.1
-BY_VOTERS, BY_REDIS = "the voters select the masters", "Redis selects the masters"
+BY_VOTERS = "the voters select the masters"
+BY_REDIS = "Redis selects the masters"
 FORBIDDEN = ("NOPERM", "ERR unknown")
 
 
@@ -118,7 +119,9 @@ class System:
     """The voters, and all copies, while a command runs."""
 
     def __init__(self, voters: Settings, access: Access, elections: RedisElections, state: QuorumState) -> None:
-        self._voters, self.elections, self.state = voters, elections, state
+        self._voters = voters
+        self.elections = elections
+        self.state = state
         keys = {copy: list_key(state, shard) for shard in state.shards for copy in shard.copies}
         copies = (lambda: tuple(keys)) if state.redis_cluster else None
         self._observers = {
@@ -129,7 +132,8 @@ class System:
     @contextlib.asynccontextmanager
     async def open(cls, old: Settings, voters: Settings) -> AsyncIterator[System]:
         """Look at all copies until the block ends."""
-        target, state = _target(old), await newest_state(voters)
+        target = _target(old)
+        state = await newest_state(voters)
         elections = elections_of(target, _copies(state), redis_cluster=state.redis_cluster)
         system = cls(voters, target.access, elections, state)
         tasks = [asyncio.create_task(observer.run()) for observer in system._observers.values()]

@@ -59,7 +59,8 @@ def _line_with(reply: bytes, part: bytes) -> list[str]:
     found = reply.find(part)
     if found < 0:
         return []
-    start, end = reply.rfind(b"\n", 0, found + 1) + 1, reply.find(b"\n", found + 1)
+    start = reply.rfind(b"\n", 0, found + 1) + 1
+    end = reply.find(b"\n", found + 1)
     return reply[start : end if end > 0 else None].decode().split()
 
 

@@ -39,7 +39,8 @@ PAUSE_MS = 5_000
 
 async def add_copy(settings: Settings, index: int, copy: str, *, overwrite: bool = False) -> QuorumState:
     """Add a server to a shard. It copies the data, and is then in sync."""
-    access, newest = target_of(settings).access, await newest_state(settings)
+    access = target_of(settings).access
+    newest = await newest_state(settings)
     _check_new(newest, index, copy)
     master = newest.shards[index].master
     servers = await examine([copy, master], access)
@@ -99,7 +100,8 @@ async def lead(settings: Settings, index: int, copy: str) -> QuorumState:
 
     The old master rejects no write meanwhile: it lets them wait until the new one has everything.
     """
-    access, newest = target_of(settings).access, await newest_state(settings)
+    access = target_of(settings).access
+    newest = await newest_state(settings)
     shard = shard_of(newest, index)
     check_copy_of(shard, index, copy)
     if copy == shard.master:
@@ -129,7 +131,8 @@ async def lead(settings: Settings, index: int, copy: str) -> QuorumState:
 
 
 async def _hand_over(won: Reign, index: int, shard: Shard, copy: str, access: Access) -> None:
-    old, new = read_address(shard.master), replace(shard, master=copy, epoch=shard.epoch + 1)
+    old = read_address(shard.master)
+    new = replace(shard, master=copy, epoch=shard.epoch + 1)
     pause = ("CLIENT", "PAUSE", PAUSE_MS, "WRITE")
     key = list_key(won.state, shard)
     orders = Orders(access, won.term, redis_cluster=won.state.redis_cluster)
@@ -197,7 +200,8 @@ async def elect(settings: Settings, index: int, copy: str) -> QuorumState:
 
 async def check_lost(settings: Settings, index: int, copy: str) -> tuple[Shard, str]:
     """Check that no copy with all acknowledged writes is running. Returns the shard, and the run id of `copy`."""
-    access, newest = target_of(settings).access, await newest_state(settings)
+    access = target_of(settings).access
+    newest = await newest_state(settings)
     shard = shard_of(newest, index)
     check_copy_of(shard, index, copy)
     found = await asyncio.gather(*(find_run_id(each, access) for each in shard.copies))

@@ -57,7 +57,9 @@ class Keeper:
     """Stands for election when the voters are quiet, and leads while they accept it."""
 
     def __init__(self, own: VoterServer, voters: VoterConnections, access: Access, copy_timeout_ms: int) -> None:
-        self._own, self._voters, self._access = own, voters, access
+        self._own = own
+        self._voters = voters
+        self._access = access
         self._late_s = copy_timeout_ms / 1000
         self._term = 0  # the highest that is known
         self._unreached_s: float | None = None  # since when another keeper leads without reaching this process
@@ -73,7 +75,8 @@ class Keeper:
                 await self._lead(reign)
 
     async def _claim(self) -> Reign | None:
-        member, entry = self._own.member, self._own.voter.entry
+        member = self._own.member
+        entry = self._own.voter.entry
         if member is None or not entry.state or self._own.silent_ms < QUIET_MS:
             self._unreached_s = None
             return None
@@ -104,8 +107,10 @@ class Keeper:
             self._reported = True
             log.error(
                 "The leader does not reach this process. It looks for voter %d at %s. fix: if --data-dir is"
-                " a copy of the folder of another voter, delete it; otherwise check the network", voter, known[voter],
-            )  # fmt: skip
+                " a copy of the folder of another voter, delete it; otherwise check the network",
+                voter,
+                known[voter],
+            )
 
     async def _lead(self, reign: Reign) -> None:
         """Lead until the reign ends, or a voter has promised a higher term: only a new election brings it back."""
@@ -133,7 +138,10 @@ class ShardKeeper:
     """Leads one shard during one term."""
 
     def __init__(self, reign: Reign, index: int, access: Access, late_s: float) -> None:
-        self._reign, self._index, self._access, self._late_s = reign, index, access, late_s
+        self._reign = reign
+        self._index = index
+        self._access = access
+        self._late_s = late_s
         state = reign.state
         self._key = b""
         self._orders = Orders(access, reign.term, redis_cluster=state.redis_cluster)
@@ -225,7 +233,8 @@ class ShardKeeper:
 
     def _watched(self) -> set[str]:
         """The copies. While Redis selects the master, also what else replicates from it: it may be a new copy."""
-        watched, master = set(self._shard.copies), self._observers.get(self._shard.master)
+        watched = set(self._shard.copies)
+        master = self._observers.get(self._shard.master)
         if self._reign.state.elections_by_redis and master and (found := master.seen(self._late_s)):
             watched.update(sorted(found.acked)[:WATCHED_MAX])
         return watched
@@ -238,7 +247,8 @@ class ShardKeeper:
 
     async def _step(self) -> None:
         """Decide, and do what was decided."""
-        state, shard = self._reign.state, self._shard
+        state = self._reign.state
+        shard = self._shard
         seen = self._look(shard)
         if state.redis_cluster and await self._follow_slots(shard, seen):
             self._set_pace(shard, seen, idle=False)
@@ -284,7 +294,8 @@ class ShardKeeper:
         The copy list moves if its slot does. The old one is deleted first: if its slot came back, a worker could still
         read it there. Returns True if there is nothing else to do now.
         """
-        master, node = seen[shard.master], self._observers[shard.master].node
+        master = seen[shard.master]
+        node = self._observers[shard.master].node
         if master is None or not master.is_master or node is None or node.master != "-":
             return False
         slots = node.slots_from(shard.slots[0][0])

@@ -43,7 +43,8 @@ log = logging.getLogger("redbroker")
 
 HOST = "127.0.0.1"
 VOTERS = 3
-COPY_PORT, VOTER_PORT = 6391, 6401
+COPY_PORT = 6391
+VOTER_PORT = 6401
 """The first ports that are tried."""
 RESTART_S = 5.0
 START_S = 30.0
@@ -67,8 +68,10 @@ class Process:
     """One server or voter."""
 
     def __init__(self, name: str, port: int, directory: Path, command: Sequence[str]) -> None:
-        self.name, self.port = name, port
-        self._directory, self._command = directory, command
+        self.name = name
+        self.port = port
+        self._directory = directory
+        self._command = command
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -149,7 +152,8 @@ class LocalCluster:
     def __init__(self, directory: Path, copies: int) -> None:
         self._directory = directory
         ports = _read_ports(directory, copies)
-        self.password_file, self._voter_ports = directory / PASSWORD, ports["voters"]
+        self.password_file = directory / PASSWORD
+        self._voter_ports = ports["voters"]
         binary = str(server_binary())
         self.copies = [self._copy(binary, f"copy-{number}", port) for number, port in enumerate(ports["copies"], 1)]
         self.voters = [self._voter(f"voter-{number}", port) for number, port in enumerate(ports["voters"], 1)]
@@ -167,8 +171,10 @@ class LocalCluster:
             names = " and ".join(f"REDBROKER_{name.upper()}" for name in PASSWORD_SETTINGS)
             log.warning(
                 "Other programs do not find the password of this cluster: %s. fix: set %s to %s",
-                error.strerror, names, self.password_file,
-            )  # fmt: skip
+                error.strerror,
+                names,
+                self.password_file,
+            )
 
     def _copy(self, binary: str, name: str, port: int) -> Process:
         folder = self._directory / name
@@ -227,7 +233,8 @@ class LocalCluster:
             return all((await run_ids()).values()) and not any(isinstance(each, Exception) for each in voters.values())
 
         async def all_in_sync() -> bool:
-            found, (shard,) = await run_ids(), (await newest_state(settings)).shards
+            found = await run_ids()
+            (shard,) = (await newest_state(settings)).shards
             return all(shard.in_sync.get(copy) == found[copy] for copy in shard.copies if copy in found)
 
         await until(all_reply, START_S)

@@ -18,7 +18,8 @@ class LogLines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return one line, and the traceback of an exception."""
-        event, level = record.getMessage(), record.levelname.lower()
+        event = record.getMessage()
+        level = record.levelname.lower()
         time = datetime.fromtimestamp(record.created, UTC)
         trace = self.formatException(record.exc_info) if record.exc_info else ""
         if self._form == "json":

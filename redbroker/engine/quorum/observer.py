@@ -64,7 +64,10 @@ class Observer(Owner):
     def __init__(
         self, copy: str, access: Access, key: bytes, late_s: float, changed: asyncio.Event, copies: Copies | None
     ) -> None:
-        self._copy, self._access, self._late_s, self._changed = copy, access, late_s, changed
+        self._copy = copy
+        self._access = access
+        self._late_s = late_s
+        self._changed = changed
         self._read_list = encode(("HMGET", key, "rid", "epoch", "term", "required"))
         self._copies = copies
         self.node: ClusterNode | None = None
@@ -92,7 +95,8 @@ class Observer(Owner):
     @property
     def keeps_up(self) -> bool:
         """Whether a look is not overdue, and a master's replicas have what it had half of `copy_timeout_ms` ago."""
-        found, since_s = self.seen(RECENT_S), self._loop.time() - self._late_s / 2
+        found = self.seen(RECENT_S)
+        since_s = self._loop.time() - self._late_s / 2
         if found is None or not found.acked:
             return found is not None
         return min(found.acked.values()) >= next((end for at_s, end in reversed(self._ends) if at_s <= since_s), 0)
@@ -110,7 +114,8 @@ class Observer(Owner):
         now = self._loop.time()
         if (found := self.seen(RECENT_S)) and not found.is_master:
             self._awaited_until_s = now + RECENT_S
-        self._pause_s, self._silent_from_s = LOOK_S, min(self._silent_from_s, now)
+        self._pause_s = LOOK_S
+        self._silent_from_s = min(self._silent_from_s, now)
         self._wake.set()
 
     def lost(self, connection: Connection, error: Exception) -> None:
@@ -128,7 +133,8 @@ class Observer(Owner):
             except (OSError, StorageError) as error:
                 self._failed(error)
                 if isinstance(error, ConnectionError):  # it refuses connections, or loads its data after a start
-                    self._seen, self._refused = None, True
+                    self._seen = None
+                    self._refused = True
                     self._changed.set()
                 await self._pause(RETRY_S if self._pause_s == LOOK_S else self._pause_s)
                 continue
@@ -188,12 +194,16 @@ class Observer(Owner):
             names = ", ".join(question.decode().partition(f" {copies_key().decode()}")[0] for question in missing)
             log.error(
                 "The Redis user of this voter may not run %s on %s, so another copy may not replace its master."
-                " fix: redbroker doctor --redis-acl voter", names, self._copy,
-            )  # fmt: skip
+                " fix: redbroker doctor --redis-acl voter",
+                names,
+                self._copy,
+            )
 
     async def _look(self, connection: Connection, run_id: str, durable: bool, prepared: bool) -> None:
         text, copy_list = await self._ask(connection)
-        info, now, empty = dict(FIELD.findall(text)), self._loop.time(), ":keys=" not in text
+        info = dict(FIELD.findall(text))
+        now = self._loop.time()
+        empty = ":keys=" not in text
         if self._copies is not None:
             await self._read_node(
                 connection, f"{info['role']} {info.get('master_host')} {info.get('master_port')}", now
@@ -214,7 +224,8 @@ class Observer(Owner):
             )
         else:
             acked = {f"{host}:{port}": int(offset) for host, port, offset in CLIENT.findall(text)}
-            replication_id, end = info["master_replid"], int(info["master_repl_offset"])
+            replication_id = info["master_replid"]
+            end = int(info["master_repl_offset"])
             rid, epoch, term, required = copy_list
             valid = rid == replication_id.encode()
             self._seen = Seen(
@@ -231,7 +242,8 @@ class Observer(Owner):
                 list_of=(int(epoch), int(term)) if valid else None,
                 listed=frozenset((self._copy, *required.decode().split())) if valid else frozenset(),
             )
-        self._refused, self.error = False, ""
+        self._refused = False
+        self.error = ""
 
     async def _ask(self, connection: Connection) -> tuple[str, Sequence[Any]]:
         """Read INFO and the copy list in one round trip.
@@ -243,9 +255,11 @@ class Observer(Owner):
         connection.submit(info := ControlCommand(self._loop, payload=INFO))
         connection.submit(listed := ControlCommand(self._loop, payload=self._read_list))
         async with timeout(self._late_s):
-            copy_list, text = await listed, await info
+            copy_list = await listed
+            text = await info
         if isinstance(copy_list, Exception) and str(copy_list).startswith(("MOVED", "ASK", "CLUSTERDOWN")):
-            copy_list, self._node_of = (None,) * 4, ("", 0.0)
+            copy_list = (None,) * 4
+            self._node_of = ("", 0.0)
         for reply in (text, copy_list):
             if isinstance(reply, Exception):
                 raise reply if isinstance(reply, OSError) else CommandRejected(str(reply))
@@ -256,7 +270,8 @@ class Observer(Owner):
         last, read_s = self._node_of
         if role != last or now - read_s >= NODE_S:
             (reply,) = await connection.request(("CLUSTER", "NODES"), timeout_s=self._late_s)
-            self.node, self._node_of = read_myself(reply), (role, now)
+            self.node = read_myself(reply)
+            self._node_of = (role, now)
 
     def _master(self, info: dict[str, str]) -> str:
         """The copy that a replica follows."""

@@ -44,7 +44,9 @@ class Orders:
     """Sends the orders of one term. `step` numbers them."""
 
     def __init__(self, access: Access, term: int, *, redis_cluster: bool) -> None:
-        self._access, self._term, self._redis_cluster = access, term, redis_cluster
+        self._access = access
+        self._term = term
+        self._redis_cluster = redis_cluster
         self._step = 0
 
     async def lead(self, order: Lead, run_id: str, shard: Shard, key: bytes) -> tuple[str, int]:
@@ -88,7 +90,9 @@ class Orders:
 
     async def delete_list(self, master: str, key: bytes) -> None:
         """Delete a copy list whose slot moves from a master to another one. It may be at either of them."""
-        delete, address, asking = ("DEL", key), read_address(master), False
+        delete = ("DEL", key)
+        address = read_address(master)
+        asking = False
         for _ in range(REDIRECTS_MAX):
             commands = [("ASKING",), delete] if asking else [delete]
             *_, reply = await replies_of(address, self._access, *commands, timeout_s=ORDER_S)
@@ -96,7 +100,8 @@ class Orders:
                 return
             if not str(reply).startswith(("MOVED", "ASK ")):
                 break
-            address, asking = read_redirect(str(reply), address)[1] or address, str(reply).startswith("ASK ")
+            address = read_redirect(str(reply), address)[1] or address
+            asking = str(reply).startswith("ASK ")
         raise ConnectionError(f"the old copy list cannot be deleted: {reply}")
 
     async def _follow_in_cluster(self, connection: Connection, master: str) -> None:

@@ -62,7 +62,8 @@ async def overview(settings: Settings) -> Overview:
         master = infos[shard.master]
         found = []
         for copy in shard.copies:
-            in_sync, info = copy in shard.in_sync, infos[copy]
+            in_sync = copy in shard.in_sync
+            info = infos[copy]
             if isinstance(info, str):
                 found.append(Copy(copy, copy == shard.master, in_sync, info, replies=False))
             elif copy == shard.master:

@@ -26,7 +26,9 @@ class PortAccess:
     """
 
     def __init__(self, access: Access, cert_file: Path | None = None, key_file: Path | None = None) -> None:
-        self._access, self._cert_file, self._key_file = access, cert_file, key_file
+        self._access = access
+        self._cert_file = cert_file
+        self._key_file = key_file
         self._changes = FileChanges(access.password_file, cert_file, key_file)
         self._load()
 
@@ -40,7 +42,8 @@ class PortAccess:
 
     def _load(self) -> None:
         tls = self._load_certificate() if self._access.tls else None
-        self._password, self.tls = self._access.read_password(), tls
+        self._password = self._access.read_password()
+        self.tls = tls
 
     def _load_certificate(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -86,7 +86,8 @@ class SentinelElections(RedisElections):
 
     async def switch_on(self, state: QuorumState) -> None:
         """Let all Sentinels monitor the present master."""
-        name, master = self._target.sentinel, read_address(state.shards[0].master)
+        name = self._target.sentinel
+        master = read_address(state.shards[0].master)
         access = self._target.access
         password = access.read_password()
         for address, settings in state.redis_elections.items():
@@ -113,7 +114,8 @@ class SentinelElections(RedisElections):
 
     async def _monitoring(self, addresses: Iterable[str]) -> dict[str, dict[str, str]]:
         """What each Sentinel reports about the master, also those that only other Sentinels know. Empty: nothing."""
-        name, found = self._target.sentinel, dict[str, dict[str, str]]()
+        name = self._target.sentinel
+        found = dict[str, dict[str, str]]()
         asked = list(addresses)
         while asked and len(found) < SENTINELS_MAX:
             address = asked.pop(0)
@@ -141,7 +143,8 @@ class ClusterElections(RedisElections):
     """Those of a Redis Cluster."""
 
     def __init__(self, access: Access, nodes: Sequence[str]) -> None:
-        self._access, self._nodes = access, nodes
+        self._access = access
+        self._nodes = nodes
 
     async def settings(self) -> Before:
         """The present settings of all nodes."""

@@ -77,7 +77,9 @@ class Reign:
     """A term that was won. It ends when a majority of the voters no longer accepts it."""
 
     def __init__(self, voters: VoterConnections, name: str, leadership: Leadership) -> None:
-        self._voters, self.name, self._leadership = voters, name, leadership
+        self._voters = voters
+        self.name = name
+        self._leadership = leadership
         self._changing = asyncio.Lock()
         self.ended = False
         self.promised = leadership.term
@@ -131,7 +133,8 @@ class Reign:
 
         Late replies alone do not end the reign: the entry is sent again, until another voter may lead.
         """
-        leadership, entry = self._leadership, self._leadership.entry
+        leadership = self._leadership
+        entry = self._leadership.entry
         missing: set[int] = set(self.state.voters)
         rejected = False
 
@@ -145,7 +148,8 @@ class Reign:
                 missing.discard(voter)
                 leadership.accept_store(voter, entry.version)
             elif reply:
-                rejected, self.promised = True, max(self.promised, reply[1])
+                rejected = True
+                self.promised = max(self.promised, reply[1])
 
         def accepted() -> bool:
             return 2 * len(missing) < len(self.state.voters)

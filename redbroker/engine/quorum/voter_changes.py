@@ -42,7 +42,8 @@ async def add_voter(settings: Settings, voter: str) -> QuorumState:
 
 async def remove_voter(settings: Settings, voter: str) -> QuorumState:
     """Remove a voter, also one that does not reply. It forgets the cluster."""
-    access, newest = target_of(settings).seed_access, await newest_state(settings)
+    access = target_of(settings).seed_access
+    newest = await newest_state(settings)
     report = await read_report(newest, access)
     voters = report.state.voters
     number = next((number for number, address in voters.items() if address == voter), None)

@@ -65,7 +65,8 @@ class VoterPort:
     """Accepts connections, and passes each command of a client that has logged in to `run(name, arguments)`."""
 
     def __init__(self, access: PortAccess, run: Callable[[str, list[bytes]], Awaitable[Any]]) -> None:
-        self._access, self._run = access, run
+        self._access = access
+        self._run = run
         self._connections: dict[asyncio.Task[None], None] = {}  # the one that was idle for longest is the first
         self._sockets: list[socket.socket] = []
         self._large = asyncio.Semaphore(LARGE_MAX)
@@ -114,7 +115,8 @@ class VoterPort:
 
     async def _serve(self, client: socket.socket) -> None:
         """Answer the commands of one client until it closes, is idle, or sends something else."""
-        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(limit=UNKNOWN_BYTES_MAX)
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader(limit=UNKNOWN_BYTES_MAX)
         protocol = asyncio.StreamReaderProtocol(reader)
         transport: asyncio.Transport | None = None
         deadline: Deadline | None = None
@@ -139,7 +141,8 @@ class VoterPort:
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, deadline: Deadline) -> None:
         known = self._access.open_to_anyone
         own: Any = asyncio.current_task()
-        clock, login_ends_s = asyncio.get_running_loop().time, deadline.at_s
+        clock = asyncio.get_running_loop().time
+        login_ends_s = deadline.at_s
 
         def allow(seconds: float) -> None:
             deadline.at_s = clock() + seconds if known else login_ends_s

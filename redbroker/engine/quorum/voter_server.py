@@ -50,7 +50,8 @@ class VoterServer:
     """One voter, and its file."""
 
     def __init__(self, file: VoterFile, clock_ms: Callable[[], float]) -> None:
-        self._file, self._clock_ms = file, clock_ms
+        self._file = file
+        self._clock_ms = clock_ms
         self.member, self.voter = file.load()
         self.voter.renewed_ms = clock_ms()  # a leader may be active
         self._changing = asyncio.Lock()
@@ -126,7 +127,8 @@ class VoterServer:
         voter = Voter()
         voter.store(0, "", 1 if state else 0, _state(state) if state else "", self._clock_ms())
         await self._save(member, voter)
-        self.member, self.voter = member, voter
+        self.member = member
+        self.voter = voter
         return b"OK"
 
     async def _leave(self, member: Member) -> bytes:

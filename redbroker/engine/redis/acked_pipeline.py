@@ -93,7 +93,8 @@ class Wait(ControlCommand):
 
     def __init__(self, pipeline: AckedPipeline, replicas: int, timeout_ms: int) -> None:
         super().__init__(asyncio.get_running_loop(), payload=wait_command(replicas, timeout_ms))
-        self.pipeline, self.with_role = pipeline, pipeline.names is not None
+        self.pipeline = pipeline
+        self.with_role = pipeline.names is not None
 
     def receive(self, reply: Any) -> None:
         """Pass the count on at once, in order with other replies. A callback would run one iteration later."""
@@ -170,7 +171,8 @@ class AckedPipeline(Pipeline):
         return self.error is None
 
     def _sender(self, connection: Connection) -> Callable[[Command], None]:
-        self._groups, self.replication_id = 0, ""
+        self._groups = 0
+        self.replication_id = ""
         connection.submit(ReplicationId(self))
         return self._add
 
@@ -180,7 +182,8 @@ class AckedPipeline(Pipeline):
             command.fail_queue_full()
             return
         if isinstance(command, AckedCommand):
-            command.pipeline, command.names = self, self.names
+            command.pipeline = self
+            command.names = self.names
         self._next_group.append(command)
         self._send_group_soon()
 
@@ -195,7 +198,8 @@ class AckedPipeline(Pipeline):
         connection = self.connection
         if connection is None or self._groups >= GROUPS_MAX or not (self._next_group or self._unacked):
             return
-        group, self._next_group = self._next_group, []
+        group = self._next_group
+        self._next_group = []
         waiting = [*self._unacked, *(each for each in group if isinstance(each, AckedCommand) and not each.done())]
         for command in group:
             connection.submit(command)
@@ -228,14 +232,17 @@ class AckedPipeline(Pipeline):
 
     def count_connections(self) -> None:
         """From now on, count every replication client as a replica."""
-        self.names, self.non_replicas, self._others = None, b"", 0
+        self.names = None
+        self.non_replicas = b""
+        self._others = 0
 
     # --- acknowledgements ------------------------------------------------------------------------------------
 
     def wait_ended(self, count: Any, took_s: float) -> None:
         """WAIT has returned: `count` clients have the writes of all scripts before it."""
         self._router.stats.waits.observe(took_s)
-        self._count, self._late = count, took_s > LATE_S
+        self._count = count
+        self._late = took_s > LATE_S
 
     def role_read(self, role: Any) -> None:
         """ROLE ends the group."""
@@ -246,9 +253,11 @@ class AckedPipeline(Pipeline):
         if self.connection is None:
             return  # `lost` handles the scripts
         self._groups -= 1
-        scripts, self.executed = self.executed, []
+        scripts = self.executed
+        self.executed = []
         if self._unacked:
-            scripts, self._unacked = [*self._unacked, *scripts], []
+            scripts = [*self._unacked, *scripts]
+            self._unacked = []
         if not isinstance(self._count, int):
             # An error: the node is no longer a master, and the next master may not have these writes.
             for script in scripts:
@@ -275,7 +284,8 @@ class AckedPipeline(Pipeline):
             self._note_non_replicas(clients, names, acked)
         self.in_sync.add_caught_up(clients)
         self.in_sync.add_after_a_pause(clients)
-        now, complete = self._loop.time(), None
+        now = self._loop.time()
+        complete = None
         for script in scripts:
             if script.done():
                 continue
@@ -305,7 +315,8 @@ class AckedPipeline(Pipeline):
 
     def _names_for(self, script: AckedCommand) -> tuple[Names, ...] | None:
         """Return the replicas when it was sent, without any added since. If these are too few: the present ones."""
-        then, now = script.names, self.names
+        then = script.names
+        now = self.names
         if then is None or now is None or len(then) < script.replicas or not set(then) <= set(now):
             script.names = now
         return script.names
@@ -315,9 +326,11 @@ class AckedPipeline(Pipeline):
         self._others = max(0, self._count - acked)
         known = count_acked(clients, self._count, {*names, *self.in_sync.members})
         self._others_unknown = max(0, self._count - known)
-        now, found = self._loop.time(), non_replicas(clients, names)
+        now = self._loop.time()
+        found = non_replicas(clients, names)
         if found != self.non_replicas:
-            self.non_replicas, self._new_until_s = found, now + NEW_CLIENT_S
+            self.non_replicas = found
+            self._new_until_s = now + NEW_CLIENT_S
         if found and (acked < self._wanted or now < self._new_until_s):
             self._router.refresh_soon()
 
@@ -331,8 +344,10 @@ class AckedPipeline(Pipeline):
         if self.connection is None:
             return
         current = parse_info(reply).get("master_replid", "") if isinstance(reply, bytes) else ""
-        before, self.replication_id = self.replication_id, current
-        unverified, self._unverified = self._unverified, []
+        before = self.replication_id
+        self.replication_id = current
+        unverified = self._unverified
+        self._unverified = []
         if current == before or not before:
             for script in unverified:
                 if not script.done():
@@ -342,7 +357,8 @@ class AckedPipeline(Pipeline):
         self._run_all_again()
 
     def _run_all_again(self) -> None:
-        executed, self._unverified = [*self._unverified, *self._unacked, *self.executed], []
+        executed = [*self._unverified, *self._unacked, *self.executed]
+        self._unverified = []
         self._unacked.clear()
         self.executed.clear()
         for script in executed:

@@ -31,7 +31,8 @@ class RedisAnnouncements(Announcements):
 
     def __init__(self, storage: RedisStorage, settings: Settings) -> None:
         super().__init__()
-        self._storage, self.database = storage, storage.target.access.database
+        self._storage = storage
+        self.database = storage.target.access.database
         self.stretch: Stretch = unstretched
         self._timeout_s = settings.storage_timeout_ms / 1000
         self._idle_s = settings.wait_idle_ms / 1000
@@ -142,9 +143,10 @@ class RedisAnnouncements(Announcements):
             subscriber = Subscriber(self, address, self._timeout_s)
             try:
                 await subscriber.open(
-                    self._storage.target.access, min(self._timeout_s, RETRY_LONGEST_S),
+                    self._storage.target.access,
+                    min(self._timeout_s, RETRY_LONGEST_S),
                     to_master=self._storage.follows_address,
-                )  # fmt: skip
+                )
             except (OSError, StorageError) as error:
                 log.debug("Cannot subscribe at Redis %s: %s", address, error)
                 self._storage.refresh_soon()

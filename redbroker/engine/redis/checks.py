@@ -28,10 +28,19 @@ UNSUITABLE = {
 """By the beginning of a field in INFO."""
 REPL_TIMEOUT_S = 15
 CONFIGS = (
-    "maxmemory-policy", "appendonly", "appendfsync", "no-appendfsync-on-rewrite", "cluster-allow-replica-migration",
-    "cluster-replica-validity-factor", "cluster-require-full-coverage", "min-replicas-to-write",
-    "repl-ping-replica-period", "repl-timeout", "save", "stop-writes-on-bgsave-error",
-)  # fmt: skip
+    "maxmemory-policy",
+    "appendonly",
+    "appendfsync",
+    "no-appendfsync-on-rewrite",
+    "cluster-allow-replica-migration",
+    "cluster-replica-validity-factor",
+    "cluster-require-full-coverage",
+    "min-replicas-to-write",
+    "repl-ping-replica-period",
+    "repl-timeout",
+    "save",
+    "stop-writes-on-bgsave-error",
+)
 THEN_STOPS = " (then writes stop while a copy is missing)"
 
 
@@ -100,7 +109,8 @@ def check_server(
     known = _known_config(info, config)
     found = [*_eviction(server, known), *_persistence(server, info, known, embedded, voters=voters)]
     found += _cluster(server, info, known, voters=voters)
-    least, connected = known.get("min-replicas-to-write", ""), info.get("connected_slaves", "0")
+    least = known.get("min-replicas-to-write", "")
+    connected = info.get("connected_slaves", "0")
     lacks_replicas = least.isdigit() and int(least) > int(connected)
     if lacks_replicas:
         sentence = f"min-replicas-to-write is {least}, and {connected} replicas are connected"
@@ -113,10 +123,14 @@ def check_server(
         found += _timeouts(server, info, known)
     if config is None:
         found.append(
-            Finding("note", server, "CONFIG GET is forbidden here (usual for managed Redis)",
-                    f"{', '.join(CONFIGS)} could not be checked",
-                    "run redbroker doctor as an administrator of Redis, or check them in the provider's console")
-        )  # fmt: skip
+            Finding(
+                "note",
+                server,
+                "CONFIG GET is forbidden here (usual for managed Redis)",
+                f"{', '.join(CONFIGS)} could not be checked",
+                "run redbroker doctor as an administrator of Redis, or check them in the provider's console",
+            )
+        )
     return sorted(found, key=lambda finding: finding.level != "risk")
 
 
@@ -142,7 +156,8 @@ def _known_config(info: Mapping[str, str], config: Mapping[str, str] | None) -> 
 def _eviction(server: str, known: Mapping[str, str]) -> Iterable[Finding]:
     policy = known["maxmemory-policy"]
     if policy and policy != "noeviction":
-        sentence, fix = f"maxmemory-policy is {policy}", "CONFIG SET maxmemory-policy noeviction"
+        sentence = f"maxmemory-policy is {policy}"
+        fix = "CONFIG SET maxmemory-policy noeviction"
         if policy.startswith("allkeys"):
             loses = "Redis may delete whole partitions to free memory"
             yield Finding("risk", server, sentence, loses, fix)
@@ -156,16 +171,22 @@ def _persistence(
 ) -> Iterable[Finding]:
     if known["appendonly"] == "no":
         yield Finding(
-            "risk", server, "appendonly is no", "a restart loses every record since the last snapshot",
+            "risk",
+            server,
+            "appendonly is no",
+            "a restart loses every record since the last snapshot",
             "CONFIG SET appendonly yes",
-        )  # fmt: skip
+        )
         return
     fsync = known.get("appendfsync")
     if fsync == "no":
         yield Finding(
-            "risk", server, "appendfsync is no", "a crash of the machine loses half a minute of records or more",
+            "risk",
+            server,
+            "appendfsync is no",
+            "a crash of the machine loses half a minute of records or more",
             "CONFIG SET appendfsync always (or everysec)",
-        )  # fmt: skip
+        )
     elif fsync == "everysec":
         fix = "" if embedded else "CONFIG SET appendfsync always"
         loses = "a power loss can cost about two seconds"
@@ -176,21 +197,29 @@ def _persistence(
         yield Finding("note", server, "appendfsync is everysec", loses, fix)
     if known.get("no-appendfsync-on-rewrite") == "yes":
         yield Finding(
-            "risk", server, "no-appendfsync-on-rewrite is yes", "a power loss can cost minutes",
+            "risk",
+            server,
+            "no-appendfsync-on-rewrite is yes",
+            "a power loss can cost minutes",
             "CONFIG SET no-appendfsync-on-rewrite no",
-        )  # fmt: skip
+        )
     if info.get("aof_last_write_status", "ok") != "ok":
         yield Finding(
-            "risk", server, "the append-only file could not be written", REJECTS_ALL,
+            "risk",
+            server,
+            "the append-only file could not be written",
+            REJECTS_ALL,
             REJECTIONS["append-only-file"].fix,
-        )  # fmt: skip
+        )
     elif info.get("aof_last_bgrewrite_status", "ok") != "ok":
         end = "exits" if fsync == "always" else "rejects all writes"
         yield Finding(
-            "note", server, "the last rewrite of the append-only file has failed",
+            "note",
+            server,
+            "the last rewrite of the append-only file has failed",
             f"the file grows until the disk is full, and Redis then {end}",
             "free as much space on its disk as Redis uses memory, then BGREWRITEAOF",
-        )  # fmt: skip
+        )
 
 
 def _snapshot(server: str, info: Mapping[str, str], known: Mapping[str, str]) -> Iterable[Finding]:
@@ -206,44 +235,57 @@ def _cluster(server: str, info: Mapping[str, str], known: Mapping[str, str], *, 
         return
     if info.get("cluster_state", "ok") != "ok":
         yield Finding(
-            "risk", server, "cluster_state is not ok", "partitions in uncovered slots can be neither read nor written",
+            "risk",
+            server,
+            "cluster_state is not ok",
+            "partitions in uncovered slots can be neither read nor written",
             "redis-cli --cluster check",
-        )  # fmt: skip
+        )
     if known.get("cluster-allow-replica-migration") == "yes" and not voters:  # they set it on each replica
         yield Finding(
-            "note", server, "cluster-allow-replica-migration is yes",
+            "note",
+            server,
+            "cluster-allow-replica-migration is yes",
             "if a replica moves to another master, acks=all still waits for it at the old one",
             "CONFIG SET cluster-allow-replica-migration no",
-        )  # fmt: skip
+        )
     if known.get("cluster-require-full-coverage") == "yes":
         yield Finding(
-            "note", server, "cluster-require-full-coverage is yes",
+            "note",
+            server,
+            "cluster-require-full-coverage is yes",
             "if one master and its replicas are down, all partitions stop and not only theirs",
             "CONFIG SET cluster-require-full-coverage no",
-        )  # fmt: skip
+        )
 
 
 def _timeouts(server: str, info: Mapping[str, str], known: Mapping[str, str]) -> Iterable[Finding]:
     timeout_s = known.get("repl-timeout", "")
     if timeout_s.isdigit() and int(timeout_s) > REPL_TIMEOUT_S:
         yield Finding(
-            "note", server, f"repl-timeout is {timeout_s}",
+            "note",
+            server,
+            f"repl-timeout is {timeout_s}",
             "a replica whose connection hangs reconnects only after as many seconds",
             "CONFIG SET repl-timeout 10 repl-ping-replica-period 2",
-        )  # fmt: skip
+        )
     period_s = known.get("repl-ping-replica-period", "")
     if timeout_s.isdigit() and period_s.isdigit() and 2 * int(period_s) > int(timeout_s):
         yield Finding(
-            "note", server, f"repl-timeout is {timeout_s}, and repl-ping-replica-period {period_s}",
+            "note",
+            server,
+            f"repl-timeout is {timeout_s}, and repl-ping-replica-period {period_s}",
             "the replicas of a master without writes disconnect again and again, and acks=all waits for them",
             "CONFIG SET repl-ping-replica-period 2",
-        )  # fmt: skip
+        )
     if info.get("cluster_enabled") == "1" and known.get("cluster-replica-validity-factor") == "0":
         yield Finding(
-            "note", server, "cluster-replica-validity-factor is 0",
+            "note",
+            server,
+            "cluster-replica-validity-factor is 0",
             "a replica that was disconnected for long may be promoted; it lacks records acknowledged with acks=1",
             "CONFIG SET cluster-replica-validity-factor 10",
-        )  # fmt: skip
+        )
 
 
 def _copies(
@@ -257,21 +299,29 @@ def _copies(
         yield missing_replicas(server, connected, replicas, settings, cluster=cluster, rejecting=rejecting)
     if required is not None and required > 1 + replicas:
         yield Finding(
-            "risk", server, f"min_insync_replicas is {required}, but there are {1 + replicas} copies",
-            "acks=all is always rejected", "add replicas, or leave min_insync_replicas unset",
-        )  # fmt: skip
+            "risk",
+            server,
+            f"min_insync_replicas is {required}, but there are {1 + replicas} copies",
+            "acks=all is always rejected",
+            "add replicas, or leave min_insync_replicas unset",
+        )
     most = max(connected, replicas)
     if required is None and settings.replicas is not None and replicas < connected:
         yield Finding(
-            "risk", server, f"{connected} replicas are connected, and acks=all waits for {replicas}",
-            "a failover may promote one that lacks records acknowledged with acks=all", "raise replicas",
-        )  # fmt: skip
+            "risk",
+            server,
+            f"{connected} replicas are connected, and acks=all waits for {replicas}",
+            "a failover may promote one that lacks records acknowledged with acks=all",
+            "raise replicas",
+        )
     if required is not None and required < 1 + most:
         yield Finding(
-            "risk", server, f"min_insync_replicas is {required} of {1 + most} copies",
+            "risk",
+            server,
+            f"min_insync_replicas is {required} of {1 + most} copies",
             "a failover may promote a replica that lacks records acknowledged with acks=all",
             f"leave min_insync_replicas unset{THEN_STOPS}",
-        )  # fmt: skip
+        )
     if replicas == 0 and not embedded:
         yield Finding("note", server, "there are no replicas", "a lost disk loses the log", "add a replica per master")
 
@@ -284,10 +334,12 @@ def missing_replicas(
     if rejecting and "DEL " in forget:
         forget = f"CONFIG SET min-replicas-to-write 0, {forget}"
     return Finding(
-        "risk", server, f"{connected} of {replicas} replicas are connected",
+        "risk",
+        server,
+        f"{connected} of {replicas} replicas are connected",
         "acks=all is rejected while min.insync.replicas needs them",
         f"start the missing replicas; if they were removed: {forget}, then restart the workers",
-    )  # fmt: skip
+    )
 
 
 def _forget(settings: Settings, *, cluster: bool) -> str:
@@ -310,7 +362,8 @@ def check_topics(
     """
     if durability.source == "voters":
         return []
-    copies, most = durability.replication_factor, 1 + durability.replicas_max
+    copies = durability.replication_factor
+    most = 1 + durability.replicas_max
     kept = counted(copies, copies, "copy", "copies")
     places = []
     if names := sorted(topic.name for topic in topics if int(topic.configs.get(MIN_INSYNC, 0)) > copies):
@@ -321,16 +374,25 @@ def check_topics(
     if required > copies:
         places.append(("broker configs", unset))
     found = [
-        Finding("risk", place, f"{MIN_INSYNC} is above the {kept} that storage keeps",
-                "acks=all is always rejected", f"add replicas, or {unset}")
+        Finding(
+            "risk",
+            place,
+            f"{MIN_INSYNC} is above the {kept} that storage keeps",
+            "acks=all is always rejected",
+            f"add replicas, or {unset}",
+        )
         for place, unset in places
-    ]  # fmt: skip
+    ]
     if 0 < required < most:
         found.append(
-            Finding("risk", "broker configs", f"{MIN_INSYNC} is {required} of {most} copies",
-                    "a failover may promote a replica that lacks records acknowledged with acks=all",
-                    unset + THEN_STOPS)
-        )  # fmt: skip
+            Finding(
+                "risk",
+                "broker configs",
+                f"{MIN_INSYNC} is {required} of {most} copies",
+                "a failover may promote a replica that lacks records acknowledged with acks=all",
+                unset + THEN_STOPS,
+            )
+        )
     return found
 
 

@@ -84,7 +84,9 @@ class ControlCommand(Command):
         super().__init__(loop=loop)
         self.payload = payload or encode(arguments)
         self.created_s = loop.time()
-        self.slot, self.once, self.prefix = -1, True, None
+        self.slot = -1
+        self.once = True
+        self.prefix = None
 
     def receive(self, reply: Any) -> None:
         """End it with a reply or an exception as its result."""

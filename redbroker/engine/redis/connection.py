@@ -118,7 +118,8 @@ class Connection(asyncio.BufferedProtocol):
         self._scheduled = False
         if self._paused or not self._out or self.closed.is_set():
             return
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         self.owner.sending()
         if not self._large and len(out) <= SEGMENTS_PER_WRITE:
             self._transport.write(b"".join(out))
@@ -128,12 +129,14 @@ class Connection(asyncio.BufferedProtocol):
     def _write_in_chunks(self, out: list[Segment]) -> None:
         """Write until the transport's buffer is full. `resume_writing` writes the rest."""
         self._large = False
-        start = size = 0
+        start = 0
+        size = 0
         for end, segment in enumerate(out, 1):
             size += len(segment)
             if size >= WRITE_CHUNK_BYTES or end - start >= SEGMENTS_PER_WRITE or end == len(out):
                 self._transport.writelines(join_small(out[start:end]))
-                start, size = end, 0
+                start = end
+                size = 0
                 if self._paused and end < len(out):
                     self._out = out[end:]
                     self._large = True
@@ -198,7 +201,9 @@ class Connection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Assign each complete reply to the oldest pending command."""
         self.last_reply_s = self._loop.time()
-        gets, popleft, reply_error = self._reader.gets, self.pending.popleft, hiredis.ReplyError
+        gets = self._reader.gets
+        popleft = self.pending.popleft
+        reply_error = hiredis.ReplyError
         try:
             self._reader.feed(self._buffer, 0, nbytes)  # type: ignore[arg-type]
             while (reply := gets()) is not False:
@@ -318,7 +323,9 @@ async def _open_socket(address: Address, access: Access, factory: Any) -> Any:
 
 async def _open_tls(address: Address, tls: StorageTls, factory: Any) -> Any:
     """Connect, and check the certificate. Each name that it may be valid for needs a connection of its own."""
-    loop, context, names = asyncio.get_running_loop(), tls.context(), tls.names_of(address.host)
+    loop = asyncio.get_running_loop()
+    context = tls.context()
+    names = tls.names_of(address.host)
     while True:
         name = names.pop(0)
         try:

@@ -110,9 +110,12 @@ class Credentials:
         self._problem = problem
         self._due_s = asyncio.get_running_loop().time() + RETRY_S
         self._problems.add(
-            problem, logging.WARNING, "The credential_provider %s. It is asked again%s.",
-            problem, ", and the last login stays in use" if self._login else "",
-        )  # fmt: skip
+            problem,
+            logging.WARNING,
+            "The credential_provider %s. It is asked again%s.",
+            problem,
+            ", and the last login stays in use" if self._login else "",
+        )
 
     def _listen(self, loop: asyncio.AbstractEventLoop) -> None:
         """A `StreamingCredentialProvider` reports new logins, and errors, from its own thread."""

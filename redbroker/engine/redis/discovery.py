@@ -298,7 +298,8 @@ async def read_report(known: QuorumState, access: Access, timeout_s: float = TIM
     """Ask all voters, also those that a reply names. Never fails: `errors` has the reason of each missing voter."""
     voters: dict[int, VoterStatus] = {}
     errors: dict[int, str] = {}
-    state, newest = known, Entry()
+    state = known
+    newest = Entry()
 
     async def read(voter: int, address: str) -> None:
         try:
@@ -317,7 +318,8 @@ async def read_report(known: QuorumState, access: Access, timeout_s: float = TIM
         await asyncio.gather(*(read(voter, state.voters[voter]) for voter in new))
         entry = max((each.entry for each in voters.values()), default=newest)
         if entry.state and entry > newest:
-            state, newest = QuorumState.from_json(entry.state), entry
+            state = QuorumState.from_json(entry.state)
+            newest = entry
     return QuorumReport(
         state,
         {voter: voters[voter] for voter in sorted(voters) if voter in state.voters},
@@ -363,7 +365,8 @@ def _topology_of(entry: Entry) -> Topology:
     """The masters in the entry of a voter."""
     if not entry.state:
         raise ConnectionError("this voter belongs to no cluster: run `redbroker cluster init`")
-    state, epoch = QuorumState.from_json(entry.state), entry.term << 32 | entry.version
+    state = QuorumState.from_json(entry.state)
+    epoch = entry.term << 32 | entry.version
     masters = tuple(
         Master(
             read_address(shard.master),

@@ -156,7 +156,8 @@ class EmbeddedServer:
 
     async def leave(self) -> None:
         """Disconnect. If no other process uses the server, stop it and wait until its data is on disk."""
-        holder, self._holder = self._holder, None
+        holder = self._holder
+        self._holder = None
         if holder is None:
             return
         with contextlib.suppress(*ERRORS), anyio.move_on_after(LEAVE_S_MAX):

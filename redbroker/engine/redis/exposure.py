@@ -82,16 +82,20 @@ def check_encryption(address: Address, access: Access, settings: Settings) -> It
     """Check the connection to a server on another machine."""
     if access.tls is None:
         yield Finding(
-            "note", str(address), "the connection to Redis is not encrypted",
+            "note",
+            str(address),
+            "the connection to Redis is not encrypted",
             "the network can read and change records, and read the password",
             "use rediss:// in storage_url, and set storage_tls_ca_file",
-        )  # fmt: skip
+        )
     elif (options := ", ".join(sorted(access.tls.weakened_by))) or not settings.storage_tls_verify:
         yield Finding(
-            "note", str(address), f"storage_url has {options}" if options else "storage_tls_verify is false",
+            "note",
+            str(address),
+            f"storage_url has {options}" if options else "storage_tls_verify is false",
             "another server can pretend to be this one, and receives records and the password",
             f"set storage_tls_ca_file, and remove {options or 'storage_tls_verify'}",
-        )  # fmt: skip
+        )
 
 
 async def accepts_anyone(address: Address, access: Access) -> bool:
@@ -107,20 +111,27 @@ async def accepts_anyone(address: Address, access: Access) -> bool:
 async def _check_voters(addresses: list[Address], target: Target) -> list[Finding]:
     replies = await asyncio.gather(*(accepts_anyone(address, target.seed_access) for address in addresses))
     return [
-        Finding("risk", str(address), "this voter accepts clients without a password",
-                "each machine that can connect can select another master, which may lack records",
-                "set storage_voters_password_file for all voters, workers and apps")
-        for address, is_open in zip(addresses, replies, strict=True) if is_open
-    ]  # fmt: skip
+        Finding(
+            "risk",
+            str(address),
+            "this voter accepts clients without a password",
+            "each machine that can connect can select another master, which may lack records",
+            "set storage_voters_password_file for all voters, workers and apps",
+        )
+        for address, is_open in zip(addresses, replies, strict=True)
+        if is_open
+    ]
 
 
 def open_to_anyone(address: Address) -> Finding:
     """The finding that a server on another machine needs no password."""
     return Finding(
-        "risk", str(address), "Redis accepts clients without a password",
+        "risk",
+        str(address),
+        "Redis accepts clients without a password",
         "each machine that can connect can read, change and delete all records",
         "redbroker doctor --redis-acl worker prints a user for RedBroker; then: ACL SETUSER default off",
-    )  # fmt: skip
+    )
 
 
 def check_version(server: str, info: Mapping[str, str]) -> Iterable[Finding]:
@@ -132,11 +143,13 @@ def check_version(server: str, info: Mapping[str, str]) -> Iterable[Finding]:
     fixed = next((each for each in FIXED.get(line, ()) if each[:2] >= version[:2]), None)
     if version and fixed is not None and version < fixed:
         yield Finding(
-            "note", server, f"{name} {text} has known security holes, unless its distributor has closed them",
+            "note",
+            server,
+            f"{name} {text} has known security holes, unless its distributor has closed them",
             "a Redis user can run code on the server, or act as another user; with TLS, this may need no login"
             " (for example CVE-2025-46818 and 49844, CVE-2026-25243 and 81934)",
             f"update to {name} {'.'.join(map(str, fixed))} or later",
-        )  # fmt: skip
+        )
 
 
 async def _check_unneeded(storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
@@ -155,8 +168,12 @@ async def _check_unneeded(storage: RedisStorage, settings: Settings) -> Iterable
             allowed.append("commands on all keys")
         if allowed:
             found.append(
-                Finding("note", server, f"the Redis user of RedBroker may also run {', '.join(allowed)}",
-                        "a process that knows its password can read and delete other data, too",
-                        "redbroker doctor --redis-acl worker prints the rights that are enough")
-            )  # fmt: skip
+                Finding(
+                    "note",
+                    server,
+                    f"the Redis user of RedBroker may also run {', '.join(allowed)}",
+                    "a process that knows its password can read and delete other data, too",
+                    "redbroker doctor --redis-acl worker prints the rights that are enough",
+                )
+            )
     return found

@@ -30,7 +30,8 @@ class InSyncCopies:
     """Passes the number of copies to `durability`."""
 
     def __init__(self, storage: RedisStorage, settings: Settings, durability: Durability) -> None:
-        self._storage, self._durability = storage, durability
+        self._storage = storage
+        self._durability = durability
         self._pause_s = settings.metadata_refresh_ms / 1000
         quorum = storage.topology.quorum
         self._logged: deque[Event] = deque(quorum.events if quorum else (), maxlen=2 * EVENTS_MAX)

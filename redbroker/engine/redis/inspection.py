@@ -51,11 +51,17 @@ async def inspect(storage: RedisStorage, settings: Settings, durability: Durabil
             if settings.strict or unreachable == len(infos) or not reply.retriable:
                 raise reply
             found.append(
-                Finding("risk", server, f"this master could not be checked ({reply.message})",
-                        "its partitions and groups are unavailable", "start it, or find out why it does not reply")
-            )  # fmt: skip
+                Finding(
+                    "risk",
+                    server,
+                    f"this master could not be checked ({reply.message})",
+                    "its partitions and groups are unavailable",
+                    "start it, or find out why it does not reply",
+                )
+            )
             continue
-        state, pairs = states.get(server), configs.get(server)
+        state = states.get(server)
+        pairs = configs.get(server)
         info = parse_info(reply) | ({} if state is None or isinstance(state, KafkaError) else parse_info(state))
         check_version(server, info)
         config = read_pairs(pairs) if pairs and not isinstance(pairs, KafkaError) else None
@@ -67,9 +73,15 @@ async def inspect(storage: RedisStorage, settings: Settings, durability: Durabil
         replicas, others = storage.replication_clients(server, reply)
         info["connected_slaves"] = str(len(replicas))
         found += check_server(
-            server, info, config, settings, embedded=embedded, replicas=expected, voters=storage.keeps_in_sync,
+            server,
+            info,
+            config,
+            settings,
+            embedded=embedded,
+            replicas=expected,
+            voters=storage.keeps_in_sync,
             rejects=rejections.get(server, ""),
-        )  # fmt: skip
+        )
         found += check_copy(server, info, config, storage.topology.quorum)
         found += _unrecognized(storage, server, others, settings)
         replica_addresses += [address for address in replicas if address.port]
@@ -79,16 +91,24 @@ async def inspect(storage: RedisStorage, settings: Settings, durability: Durabil
         found += findings
     if storage.is_redis_cluster and not storage.lists_unreachable and settings.replicas is None:
         found.append(
-            Finding("risk", next(iter(infos)), "CLUSTER SHARDS and CLUSTER NODES are forbidden",
-                    "acks=all does not wait for a replica that was unreachable since the workers started",
-                    "ACL SETUSER … +cluster|shards, or set replicas")
-        )  # fmt: skip
+            Finding(
+                "risk",
+                next(iter(infos)),
+                "CLUSTER SHARDS and CLUSTER NODES are forbidden",
+                "acks=all does not wait for a replica that was unreachable since the workers started",
+                "ACL SETUSER … +cluster|shards, or set replicas",
+            )
+        )
     if storage.unnamed_reason and not storage.service:
         found.append(
-            Finding("note", next(iter(infos)), "acks=all counts every replication client as a replica",
-                    f"a migration tool can be counted instead of a replica ({storage.unnamed_reason})",
-                    "ACL SETUSER … +role; on each replica CONFIG SET replica-announce-ip and replica-announce-port")
-        )  # fmt: skip
+            Finding(
+                "note",
+                next(iter(infos)),
+                "acks=all counts every replication client as a replica",
+                f"a migration tool can be counted instead of a replica ({storage.unnamed_reason})",
+                "ACL SETUSER … +role; on each replica CONFIG SET replica-announce-ip and replica-announce-port",
+            )
+        )
     return sorted(_allowed(storage, found), key=lambda finding: finding.level != "risk")
 
 
@@ -102,15 +122,20 @@ def _allowed(storage: RedisStorage, found: list[Finding]) -> list[Finding]:
 def _unrecognized(storage: RedisStorage, server: str, others: list[Address], settings: Settings) -> Iterable[Finding]:
     for address in others:
         yield Finding(
-            "note", server, f"{address} replicates from this master and is not one of its replicas",
+            "note",
+            server,
+            f"{address} replicates from this master and is not one of its replicas",
             "acks=all does not wait for it",
             "if it is a replica: CONFIG SET replica-announce-ip and replica-announce-port there, to its own address",
-        )  # fmt: skip
+        )
     if settings.replicas is None and any(replica.unverified for replica in storage.replicas_of(server)):
         yield Finding(
-            "note", server, "a replica is unreachable from here",
-            "acks=all waits for it only while it is connected to its master", "set replicas",
-        )  # fmt: skip
+            "note",
+            server,
+            "a replica is unreachable from here",
+            "acks=all waits for it only while it is connected to its master",
+            "set replicas",
+        )
 
 
 async def _inspect_replica(address: Address, storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
@@ -128,9 +153,14 @@ async def _inspect_replica(address: Address, storage: RedisStorage, settings: Se
                 _other_user(address, storage, f"this replica rejects the Redis user of its master ({error.message})")
             ]
         return [
-            Finding("note", str(address), f"this replica could not be checked ({reason(error)})",
-                    "after a failover, its settings decide what can be lost", "use the same settings as on its master")
-        ]  # fmt: skip
+            Finding(
+                "note",
+                str(address),
+                f"this replica could not be checked ({reason(error)})",
+                "after a failover, its settings decide what can be lost",
+                "use the same settings as on its master",
+            )
+        ]
     known = read_pairs(pairs) if pairs and storage.reads_config else None
     fields = parse_info(info)
     findings = check_replica(str(address), fields, known, voters=storage.keeps_in_sync)
@@ -147,9 +177,12 @@ def _other_user(address: Address, storage: RedisStorage, sentence: str) -> Findi
         "risk" if storage.cluster or storage.keeps_in_sync or storage.target.sentinel else "note"
     )
     return Finding(
-        level, str(address), sentence, "after a failover to it, no process can use its partitions",
+        level,
+        str(address),
+        sentence,
+        "after a failover to it, no process can use its partitions",
         "create the same user there: redbroker doctor --redis-acl worker",
-    )  # fmt: skip
+    )
 
 
 async def check_quorum(opened: Storage) -> list[Finding]:
@@ -178,7 +211,8 @@ async def check_memory(storage: Storage, settings: Settings, evictable: Mapping[
     They do not stop a worker, which can free memory. `evictable`: see `Pressure`.
     """
     redis = cast("RedisStorage", storage)
-    masters, free = await _replies(redis, "INFO", "memory"), await free_disk_bytes(settings.storage_url)
+    masters = await _replies(redis, "INFO", "memory")
+    free = await free_disk_bytes(settings.storage_url)
     found = [
         finding
         for server, reply in masters.items()
@@ -207,24 +241,31 @@ def _memory(
     """Check the memory of one server. `when`: what must happen first to matter. `free`: see `free_disk_bytes`."""
     if free is not None and free < int(parse_info(reply)["used_memory"]):
         yield Finding(
-            "note", server, f"only {free / 1e9:.1f} GB are free on its disk",
-            "the append-only file cannot be rewritten, and grows until the disk is full", "free space on the disk",
-        )  # fmt: skip
+            "note",
+            server,
+            f"only {free / 1e9:.1f} GB are free on its disk",
+            "the append-only file cannot be rewritten, and grows until the disk is full",
+            "free space on the disk",
+        )
     share = memory_share(reply, cache)
     if share is None and not is_embedded(settings.storage_url):
         yield Finding(
-            "note", server, "maxmemory is not set",
+            "note",
+            server,
+            "maxmemory is not set",
             "Redis can use all memory of its machine, and the system then kills it",
             "CONFIG SET maxmemory, to 60 to 70 % of the machine's memory",
-        )  # fmt: skip
+        )
     elif share is not None and share >= settings.memory_throttle_share:
         full = share >= settings.memory_refuse_share
         yield Finding(
-            "risk" if full and not when else "note", server, f"{share:.0%} of maxmemory is used",
+            "risk" if full and not when else "note",
+            server,
+            f"{share:.0%} of maxmemory is used",
             f"{when}{'records are rejected' if full else 'producers are slowed down'} until memory is free"
             " (`redbroker memory` shows what fills it)",
             f"raise maxmemory, or {SHORTER}",
-        )  # fmt: skip
+        )
 
 
 def _configs(storage: RedisStorage) -> tuple[str, ...]:

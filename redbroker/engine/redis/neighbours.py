@@ -29,10 +29,16 @@ if TYPE_CHECKING:
 OWN = re.compile(rb"[\w.-]+:\{(meta|[gxsr]:.*|[\w.-]+:\d+)\}:[a-z].*|rb-copies.*", re.S)
 """The keys of RedBroker, with any `key_prefix`."""
 EXPIRING = re.compile(rb"^db(\d+):keys=(\d+),expires=([1-9]\d*)", re.M)
-FEW_KEYS, MANY_KEYS, MOST_KEYS, DATABASES_MAX = 100, 1_000, 30_000, 16
+FEW_KEYS = 100
+MANY_KEYS = 1_000
+MOST_KEYS = 30_000
+DATABASES_MAX = 16
 OUTLIERS = 2  # the largest keys of a sample stand only for themselves
-SAMPLE_S, PAUSES = 10.0, 4  # after a sample of `MOST_KEYS`, the next one waits so many times as long as it took
-UNMEASURED_BYTES_MAX, UNMEASURED_SHARE = 1 << 18, 0.1
+# after a sample of `MOST_KEYS`, the next one waits so many times as long as it took
+SAMPLE_S = 10.0
+PAUSES = 4
+UNMEASURED_BYTES_MAX = 1 << 18
+UNMEASURED_SHARE = 0.1
 """Without a sample: the largest mean size, and the share of memory for other data that cannot be evicted."""
 
 
@@ -43,18 +49,26 @@ async def check_shared(storage: RedisStorage) -> list[Finding]:
     if storage.service is None and not storage.cluster:  # the others have only database 0
         fix += ", or another database (the number at the end of their URL)"
     return [
-        Finding("risk", server, f"database {storage.database} is shared with other programs",
-                "a FLUSHDB of theirs, such as Django's cache.clear(), deletes all topics, jobs and offsets", fix)
+        Finding(
+            "risk",
+            server,
+            f"database {storage.database} is shared with other programs",
+            "a FLUSHDB of theirs, such as Django's cache.clear(), deletes all topics, jobs and offsets",
+            fix,
+        )
         for server, reply in zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True)
         if isinstance(reply, list) and not all(map(OWN.fullmatch, reply[1]))
-    ]  # fmt: skip
+    ]
 
 
 class Evictable:
     """Estimates what a `volatile-…` policy can free."""
 
     def __init__(self, storage: RedisStorage, topics: Topics, status: ClusterStatus, prefix: str) -> None:
-        self._storage, self._topics, self._status, self._prefix = storage, topics, status, prefix
+        self._storage = storage
+        self._topics = topics
+        self._status = status
+        self._prefix = prefix
         self._memory = RecentMemory(storage, prefix)
         self._samples: dict[str, tuple[float, float, int, int, float]] = {}  # see `bytes_of`
         self._refused_s = 0.0  # until when no sample is tried
@@ -64,9 +78,12 @@ class Evictable:
         key = copies_key(self._storage.slots().get(server, 0))
         calls = (self._storage.call(key, "INFO", section, fail_fast=True) for section in ("keyspace", "stats"))
         keyspace, stats = await asyncio.gather(*calls)
-        found, received = EXPIRING.findall(keyspace), int(parse_info(stats).get("total_net_input_bytes", 0))
+        found = EXPIRING.findall(keyspace)
+        received = int(parse_info(stats).get("total_net_input_bytes", 0))
         totals = {int(database): int(keys) for database, keys, _ in found[:DATABASES_MAX]}
-        count, now, took_s = sum(int(expiring) for *_, expiring in found), time.monotonic(), 0.0
+        count = sum(int(expiring) for *_, expiring in found)
+        now = time.monotonic()
+        took_s = 0.0
         earliest_s, latest_s, received_then, before, mean = self._samples.get(server, (0.0, 0.0, 0, 0, 0.0))
         replaced = now > earliest_s and received - received_then > before * mean / 4 > used / 200
         if count and (now > latest_s or replaced or not before / 2 < count < before * 2):
@@ -78,8 +95,10 @@ class Evictable:
                 if nbytes is None:
                     nbytes = min(rest, count * UNMEASURED_BYTES_MAX)
                 elif nbytes < rest:  # a few large keys may have the rest
-                    nbytes, took_s = await self._sample(key, totals, MOST_KEYS) or nbytes, time.monotonic() - now
-            mean, now = min(used, nbytes) / count, time.monotonic()
+                    nbytes = await self._sample(key, totals, MOST_KEYS) or nbytes
+                    took_s = time.monotonic() - now
+            mean = min(used, nbytes) / count
+            now = time.monotonic()
             self._samples[server] = now + took_s * PAUSES, now + SAMPLE_S * (1 + took_s * PAUSES), received, count, mean
         return min(used, int(count * mean))
 
@@ -96,10 +115,14 @@ class Evictable:
         """The bytes of the keys with an expiry, by some of each database. None if they cannot be measured."""
         if time.monotonic() < self._refused_s:
             return None
-        address, nbytes = self._storage.master_of(key), 0.0
+        address = self._storage.master_of(key)
+        nbytes = 0.0
         try:
             for database, total in totals.items():
-                access, cursor, seen, sizes = replace(self._storage.target.access, database=database), b"0", 0, [0]
+                access = replace(self._storage.target.access, database=database)
+                cursor = b"0"
+                seen = 0
+                sizes = [0]
                 for _ in range(0, most, MANY_KEYS):
                     [(cursor, names)] = await ask(address, access, ("SCAN", cursor, "COUNT", min(most, MANY_KEYS)))
                     seen += len(names)

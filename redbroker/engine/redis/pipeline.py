@@ -99,12 +99,15 @@ class Pipeline(Owner):
         self._hangs_since_s: float | None = None
         self._closed_since_s = self._loop.time()
         self._fail_fast_s = min(self._timeout_s / 10, self._retry_s)
-        self._slow_timeout_s = self._slow_until_s = 0.0
+        self._slow_timeout_s = 0.0
+        self._slow_until_s = 0.0
 
     def __repr__(self) -> str:
-        state, pending = "disconnected", 0
+        state = "disconnected"
+        pending = 0
         if self.connection is not None:
-            state, pending = "connected" if self._hangs_since_s is None else "silent", len(self.connection.pending)
+            state = "connected" if self._hangs_since_s is None else "silent"
+            pending = len(self.connection.pending)
         retired = ", retired" if self.retired else ""
         return f"<{type(self).__name__} {self.address}: {state}{retired}, {pending} pending, {len(self._queue)} queued>"
 
@@ -135,7 +138,9 @@ class Pipeline(Owner):
         if self.error is not None:
             log.log(min(self.log_level, logging.INFO), "Connected to Redis %s again", self.address)
         self._router.stats.connected += 1
-        self.connection, self.error, self._hangs_since_s = connection, None, None
+        self.connection = connection
+        self.error = None
+        self._hangs_since_s = None
         self.submit = self._send = self._sender(connection)
         self.reroute()
 
@@ -201,7 +206,8 @@ class Pipeline(Owner):
             super().lost(connection, error)
             return
         self._check_recovery(connection)
-        self.connection, self.error = None, error
+        self.connection = None
+        self.error = error
         self._closed_since_s = self._loop.time() if self._hangs_since_s is None else self._hangs_since_s
         self._router.stats.lost += not self.retired
         self.submit = self._enqueue
@@ -242,7 +248,8 @@ class Pipeline(Owner):
 
     def reroute(self) -> None:
         """Submit queued commands to the nodes that serve their slots now. That can be this one."""
-        commands, self._queue = self._queue, deque()
+        commands = self._queue
+        self._queue = deque()
         for command in commands:
             if not command.done():
                 self._router.route(command)
@@ -273,7 +280,8 @@ class Pipeline(Owner):
 
     def _expire_queued(self, now: float) -> None:
         """Fail the commands whose retries have ended, and later ones for the same log."""
-        queued, self._queue = self._queue, deque()
+        queued = self._queue
+        self._queue = deque()
         failed: set[bytes] = set()
         self._next_expiry_s = float("inf")
         for command in queued:
@@ -376,7 +384,8 @@ class Pipeline(Owner):
         if self._timer is not None:
             self._timer.cancel()
         await stop(self._connecting)
-        connection, self.connection = self.connection, None
+        connection = self.connection
+        self.connection = None
         self.submit = self._enqueue
         commands = [*self._queue, *(self._unanswered(connection) if connection else ())]
         self._queue.clear()

@@ -38,12 +38,18 @@ def harmless(key: bytes, *, thorough: bool) -> Probes:
         **{name: (name, key) for name in ("GET", "HGETALL", "HKEYS", "HLEN", "HRANDFIELD", "LLEN")},
         **{name: (name, key, 0) for name in ("HGET", "HMGET", "HEXISTS")},
         **{name: (name, key, 0, 0) for name in ("XRANGE", "ZRANGE", "ZCOUNT")},
-    } | ({
-        "MEMORY USAGE": ("MEMORY", "USAGE", key), "SCAN": ("SCAN", 0, "COUNT", 1), "HSCAN": ("HSCAN", key, 0),
-        "scripts that begin with #!lua": ("EVAL", PROBE, 1, key),
-        "commands on the keys of topics": ("HLEN", other := key.replace(b"{", b"{t")),
-        "commands on the channels of topics": ("EVAL", PUBLISH, 1, other),
-    } if thorough else {})  # fmt: skip
+    } | (
+        {
+            "MEMORY USAGE": ("MEMORY", "USAGE", key),
+            "SCAN": ("SCAN", 0, "COUNT", 1),
+            "HSCAN": ("HSCAN", key, 0),
+            "scripts that begin with #!lua": ("EVAL", PROBE, 1, key),
+            "commands on the keys of topics": ("HLEN", other := key.replace(b"{", b"{t")),
+            "commands on the channels of topics": ("EVAL", PUBLISH, 1, other),
+        }
+        if thorough
+        else {}
+    )
 
 
 async def try_each(storage: RedisStorage, probes: Callable[[bytes], Probes]) -> dict[str, dict[str, Any]]:

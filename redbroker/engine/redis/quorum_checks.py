@@ -31,16 +31,24 @@ def check_copy(
     promotes = info.get("role") == "slave" and config.get("cluster-replica-no-failover") == "no"
     if promotes and state.redis_cluster and not state.elections_by_redis:
         found.append(
-            Finding("risk", server, "cluster-replica-no-failover is no",
-                    "Redis can promote this copy although it lacks acknowledged records",
-                    "CONFIG SET cluster-replica-no-failover yes")
-        )  # fmt: skip
+            Finding(
+                "risk",
+                server,
+                "cluster-replica-no-failover is no",
+                "Redis can promote this copy although it lacks acknowledged records",
+                "CONFIG SET cluster-replica-no-failover yes",
+            )
+        )
     if state.redis_cluster and info.get("server_name", "redis") == "redis" and info["redis_version"].startswith("7.0."):
         found.append(
-            Finding("note", server, f"redis {info['redis_version']} confirms writes before its own file has them",
-                    "a copy that is killed while it joins can restart as a master with old records",
-                    "use Valkey for a Redis Cluster with voters")
-        )  # fmt: skip
+            Finding(
+                "note",
+                server,
+                f"redis {info['redis_version']} confirms writes before its own file has them",
+                "a copy that is killed while it joins can restart as a master with old records",
+                "use Valkey for a Redis Cluster with voters",
+            )
+        )
     return [*found, *_replication(server, config)]
 
 
@@ -50,26 +58,34 @@ def check_new_copy(server: str, info: Mapping[str, str], config: Mapping[str, st
     found = [finding for finding in stored if finding.level == "risk" or finding.sentence.startswith("appendfsync")]
     if info.get("role") == "master" and info.get("cluster_enabled") != "1":
         found.append(
-            Finding("risk", server, "it starts as a master",
-                    "after a restart, workers can write to it although another copy is the master",
-                    "start it with --replicaof '127.0.0.1 1'")
-        )  # fmt: skip
+            Finding(
+                "risk",
+                server,
+                "it starts as a master",
+                "after a restart, workers can write to it although another copy is the master",
+                "start it with --replicaof '127.0.0.1 1'",
+            )
+        )
     return [*found, *_replication(server, config or {})]
 
 
 def _replication(server: str, config: Mapping[str, str]) -> Iterable[Finding]:
     if (load := config.get("repl-diskless-load", "disabled")) not in SAFE_LOADS:
         yield Finding(
-            "note", server, f"repl-diskless-load is {load}",
+            "note",
+            server,
+            f"repl-diskless-load is {load}",
             "if the master fails while this copy loads the data, the copy can have lost its own",
             "CONFIG SET repl-diskless-load disabled",
-        )  # fmt: skip
+        )
     if int(config.get("repl-backlog-size", BACKLOG_BYTES_MIN)) < BACKLOG_BYTES_MIN:
         yield Finding(
-            "note", server, f"repl-backlog-size is {int(config['repl-backlog-size']) >> 20} MB",
+            "note",
+            server,
+            f"repl-backlog-size is {int(config['repl-backlog-size']) >> 20} MB",
             "after a short interruption, a copy must copy all data again before it is in sync",
             "CONFIG SET repl-backlog-size 64mb",
-        )  # fmt: skip
+        )
 
 
 def check_voters(report: QuorumReport) -> Iterable[Finding]:
@@ -77,33 +93,47 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
     voters = report.state.voters
     if report.leader is None:
         yield Finding(
-            "risk", "voters", f"{len(report.voters)} of {len(voters)} voters respond, and none leads",
-            "a master that fails is not replaced", "start the missing voters; more than half must run",
-        )  # fmt: skip
+            "risk",
+            "voters",
+            f"{len(report.voters)} of {len(voters)} voters respond, and none leads",
+            "a master that fails is not replaced",
+            "start the missing voters; more than half must run",
+        )
     for voter, error in report.errors.items():
         emptied = "emptied" in error
         yield Finding(
-            "note", voters[voter], f"voter {voter} is missing ({error})",
+            "note",
+            voters[voter],
+            f"voter {voter} is missing ({error})",
             "if more than half of the voters are missing, a master that fails is not replaced",
             f"redbroker cluster remove-voter {voters[voter]}, then add-voter" if emptied else "start it",
-        )  # fmt: skip
+        )
     for voter, status in report.voters.items():
         if report.leader is not None and status.silent_ms >= SILENT_MS_MAX:
             yield Finding(
-                "note", voters[voter], f"voter {voter} does not accept the changes of voter {report.leader}",
-                "it counts as missing", "read its log: its disk may be full, or the network between voters is cut",
-            )  # fmt: skip
+                "note",
+                voters[voter],
+                f"voter {voter} does not accept the changes of voter {report.leader}",
+                "it counts as missing",
+                "read its log: its disk may be full, or the network between voters is cut",
+            )
     if len(voters) % 2 == 0:
         yield Finding(
-            "note", "voters", f"there are {len(voters)} voters",
-            f"they tolerate no more failures than {len(voters) - 1}", "redbroker cluster add-voter, or remove-voter",
-        )  # fmt: skip
+            "note",
+            "voters",
+            f"there are {len(voters)} voters",
+            f"they tolerate no more failures than {len(voters) - 1}",
+            "redbroker cluster add-voter, or remove-voter",
+        )
     host, count = Counter(read_address(voter).host for voter in voters.values()).most_common(1)[0]
     if 2 * (len(voters) - count) <= len(voters):
         yield Finding(
-            "note", "voters", f"{count} of {len(voters)} voters are on the host {host}",
-            "if it fails, no master is replaced", "run each voter on a machine of its own",
-        )  # fmt: skip
+            "note",
+            "voters",
+            f"{count} of {len(voters)} voters are on the host {host}",
+            "if it fails, no master is replaced",
+            "run each voter on a machine of its own",
+        )
 
 
 def check_copies(state: QuorumState, copies: Mapping[str, float | str]) -> Iterable[Finding]:
@@ -113,9 +143,12 @@ def check_copies(state: QuorumState, copies: Mapping[str, float | str]) -> Itera
     """
     if state.elections_by_redis:
         yield Finding(
-            "note", "voters", "Redis still selects the masters", "acks=all stops while a copy is missing",
+            "note",
+            "voters",
+            "Redis still selects the masters",
+            "acks=all stops while a copy is missing",
             "redbroker cluster adopt --finish",
-        )  # fmt: skip
+        )
     for index, shard in enumerate(state.shards):
         yield from _check_shard(f"shard {index}", shard, state.copies_min, copies)
     clocks = {name: found for name, found in copies.items() if not isinstance(found, str)}
@@ -123,9 +156,12 @@ def check_copies(state: QuorumState, copies: Mapping[str, float | str]) -> Itera
     for name, clock_s in clocks.items():
         if abs(clock_s - usual_s) > CLOCKS_APART_S:
             yield Finding(
-                "note", name, f"its clock differs by {abs(clock_s - usual_s):.0f} s from those of the other copies",
-                "if it becomes the master, retention and timeouts are wrong by as much", "synchronize it with NTP",
-            )  # fmt: skip
+                "note",
+                name,
+                f"its clock differs by {abs(clock_s - usual_s):.0f} s from those of the other copies",
+                "if it becomes the master, retention and timeouts are wrong by as much",
+                "synchronize it with NTP",
+            )
 
 
 def _check_shard(name: str, shard: Shard, copies_min: int, copies: Mapping[str, float | str]) -> Iterable[Finding]:
@@ -134,28 +170,38 @@ def _check_shard(name: str, shard: Shard, copies_min: int, copies: Mapping[str, 
     if spare < 0:
         silent = any(isinstance(copies[copy], str) for copy in shard.copies)
         yield Finding(
-            "risk", name, f"{counted(in_sync, in_sync, 'copy', 'copies')} in sync, and acks=all needs {copies_min}",
+            "risk",
+            name,
+            f"{counted(in_sync, in_sync, 'copy', 'copies')} in sync, and acks=all needs {copies_min}",
             "acks=all is rejected",
             "start the missing copies: they join by themselves" if silent else "wait: the copies receive the data now",
-        )  # fmt: skip
+        )
     for copy in shard.copies:
         found = copies[copy]
         if not isinstance(found, str) and copy in shard.in_sync:
             continue
-        why, fix = ("it copies the data, or lags", "wait; if it lasts, check its disk and network")
+        why = "it copies the data, or lags"
+        fix = "wait; if it lasts, check its disk and network"
         if isinstance(found, str):
-            why, fix = f"it does not respond: {found}", "start it"
+            why = f"it does not respond: {found}"
+            fix = "start it"
         loses = f"acks=all continues while {spare} more fail" if spare > 0 else "acks=all stops if another copy fails"
         yield Finding("note", copy, f"this copy of {name} is not in sync ({why})", loses, fix)
     if len(shard.copies) < COPIES:
         loses = "if one fails, acks=all stops" if len(shard.copies) <= copies_min else "if one fails, no other is left"
         yield Finding(
-            "note", name, f"it has {len(shard.copies)} copies", loses,
+            "note",
+            name,
+            f"it has {len(shard.copies)} copies",
+            loses,
             f"redbroker cluster add-copy {name.partition(' ')[2]} HOST:PORT",
-        )  # fmt: skip
+        )
     hosts = {read_address(copy).host for copy in shard.copies}
     if len(hosts) == 1 and len(shard.copies) > 1:
         yield Finding(
-            "note", name, f"all copies are on the host {hosts.pop()}", "a lost disk loses the log",
+            "note",
+            name,
+            f"all copies are on the host {hosts.pop()}",
+            "a lost disk loses the log",
             "run each copy on a machine of its own",
-        )  # fmt: skip
+        )

@@ -17,7 +17,8 @@ PROBE = "#!lua\nreturn 1"
 
 async def read_rejections(keys: Mapping[Pipeline, bytes], timeout_s: float | None, *, cluster: bool) -> dict[str, str]:
     """See `Storage.rejections`."""
-    found, sent = {}, {}
+    found = {}
+    sent = {}
     for each, key in keys.items():
         if each.connection is None:
             found[str(each.address)] = reason_of(str(each.error))

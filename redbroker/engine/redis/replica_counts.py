@@ -51,7 +51,9 @@ class ReplicaCounts:
     """Counts the replicas of each master, and passes the counts to `durability`."""
 
     def __init__(self, storage: RedisStorage, keys: MetaKeys, settings: Settings, durability: Durability) -> None:
-        self._storage, self._key, self._durability = storage, keys.replicas, durability
+        self._storage = storage
+        self._key = keys.replicas
+        self._durability = durability
         self._pause_s = settings.metadata_refresh_ms / 1000
         self.stretch: Stretch = unstretched
         self._by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
@@ -145,7 +147,8 @@ class ReplicaCounts:
         return missing
 
     def _log_missing(self, topology: Topology) -> None:
-        before, self._missing = self._missing, self._find_missing(topology)
+        before = self._missing
+        self._missing = self._find_missing(topology)
         for address, numbers in self._missing.items():
             if before.get(address) != numbers:
                 log.warning(str(missing_replicas(str(address), *numbers, self._settings, cluster=topology.cluster)))

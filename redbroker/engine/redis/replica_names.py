@@ -20,7 +20,8 @@ async def check_replica_names(storage: RedisStorage) -> None:
     """Let acks=all count all clients if a connected replica is listed under another address."""
     if storage.unnamed_reason or not (unlisted := await _unlisted(storage)):
         return
-    replicas, access = list(unlisted), storage.target.access
+    replicas = list(unlisted)
+    access = storage.target.access
     connected = await asyncio.gather(*(is_connected_replica(each.address, access) for each in replicas))
     renamed = {replica for replica, is_connected in zip(replicas, connected, strict=True) if is_connected}
     if found := renamed & await _unlisted(storage):  # not those that have connected meanwhile

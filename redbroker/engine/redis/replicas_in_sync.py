@@ -39,12 +39,15 @@ class ReplicasInSync:
     def __init__(self, access: Access, refresh: Callable[[], None]) -> None:
         self.members: dict[Names, Address] = {}
         self.asking: dict[Names, asyncio.Task[None]] = {}
-        self._access, self._refresh = access, refresh
+        self._access = access
+        self._refresh = refresh
         self._missing: set[Names] = set()
         self._left: dict[Names, tuple[Address, float]] = {}  # with the time when it left
         self._promoted: set[Names] = set()  # those of them that were masters then
         self._newest, self._newest_s = 0, 0.0  # the highest acknowledged offset; when it rose, or a replica left
-        self._mark, self._marked_s = 0, -math.inf  # an offset that a replica had lately, and when
+        # an offset that a replica had lately, and when
+        self._mark = 0
+        self._marked_s = -math.inf
         self._loop = asyncio.get_running_loop()
 
     def listed(self, replicas: Iterable[Replica]) -> None:
@@ -73,10 +76,12 @@ class ReplicasInSync:
         if not (self._left and clients):
             return
         offsets = {(host, port): int(offset) for host, port, offset in clients}
-        now, newest = self._loop.time(), max(1, *offsets.values())
+        now = self._loop.time()
+        newest = max(1, *offsets.values())
         least = min(self._mark, newest) if now - self._marked_s < SLOW_S else newest
         if now - self._marked_s >= SLOW_S / 2:
-            self._mark, self._marked_s = newest, now
+            self._mark = newest
+            self._marked_s = now
         for names in [names for names in self._left if any(offsets.get(name, 0) >= least for name in names)]:
             self.members[names], _ = self._left.pop(names)
 
@@ -84,11 +89,13 @@ class ReplicasInSync:
         """After each WAIT: if it ends a pause, those that have left join again, until they were asked."""
         if not (self._left and clients):
             return
-        now, newest = self._loop.time(), max(int(offset) for _, _, offset in clients)
+        now = self._loop.time()
+        newest = max(int(offset) for _, _, offset in clients)
         if newest != self._newest:
             if now - self._newest_s > SLOW_S:
                 self.members |= {names: self._left[names][0] for names in self._left.keys() - self._promoted}
-            self._newest, self._newest_s = newest, now
+            self._newest = newest
+            self._newest_s = now
 
     def have_acked(self, clients: Sequence[Sequence[bytes]], count: int) -> bool:
         """Whether WAIT has counted all members (see `count_acked`). The others are asked."""
@@ -102,11 +109,13 @@ class ReplicasInSync:
             self.asking[names] = self._loop.create_task(self._remove_later(names))
 
     async def _remove_later(self, names: Names) -> None:
-        began_s, limit_s = self._loop.time(), 0.0
+        began_s = self._loop.time()
+        limit_s = 0.0
         while names in self._missing:
             limit_s = await self._limit_s(self.members[names], limit_s)
             if names in self._missing and self._loop.time() - began_s >= limit_s:
-                self._newest_s, self._marked_s = self._loop.time(), -math.inf
+                self._newest_s = self._loop.time()
+                self._marked_s = -math.inf
                 self._left.setdefault(names, (self.members.pop(names), self._newest_s))
                 if limit_s > SLOW_S:
                     self._promoted.add(names)

@@ -65,7 +65,9 @@ class ScriptPrefix:
     __slots__ = ("evalsha", "keys", "length", "script", "slot")
 
     def __init__(self, script: Script, keys: Sequence[bytes], arguments: int, slot: int) -> None:
-        self.script, self.keys, self.slot = script, keys, slot
+        self.script = script
+        self.keys = keys
+        self.slot = slot
         self.length = 3 + len(keys) + arguments
         self.evalsha = self._encode(b"EVALSHA" if script.source else b"FCALL", script.sha)
 

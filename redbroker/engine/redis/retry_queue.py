@@ -35,7 +35,10 @@ class RetryQueue:
     """The commands of one slot, until every command sent before has its reply."""
 
     def __init__(self, storage: Routes, routes: list[Any], slot: int, commands_max: int) -> None:
-        self._storage, self._routes, self._slot, self._commands_max = storage, routes, slot, commands_max
+        self._storage = storage
+        self._routes = routes
+        self._slot = slot
+        self._commands_max = commands_max
         self._retried: list[Command] = []
         self._new: list[Command] = []
         self._failed: set[bytes] = set()

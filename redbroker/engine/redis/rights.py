@@ -37,9 +37,16 @@ COMMANDS = (
 CLUSTER = ("ASKING", "CLUSTER SLOTS", "CLUSTER INFO")
 """What a Redis Cluster needs, too."""
 OPTIONAL = (
-    "SCRIPT LOAD", "SELECT", "CLIENT SETNAME", "ROLE", "MEMORY USAGE", "CLUSTER SHARDS", "CLUSTER NODES",
-    "HSCAN", "SCAN",
-)  # fmt: skip
+    "SCRIPT LOAD",
+    "SELECT",
+    "CLIENT SETNAME",
+    "ROLE",
+    "MEMORY USAGE",
+    "CLUSTER SHARDS",
+    "CLUSTER NODES",
+    "HSCAN",
+    "SCAN",
+)
 """What a process can start without. Some managed services forbid these."""
 CORE = {
     "EVAL", "EVALSHA", "WAIT", "GET", "HGET", "HMGET", "HSET", "XADD", "XRANGE", "SPUBLISH", "TIME", "cjson",
@@ -132,10 +139,13 @@ async def check_rights(opened: Storage, settings: Settings, *, thorough: bool = 
 
     def probes(key: bytes) -> Probes:
         return {
-            "server": ("INFO", "server"), "crdt": ("INFO", "crdt"), "EVAL": ("EVAL", CHECK, 1, key, *asked),
-            "identity": ("EVAL", PROBE, 1, key), **harmless(key, thorough=thorough),
+            "server": ("INFO", "server"),
+            "crdt": ("INFO", "crdt"),
+            "EVAL": ("EVAL", CHECK, 1, key, *asked),
+            "identity": ("EVAL", PROBE, 1, key),
+            **harmless(key, thorough=thorough),
             **({"WAIT": ("WAIT", 0, 1)} if replicas else {}),
-        }  # fmt: skip
+        }
 
     found: list[Finding] = []
     for server, replies in (await try_each(storage, probes)).items():

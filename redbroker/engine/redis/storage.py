@@ -48,7 +48,8 @@ from redbroker.metrics import RedisStats
 from redbroker.settings.config import Settings
 
 ATTEMPTS_MIN = 5
-PREFIXES_MAX, PREFIX_KEYS_MAX = 65_536, 100
+PREFIXES_MAX = 65_536
+PREFIX_KEYS_MAX = 100
 REFRESH_PAUSE_S = 0.2
 TRANSIENT_PAUSE_S = 0.01
 CONFIRM_TIMEOUT_MS = 1_000
@@ -125,13 +126,16 @@ class RedisStorage:
         self.cluster = topology.cluster
         self.lists_unreachable = topology.lists_unreachable
         self.keeps_in_sync = topology.quorum is not None
-        self.target, self.database = target, target.access.database
+        self.target = target
+        self.database = target.access.database
         self.topology = topology
-        self.several_masters, self.mixes_slots = False, not self.is_redis_cluster
+        self.several_masters = False
+        self.mixes_slots = not self.is_redis_cluster
         self.service: Service | None = None
         self.unnamed_reason = ""
         """Why acks=all counts every replication client as a replica. Empty: replicas are recognized by name."""
-        self.reads_config = self.sets_config = True
+        self.reads_config = True
+        self.sets_config = True
         """Whether the Redis user may run CONFIG GET, and CONFIG SET (see `rights.py`)."""
         self.removes_config = False
         """Whether no user may run CONFIG SET. That is the sign of a managed service."""
@@ -151,7 +155,8 @@ class RedisStorage:
         self._refresh_error = ""  # of the last refresh; logged once
         self._confirming: dict[bytes, asyncio.Task[None]] = {}
         self._rejections = FoldedLog(log)
-        self._closed, self._probing = False, True
+        self._closed = False
+        self._probing = True
         self._on_topology_change: list[Callable[[], None]] = []
         self._on_refresh: list[Callable[[Topology], None]] = []
         self._apply(topology)
@@ -172,9 +177,11 @@ class RedisStorage:
         except asyncio.CancelledError:
             await storage.close()
             raise
-        probed, storage._probing = [each.first_replies[-1] for _, each in storage.connections()], False
+        probed = [each.first_replies[-1] for _, each in storage.connections()]
+        storage._probing = False
         if problem := next((each for each in probed if each and isinstance(each, bytes)), None):
-            storage.service, storage.unnamed_reason = Service(problem.decode()), "the service hides its replicas"
+            storage.service = Service(problem.decode())
+            storage.unnamed_reason = "the service hides its replicas"
             for node in storage._nodes.values():
                 node.acked = ServicePipeline(storage, node.address, storage.service)
             storage.mixes_slots = False
@@ -318,7 +325,9 @@ class RedisStorage:
             script, args = self.service.translate(command, script, keys, args)
         names = tuple(keys)
         prefix = self._prefixes.get((script.sha, names, len(args))) or self._prefix(script, names, len(args))
-        command.prefix, command.slot, command.once = prefix, prefix.slot, once
+        command.prefix = prefix
+        command.slot = prefix.slot
+        command.once = once
         command.payload = encode(args, prefix.evalsha)
         command.created_s = self._loop.time()
         command.replicas = replicas
@@ -438,7 +447,8 @@ class RedisStorage:
             self.refresh_soon()
             self.retry(pipeline, command, TRANSIENT_PAUSE_S)
         elif text.startswith("MOVED"):
-            self._owners[slot], self._slots = self._node(address), {}
+            self._owners[slot] = self._node(address)
+            self._slots = {}
             self.refresh_soon()
             self.retry(pipeline, command)
         elif isinstance(self._routes_for(command)[slot], RetryQueue):

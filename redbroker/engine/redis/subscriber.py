@@ -168,7 +168,8 @@ class Subscriber(Owner):
 
     async def close(self) -> None:
         """Close the connection, without a report to the listener."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if self._timer is not None:
             self._timer.cancel()
         if connection is not None:

@@ -125,17 +125,20 @@ def parse_target(settings: Settings, *, find_password: bool = True) -> Target:
         raise wrong(f"storage_url must be one of {FORMS}.")
     if f";{scheme}://" in rest:
         raise wrong("storage_url is a list of URLs with different logins or databases; fix: give each the same.")
-    options, rest = read_options(url), rest.partition("?")[0]
+    options = read_options(url)
+    rest = rest.partition("?")[0]
     if ignored := ", ".join(name for name in options if name in IGNORED):
         log_once(logging.INFO, f"These options of storage_url have no meaning here, and are ignored: {ignored}.")
     credentials, _, place = ("", "", rest) if url.startswith("unix:///") else rest.rpartition("@")
     username, _, password = map(unquote, credentials.partition(":"))
-    username, password = username or options.get("username", ""), password or options.get("password", "")
+    username = username or options.get("username", "")
+    password = password or options.get("password", "")
     hosts, *path = [place] if scheme == "unix" else place.rstrip("/").split("/")
     if scheme in ("redis", "rediss") and re.fullmatch(r"(:\d+)?", hosts):
         hosts = f"localhost{hosts}"
         log_once(logging.WARNING, "storage_url names no host, so localhost is used.")
-    tls, for_tls = None, {name: value for name, value in options.items() if name.startswith("ssl_")}
+    tls = None
+    for_tls = {name: value for name, value in options.items() if name.startswith("ssl_")}
     if uses_tls(url):
         tls = StorageTls(settings, [_address(url, host, REDIS_PORT).host for host in hosts.split(",")], for_tls)
     elif for_tls:
@@ -148,8 +151,10 @@ def parse_target(settings: Settings, *, find_password: bool = True) -> Target:
         log_once(logging.WARNING, "storage_url names two databases. Unlike in redis-py, that of its path is used.")
     access = _access(
         Access(tls, username, password, _database(url, path[0] if path else database)),
-        settings.storage_username, settings.storage_password_file, "storage",
-    )  # fmt: skip
+        settings.storage_username,
+        settings.storage_password_file,
+        "storage",
+    )
     provider = settings.credential_provider
     if provider is not None or (provider := options.get("credential_provider")):
         if access.password or access.password_file:
@@ -177,8 +182,10 @@ def parse_target(settings: Settings, *, find_password: bool = True) -> Target:
         return Target(seeds, access, voters=True, seed_access=own)
     own = _access(
         Access(tls, options.get("sentinel_username", ""), options.get("sentinel_password", "")),
-        settings.storage_sentinel_username, settings.storage_sentinel_password_file, "storage_sentinel",
-    )  # fmt: skip
+        settings.storage_sentinel_username,
+        settings.storage_sentinel_password_file,
+        "storage_sentinel",
+    )
     port = SENTINEL_PORT if sentinel else REDIS_PORT
     return Target(tuple(_address(url, host, port) for host in hosts.split(",")), access, sentinel, seed_access=own)
 
@@ -205,7 +212,8 @@ def _address(url: str, text: str, default_port: int) -> Address:
     text = text.strip()
     host, separator, port = text.rpartition(":")
     if not separator or text.endswith("]"):
-        host, port = text, str(default_port)
+        host = text
+        port = str(default_port)
     host = host.strip("[]")
     is_host = re.fullmatch(r"[\w.:%-]{2,}|\w", host) and not host.isdigit()
     if not is_host or not port.isdecimal() or not 0 < int(port) < 65536:

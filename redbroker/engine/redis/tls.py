@@ -54,7 +54,8 @@ class StorageTls:
     """The settings `storage_tls_*` and the options `ssl_*`. The constructor raises `StorageError` for a wrong one."""
 
     def __init__(self, settings: Settings, hosts: Sequence[str] = (), options: Mapping[str, str] | None = None) -> None:
-        self._hosts, self._options = hosts, options or {}
+        self._hosts = hosts
+        self._options = options or {}
         self.weakened_by: set[str] = set()
         self._valid_for: tuple[str, ...] = ()  # a host for which the certificate of another server is valid
         self._ca = self._file("ssl_ca_certs", "storage_tls_ca_file", settings.storage_tls_ca_file)
@@ -116,7 +117,8 @@ def _apply(context: ssl.SSLContext, option: str, value: str) -> bool:
     """Apply an option as redis-py does. Returns whether the context may accept more servers than before."""
     match option:
         case "ssl_cert_reqs" if not ssl.VerifyMode[f"CERT_{value.upper().removeprefix('CERT_')}"]:
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
         case "ssl_check_hostname" if value.lower() in FALSE:
             context.check_hostname = False
         case "ssl_ciphers":

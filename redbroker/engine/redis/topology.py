@@ -142,7 +142,9 @@ def read_cluster_nodes(reply: bytes) -> Shards:
     Each line: `<id> <address> <flags> <master or -> … <link> [<slots>…]`.
     """
     replicas: dict[str, list[str]] = {}
-    masters, dead, names = [], [], {}
+    masters = []
+    dead = []
+    names = {}
     for line in reply.decode().splitlines():
         node, place, flags, master, *_, state = line.split(" ", 7)
         set_flags = flags.split(",")

@@ -19,11 +19,29 @@ IGNORED = (
     "lib_name", "lib_version", "client_class", "parser_class", "heartbeat", "failover_strategy", "visibility_timeout",
 )  # fmt: skip
 KNOWN = (
-    *OWN, *IGNORED, "username", "password", "virtual_host", "master_name", "credential_provider", "ssl_cert_reqs",
-    "ssl_check_hostname", "ssl_ca_certs", "ssl_ca_path", "ssl_ca_data", "ssl_certfile", "ssl_keyfile", "ssl_password",
-    "ssl_min_version", "ssl_ciphers", "ssl_include_verify_flags", "ssl_exclude_verify_flags", "ssl_validate_ocsp",
-    "ssl_validate_ocsp_stapled", "ssl_ocsp_expected_cert",
-)  # fmt: skip
+    *OWN,
+    *IGNORED,
+    "username",
+    "password",
+    "virtual_host",
+    "master_name",
+    "credential_provider",
+    "ssl_cert_reqs",
+    "ssl_check_hostname",
+    "ssl_ca_certs",
+    "ssl_ca_path",
+    "ssl_ca_data",
+    "ssl_certfile",
+    "ssl_keyfile",
+    "ssl_password",
+    "ssl_min_version",
+    "ssl_ciphers",
+    "ssl_include_verify_flags",
+    "ssl_exclude_verify_flags",
+    "ssl_validate_ocsp",
+    "ssl_validate_ocsp_stapled",
+    "ssl_ocsp_expected_cert",
+)
 ESCAPES = "In a password, write ? as %3F, and after the host also & as %26."
 
 log_once = functools.lru_cache(100)(logging.getLogger(__name__).log)  # a process can have many clients
@@ -31,7 +49,8 @@ log_once = functools.lru_cache(100)(logging.getLogger(__name__).log)  # a proces
 
 def read_options(url: str) -> dict[str, str]:
     """Return the options that have a value. An error names an option only if it cannot be a part of a password."""
-    shown, options = redacted(url), dict[str, str]()
+    shown = redacted(url)
+    options = dict[str, str]()
     for name, values in parse_qs(url.partition("?")[2], keep_blank_values=True).items():
         if name not in KNOWN:
             is_secret = shown.endswith("://…") or any(each.endswith("password") for each in options)

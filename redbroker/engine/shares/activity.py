@@ -22,8 +22,10 @@ log = logging.getLogger(__name__)
 
 Part = Literal["functions", "running", "errors"]
 LIMITS: Mapping[Part, tuple[int, int]] = {
-    "functions": (3_900_000, 1_000), "running": (3_900_000, 1_000), "errors": (7 * 86_400_000, 5_000),
-}  # fmt: skip
+    "functions": (3_900_000, 1_000),
+    "running": (3_900_000, 1_000),
+    "errors": (7 * 86_400_000, 5_000),
+}
 """For how many ms a part keeps a text, and how many it keeps."""
 AT_ONCE: Mapping[Part, int] = {"functions": 10, "running": 100, "errors": 1_000}
 READ_BYTES_MAX = 16 << 20
@@ -40,7 +42,9 @@ class Activity:
     """Texts by queue, part and name. All calls can be repeated, and raise KafkaError."""
 
     def __init__(self, storage: Storage, pressure: Pressure, prefix: str) -> None:
-        self._storage, self._pressure, self._prefix = storage, pressure, prefix
+        self._storage = storage
+        self._pressure = pressure
+        self._prefix = prefix
 
     async def store(self, queue: str, part: Part, texts: Mapping[str, bytes]) -> None:
         """Store texts, and delete those that are empty."""
@@ -52,7 +56,8 @@ class Activity:
 
     async def read(self, queue: str, part: Part, names: Sequence[str] | None = None) -> dict[str, Report]:
         """The texts with these names, or all. Beyond `READ_BYTES_MAX`, the last or oldest ones are missing."""
-        (key, times), values = GroupKeys(self._prefix, queue).activity(part), list[bytes | None]()
+        key, times = GroupKeys(self._prefix, queue).activity(part)
+        values = list[bytes | None]()
         if names is None:
             names = [each.decode() for each in await self._storage.call(key, "ZRANGE", times, 0, -1)][::-1]
         for some in portions(names, AT_ONCE[part]):

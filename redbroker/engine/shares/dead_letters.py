@@ -43,7 +43,8 @@ class DeadLetters:
     """Copies dead letters in the background."""
 
     def __init__(self, logs: Log, topics: Topics) -> None:
-        self._log, self._topics = logs, topics
+        self._log = logs
+        self._topics = topics
         self._tasks = Tasks()
 
     def copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
@@ -55,7 +56,8 @@ class DeadLetters:
         await self._tasks.stop()
 
     async def _copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
-        settings, where = self._topics.configs.group_settings(share.group), share.partition.name
+        settings = self._topics.configs.group_settings(share.group)
+        where = share.partition.name
         try:
             target = await self._target(share.group, settings)
             if isinstance(target, str):
@@ -73,7 +75,8 @@ class DeadLetters:
 
     async def _target(self, group: str, settings: Settings) -> Topic | str:
         """The group's dead-letter topic, or why it cannot be used."""
-        name, prefix = settings.group_share_dlq_topic, settings.group_share_dlq_prefix
+        name = settings.group_share_dlq_topic
+        prefix = settings.group_share_dlq_prefix
         if name == dlq_of(group) and (own := await self._topics.find(name)):
             return own
         if not name.startswith(prefix):
@@ -94,7 +97,8 @@ class DeadLetters:
             records, end = (
                 await self._records(share, offset, dead.last_offset) if with_records else ({}, dead.last_offset)
             )
-            batch, size = list[Record](), HEADER_BYTES
+            batch = list[Record]()
+            size = HEADER_BYTES
             for letter in letters(share, dead, range(offset, end + 1), records):
                 nbytes = RECORD_OVERHEAD + len(letter.key or b"") + len(letter.value or b"")
                 nbytes += sum(len(name) + len(value or b"") + 10 for name, value in letter.headers)
@@ -132,9 +136,13 @@ def letters(
     now_ms = int(time.time() * 1000)
     for offset in offsets:
         words = {
-            "topic": topic.name, "partition": number, "offset": offset, "group": share.group,
-            "delivery.count": dead.attempts, "message": MESSAGES[dead.owner == EXHAUSTED],
-        }  # fmt: skip
+            "topic": topic.name,
+            "partition": number,
+            "offset": offset,
+            "group": share.group,
+            "delivery.count": dead.attempts,
+            "message": MESSAGES[dead.owner == EXHAUSTED],
+        }
         headers: list[tuple[str, bytes | None]] = [(PREFIX + name, str(word).encode()) for name, word in words.items()]
         record = records.get(offset)
         own = record.headers if record else ()

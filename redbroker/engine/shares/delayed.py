@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 ID_CHARACTERS = 16
 UNIQUE_KEY_BYTES_MAX = 1_000
-NEXT_MAX, NEXT_BYTES = 1_000, 4 << 20
+NEXT_MAX = 1_000
+NEXT_BYTES = 4 << 20
 ANY = b"any"
 APPENDED = 10**15
 """Larger than all times: the ids of appended records follow in the key `delayed`."""
@@ -116,13 +117,25 @@ class Delayed:
 
     def __init__(self, shares: Shares, pressure: Pressure) -> None:
         self._pressure = pressure
-        self._storage, self._write, self._prefix = shares.storage, shares.write, shares.prefix
+        self._storage = shares.storage
+        self._write = shares.write
+        self._prefix = shares.prefix
         self._announcements = shares.announcements
 
     async def add(
-        self, topic: Topic, number: int, group: str, batch: bytes, due_ms: int, *, delay_ms: int = 0, id: str,
-        unique: str = "", findable: bool = False, ended: str = "",
-    ) -> str:  # fmt: skip
+        self,
+        topic: Topic,
+        number: int,
+        group: str,
+        batch: bytes,
+        due_ms: int,
+        *,
+        delay_ms: int = 0,
+        id: str,
+        unique: str = "",
+        findable: bool = False,
+        ended: str = "",
+    ) -> str:
         """Append a record to a partition at `due_ms`; 0 is `delay_ms` from now, by Redis' clock.
 
         Repeat a failed call with the same `id`. That works until two minutes after the record was appended.
@@ -133,7 +146,8 @@ class Delayed:
         """
         if len(unique.encode()) > UNIQUE_KEY_BYTES_MAX:
             raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")
-        keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
+        keys = self._keys(topic, number)
+        held = ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
         self._check_writable(topic, keys)
         names = keys.state, keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
         words = topic.hex, group, id, due_ms, delay_ms, unique or (own_key(id) if findable else ""), ended, batch
@@ -149,7 +163,8 @@ class Delayed:
 
         Repeat a failed call with the same `id`, a new one for each cancellation.
         """
-        keys, held = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
+        keys = self._keys(topic, number)
+        held = ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
         names = keys.state, keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
         cancelled, record, *found = loaded(await self._write(topic, "cancel_delayed", names, (group, unique, id, only)))
         return CancelledRecord(record.decode(), *found) if cancelled else None
@@ -163,11 +178,13 @@ class Delayed:
     async def find(self, place: Place, group: str) -> tuple[Found, int]:
         """What has become of a record that a group should handle, and its offset, or -1. Raises KafkaError."""
         topic, number, id, offset, unique = place
-        keys, own = self._keys(topic, number), ShareKeys(self._prefix, TopicPartition(topic.name, number), group)
+        keys = self._keys(topic, number)
+        own = ShareKeys(self._prefix, TopicPartition(topic.name, number), group)
         found, offset = await self._storage.run(
-            script("find_record"), (keys.state, keys.shares, own.held, keys.delayed, keys.unique, own.cancelled),
+            script("find_record"),
+            (keys.state, keys.shares, own.held, keys.delayed, keys.unique, own.cancelled),
             (topic.hex, group, id, unique or own_key(id), offset),
-        )  # fmt: skip
+        )
         return found.decode(), offset
 
     async def holder(self, topic: Topic, number: int, unique: str) -> str:
@@ -232,7 +249,8 @@ class Delayed:
 
     async def schedules(self, topic: Topic) -> dict[str, Schedule]:
         """The schedules of a topic by name, without their batches."""
-        key, found = self._keys(topic, 0).schedules, dict[str, Schedule]()
+        key = self._keys(topic, 0).schedules
+        found = dict[str, Schedule]()
         names = loaded(await self._storage.call(key, "HKEYS", key))
         while values := await self._read_fields(key, names[:NEXT_MAX]):
             for name, value in zip(names, values, strict=False):

@@ -51,9 +51,11 @@ UNREAD_RETRY_MS = 500
 """Pause before records are acquired again that could not be read, for example because the bucket fails."""
 PAUSED_S = 0.2
 """How often a member of a paused group looks whether it may continue. That needs no request."""
-MISS_S, PAUSE_S_MAX = 0.001, 0.05
+MISS_S = 0.001
+PAUSE_S_MAX = 0.05
 """Each announcement that was in vain makes the pause before the next request longer: see `ShareReader.wait`."""
-READS_MAX, ROUNDS_MAX = 500, 5
+READS_MAX = 500
+ROUNDS_MAX = 5
 """How many places of a partition are read at once for older records, and how often. The others are returned."""
 GAP_BYTES = 10_000
 """Places that are so near are read together."""
@@ -138,7 +140,8 @@ class Span(NamedTuple):
         return self._replace(batches=before), after
 
 
-SMALL_BYTES, KEPT_BYTES_MAX = 16_384, 128 << 20
+SMALL_BYTES = 16_384
+KEPT_BYTES_MAX = 128 << 20
 NEXT_OFFSET = attrgetter("next_offset")
 NOTHING = Span()
 
@@ -147,9 +150,21 @@ class Source:
     """What this process knows of a share partition."""
 
     __slots__ = (
-        "__weakref__", "acquired", "append_s", "due_s", "end", "free", "last", "misses", "new", "next_offset",
-        "retry_s", "share", "tail", "wanted",
-    )  # fmt: skip
+        "__weakref__",
+        "acquired",
+        "append_s",
+        "due_s",
+        "end",
+        "free",
+        "last",
+        "misses",
+        "new",
+        "next_offset",
+        "retry_s",
+        "share",
+        "tail",
+        "wanted",
+    )
 
     def __init__(self, share: SharePartition) -> None:
         self.share = share
@@ -195,8 +210,14 @@ class ShareReader:
         now_s: Callable[[], float] | None = None,
         exists: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self._shares, self._log, self._group, self._member = shares, log, group, member
-        self._rules, self._on_dead, self._recent, self._keep = rules, on_dead, recent, keep
+        self._shares = shares
+        self._log = log
+        self._group = group
+        self._member = member
+        self._rules = rules
+        self._on_dead = on_dead
+        self._recent = recent
+        self._keep = keep
         self._sources: dict[tuple[bytes, int], Source] = {}
         self._exists = exists
         self.new_first = False
@@ -237,9 +258,13 @@ class ShareReader:
         largest = max((each.share.partition.batch_bytes_max for each in due), default=1)
         for some in portions(due, min(max_records, max(1, max_bytes // largest))) if max_records > 0 else ():
             acquire = partial(
-                self._acquire, limits=limits, most=max_records // len(some), max_bytes=max_bytes // len(some),
-                whole=whole, committed=committed,
-            )  # fmt: skip
+                self._acquire,
+                limits=limits,
+                most=max_records // len(some),
+                max_bytes=max_bytes // len(some),
+                whole=whole,
+                committed=committed,
+            )
             await self._each(some, results, acquire)
             if any(isinstance(results.get(each), Delivery) for each in some):
                 break  # otherwise `wait` would follow, although the others may have records
@@ -263,7 +288,8 @@ class ShareReader:
                 await asyncio.sleep(random.uniform(0, pause_s))
         elif changed:
             for each in sources:  # announcements may have been missed
-                each.due_s = each.append_s = 0.0
+                each.due_s = 0.0
+                each.append_s = 0.0
         return bool(changed) or due_s <= now_s + timeout_s
 
     async def look(self, partitions: Sequence[tuple[Topic, int]]) -> None:
@@ -272,7 +298,8 @@ class ShareReader:
         found = await asyncio.gather(*(each.share.describe() for each in sources), return_exceptions=True)
         for source, state in zip(sources, found, strict=True):
             if isinstance(state, ShareState) and state.next_offset >= 0:
-                source.next_offset, source.new = state.next_offset, NOTHING
+                source.next_offset = state.next_offset
+                source.new = NOTHING
         await self._read_new([each for each in sources if each.next_offset >= 0], {}, 1, self._rules().committed)
 
     @property
@@ -291,7 +318,8 @@ class ShareReader:
     def _source(self, topic: Topic, number: int) -> Source:
         source = self._sources.get((topic.hex, number))
         if source is None:
-            sources, key = self._shares.sources, (self._group, topic.hex, number, self._keep)
+            sources = self._shares.sources
+            key = (self._group, topic.hex, number, self._keep)
             source = sources.get(key)
             if source is None:
                 source = sources[key] = Source(self.share(topic, number))
@@ -334,7 +362,8 @@ class ShareReader:
             log.info("%s: delayed records will be appended later: %s", source.share.partition.name, error)
             source.append_s = source.retry_s = self._now_s() + APPEND_RETRY_S
         else:
-            source.append_s, source.due_s = float("inf"), 0.0
+            source.append_s = float("inf")
+            source.due_s = 0.0
 
     async def _first_offset(self, source: Source) -> int:
         """Where the rules let a group begin."""
@@ -373,7 +402,9 @@ class ShareReader:
         if self._keep and nbytes > SMALL_BYTES:
             while kept and sum(kept.values()) + nbytes > KEPT_BYTES_MAX:
                 del kept[old := next(iter(kept))]
-                old.new, old.last, old.due_s = NOTHING, None, 0.0
+                old.new = NOTHING
+                old.last = None
+                old.due_s = 0.0
             kept[source] = nbytes
 
     def _read(self, source: Source, offset: int, max_bytes: int, committed: bool) -> Read:
@@ -382,7 +413,8 @@ class ShareReader:
 
     def _is_announced(self, source: Source) -> bool:
         """Whether there are new records, or some can be acquired again."""
-        tail, result = source.share.partition.keys.tail, source.last and source.last[1]
+        tail = source.share.partition.keys.tail
+        result = source.last and source.last[1]
         new = result is not None and self._shares.announcements.moved(tail, result.written)
         return new or source.share.free_counter > source.free
 
@@ -395,7 +427,8 @@ class ShareReader:
         """How many bytes were announced since the last read, if all records before them are acquired."""
         if source.last is None or source.last[1].high_watermark > source.next_offset:
             return 0
-        announcements, tail = self._shares.announcements, source.share.partition.keys.tail
+        announcements = self._shares.announcements
+        tail = source.share.partition.keys.tail
         counter = announcements.counter(tail)
         return 0 if counter == source.tail else max(0, counter - source.last[1].written)
 
@@ -425,7 +458,8 @@ class ShareReader:
             await read()
             if failed:
                 return failed[source]
-        new, announced = source.new, at_once or source.left > 0 or source.share.free_counter > source.free
+        new = source.new
+        announced = at_once or source.left > 0 or source.share.free_counter > source.free
         source.free = source.share.free_counter
         source.wanted += most
         now_s = self._now_s()  # the reply's times count from here: a test's clock can jump before it arrives
@@ -468,9 +502,14 @@ class ShareReader:
         return delivery or failed.get(source)
 
     async def _deliver(
-        self, source: Source, ranges: Sequence[AcquiredRange], new: Span, max_bytes: int, limits: ShareLimits,
+        self,
+        source: Source,
+        ranges: Sequence[AcquiredRange],
+        new: Span,
+        max_bytes: int,
+        limits: ShareLimits,
         committed: bool,
-    ) -> Delivery | None:  # fmt: skip
+    ) -> Delivery | None:
         """Read older records, and return all that the member has locked.
 
         Offsets without a record are finished. What is too much for one response is returned to the group.
@@ -571,10 +610,13 @@ def divide(
     ranges: Iterable[AcquiredRange], spans: Iterable[tuple[int, int]]
 ) -> tuple[list[AcquiredRange], list[AcquiredRange]]:
     """The parts of ranges that are in spans of offsets, and the parts that are not. All are sorted."""
-    inside, outside = list[AcquiredRange](), list[AcquiredRange]()
-    places, at = list(spans), 0
+    inside = list[AcquiredRange]()
+    outside = list[AcquiredRange]()
+    places = list(spans)
+    at = 0
     for each in ranges:
-        first, last = each.first_offset, each.last_offset
+        first = each.first_offset
+        last = each.last_offset
         while at < len(places) and places[at][1] <= first:
             at += 1
         here = at
@@ -584,7 +626,8 @@ def divide(
                 outside.append(each._replace(first_offset=first, last_offset=begin - 1))
             stop = min(end - 1, last)
             inside.append(each._replace(first_offset=max(first, begin), last_offset=stop))
-            first, here = stop + 1, here + 1
+            first = stop + 1
+            here = here + 1
         if first <= last:
             outside.append(each._replace(first_offset=first))
     return inside, outside

@@ -36,7 +36,8 @@ UNFINISHED_MS = 30 * 86_400_000
 """How long it keeps the state of a job that could start, but does not. Some jobs end without a result."""
 CANCEL_CHECK_S = 5.0
 """How often `wait_for_cancel` asks without an announcement."""
-CHECK_S, CHECK_S_MAX = 1.0, 5.0
+CHECK_S = 1.0
+CHECK_S_MAX = 5.0
 """When `wait` first asks whether a result can still come. Then each time is twice as long."""
 RETRY_S = 0.2
 OTHER_QUEUE = -1
@@ -94,11 +95,20 @@ class Results:
     """
 
     def __init__(
-        self, storage: Storage, announcements: Announcements, settings: Settings, durability: Durability,
-        find_topic: Callable[[str], Topic | None], expiry: Expiry,
-    ) -> None:  # fmt: skip
-        self._storage, self._announcements, self._prefix = storage, announcements, settings.key_prefix
-        self._durability, self._find_topic, self._timeout_ms = durability, find_topic, settings.storage_timeout_ms
+        self,
+        storage: Storage,
+        announcements: Announcements,
+        settings: Settings,
+        durability: Durability,
+        find_topic: Callable[[str], Topic | None],
+        expiry: Expiry,
+    ) -> None:
+        self._storage = storage
+        self._announcements = announcements
+        self._prefix = settings.key_prefix
+        self._durability = durability
+        self._find_topic = find_topic
+        self._timeout_ms = settings.storage_timeout_ms
         self._expiry = expiry
 
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
@@ -120,13 +130,20 @@ class Results:
 
         `lock_ms`: from now on, it counts as running for so long.
         """
-        words, rest = (lock_ms, UNFINISHED_MS + delay_ms), [*chain(*fields.items())]
+        words = (lock_ms, UNFINISHED_MS + delay_ms)
+        rest = [*chain(*fields.items())]
         return bool(await self._change(job_id, queue, "", "change_job", lambda id: (*words, self._held(id), *rest)))
 
     async def store(
-        self, job_id: str, value: bytes, keep_ms: int = TTL_MS, *, cancelled: bool = False, topic: str = "",
+        self,
+        job_id: str,
+        value: bytes,
+        keep_ms: int = TTL_MS,
+        *,
+        cancelled: bool = False,
+        topic: str = "",
         queue: str = "",
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Store a result. A later one replaces it, but no error replaces a success. An empty one keeps any."""
         words = value, keep_ms, int(cancelled)
         await self._change(job_id, queue, topic, "store_result", lambda id: (*words, self._held(id, keep_ms)))
@@ -150,10 +167,17 @@ class Results:
         field = dict(zip(words[::2], words[1::2], strict=True)).get
         error = field(b"error")
         return StoredJob(
-            now_ms, field(b"value"), field(b"queue", b"").decode(), field(b"sent"), int(field(b"attempt", 0)),
-            int(field(b"until", 0)) > now_ms, field(b"progress"), error and error.decode(errors="replace"),
-            field(b"cancel") is not None, field(b"until", b""),
-        )  # fmt: skip
+            now_ms,
+            field(b"value"),
+            field(b"queue", b"").decode(),
+            field(b"sent"),
+            int(field(b"attempt", 0)),
+            int(field(b"until", 0)) > now_ms,
+            field(b"progress"),
+            error and error.decode(errors="replace"),
+            field(b"cancel") is not None,
+            field(b"until", b""),
+        )
 
     async def value_bytes(self, job_id: str) -> int:
         """The size of the result of a job."""
@@ -175,7 +199,8 @@ class Results:
             with contextlib.suppress(KafkaError):
                 owner, cancel = await self._storage.call(key, "HMGET", key, "queue", "cancel")
                 if owner not in (None, queue.encode()):
-                    key, counter = self._key(second_id(job_id, queue)), 0
+                    key = self._key(second_id(job_id, queue))
+                    counter = 0
                 elif cancel:
                     return
             await self._announcements.wait({key: counter}, 1, CANCEL_CHECK_S)
@@ -186,7 +211,8 @@ class Results:
         `instead` is asked now and then, and at the end. If no result can come any more, it returns what this returns.
         While Redis is unreachable, the wait continues. Raises KafkaError if it is still unreachable at the end.
         """
-        key, announced = self._key(job_id), None
+        key = self._key(job_id)
+        announced = None
 
         def receive(text: bytes) -> None:
             nonlocal announced
@@ -201,10 +227,12 @@ class Results:
 
     async def _wait(self, key: bytes, timeout_s: float, read: Ask, instead: Ask) -> bytes | None:
         now_s = asyncio.get_running_loop().time
-        end_s, pause_s = now_s() + timeout_s, CHECK_S
+        end_s = now_s() + timeout_s
+        pause_s = CHECK_S
         check_s = now_s() + pause_s
         while True:
-            counter, found = self._announcements.counter(key), None
+            counter = self._announcements.counter(key)
+            found = None
             try:
                 async with timeout(max(LAST_CALL_S, end_s - now_s())):
                     found = await read()
@@ -236,7 +264,8 @@ class Results:
         key = self._key(job_id)
         if not topic:
             return await self._storage.run(script(operation), (key,), args)
-        found, slot = self._find_topic(topic), key_slot(key)
+        found = self._find_topic(topic)
+        slot = key_slot(key)
         replicas = self._durability.copies(found, slot) - 1
         reply, acked = await self._storage.run_acked(
             script(operation), (key,), args, replicas=replicas, timeout_ms=self._timeout_ms

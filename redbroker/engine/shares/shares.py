@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 DEAD_LETTER = b"!"
-EXHAUSTED, REJECTED = b"!1", b"!2"
+EXHAUSTED = b"!1"
+REJECTED = b"!2"
 """The owners of dead letters that had all their attempts, and of the others."""
 NEW_GROUP = -1
 AT_ONCE = 100
@@ -163,7 +164,8 @@ class SharePartition:
 
     def __init__(self, shares: Shares, partition: Partition, group: str) -> None:
         self._shares = shares
-        self.partition, self.group = partition, group
+        self.partition = partition
+        self.group = group
         self.keys = ShareKeys(shares.prefix, partition.name, group)
 
     @property
@@ -177,9 +179,17 @@ class SharePartition:
         return self._shares.announcements.counter(self.keys.free)
 
     async def acquire(
-        self, member: str, limits: ShareLimits, *, end: int, most: int, whole: bool = False,
-        begin: int = NEW_GROUP, new_first: bool = False, announced_epoch: int = -1,
-    ) -> Acquired:  # fmt: skip
+        self,
+        member: str,
+        limits: ShareLimits,
+        *,
+        end: int,
+        most: int,
+        whole: bool = False,
+        begin: int = NEW_GROUP,
+        new_first: bool = False,
+        announced_epoch: int = -1,
+    ) -> Acquired:
         """Lock up to `most` records for a member: first those that are due again, then new ones before offset `end`.
 
         `whole`: all new ones before `end`. `begin`: where a group begins that is new in this partition. Without it,
@@ -188,12 +198,32 @@ class SharePartition:
         """
         leader_epoch, next_offset, wait_ms, delayed_ms, *ranges = await self._shares.storage.run(
             script("acquire"),
-            (self.partition.keys.state, self.partition.keys.shares, self.keys.held, self.keys.due,
-             self.partition.keys.delayed, self.keys.cancelled),
-            (self.partition.topic.hex, self.group, f"={member}", begin, end, most, int(whole), int(new_first),
-             announced_epoch, limits.lock_ms, limits.attempts_max, limits.in_flight_max, int(limits.dead_letters),
-             int(limits.one_by_one), limits.alone_from or limits.attempts_max),
-        )  # fmt: skip
+            (
+                self.partition.keys.state,
+                self.partition.keys.shares,
+                self.keys.held,
+                self.keys.due,
+                self.partition.keys.delayed,
+                self.keys.cancelled,
+            ),
+            (
+                self.partition.topic.hex,
+                self.group,
+                f"={member}",
+                begin,
+                end,
+                most,
+                int(whole),
+                int(new_first),
+                announced_epoch,
+                limits.lock_ms,
+                limits.attempts_max,
+                limits.in_flight_max,
+                int(limits.dead_letters),
+                int(limits.one_by_one),
+                limits.alone_from or limits.attempts_max,
+            ),
+        )
         return Acquired(leader_epoch, next_offset, wait_ms, delayed_ms, [AcquiredRange._make(each) for each in ranges])
 
     async def acknowledge(
@@ -222,7 +252,8 @@ class SharePartition:
     async def _acknowledge(
         self, owner: str | bytes, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], *, strict: bool
     ) -> list[int]:
-        keys, topic = self.partition.keys, self.partition.topic
+        keys = self.partition.keys
+        topic = self.partition.topic
         words: list[Any] = [topic.hex, self.group, owner, limits.lock_ms, limits.attempts_max]
         words += [limits.in_flight_max, int(limits.dead_letters), int(strict)]
         for each in acknowledgements:
@@ -237,7 +268,8 @@ class SharePartition:
     async def release_member(self, member: str, *, uncounted: bool = False) -> int:
         """Release all records that a member holds, and return their number. `uncounted`: it has not handled them."""
         keys = self.keys.held, self.keys.due, self.keys.free
-        released = start = 0
+        released = 0
+        start = 0
         while start >= 0:
             args = f"={member}", int(uncounted), start
             count, start = await self._shares.storage.run(script("release_member"), keys, args)
@@ -270,7 +302,10 @@ class SharePartition:
 
         And the first and last offsets of those among them that one of the groups has not finished, sorted and joined.
         """
-        keys, known, is_end, found = (self.partition.keys.state, self.partition.keys.shares), 0, False, []
+        keys = (self.partition.keys.state, self.partition.keys.shares)
+        known = 0
+        is_end = False
+        found = []
         while known < end and not is_end:
             args = self.partition.topic.hex, known
             known, is_end, ranges = await run_declaring(self._shares.storage, "unfinished_ranges", keys, args)
@@ -285,7 +320,8 @@ class SharePartition:
 
     async def held(self, offset: int, count: int) -> list[HeldRange]:
         """Up to `count` ranges in flight with this offset or later ones, and perhaps one more."""
-        key, call = self.keys.held, self._shares.storage.call
+        key = self.keys.held
+        call = self._shares.storage.call
         around, later = await asyncio.gather(
             call(key, "ZREVRANGEBYSCORE", key, offset, "-inf", "LIMIT", 0, 1),
             call(key, "ZRANGEBYSCORE", key, f"({offset}", "+inf", "LIMIT", 0, count),
@@ -298,7 +334,8 @@ class SharePartition:
 
     async def all_held(self) -> list[tuple[int, int]]:
         """The first and last offsets of the ranges in flight."""
-        found, offset = list[tuple[int, int]](), 0
+        found = list[tuple[int, int]]()
+        offset = 0
         while len(found) < HELD_MAX:
             check_loads()
             some = await self.held(offset, HELD_AT_ONCE)
@@ -319,7 +356,8 @@ class SharePartition:
 
     async def change(self, action: Literal["cancel", "run"], offset: int, leader_epoch: int) -> Outcome:
         """Cancel a record that no member has locked, or end its pause: see change_record.lua."""
-        own, keys = self.keys, self.partition.keys
+        own = self.keys
+        keys = self.partition.keys
         names = keys.state, keys.shares, own.held, own.due, own.cancelled, own.free
         args = self.partition.topic.hex, self.group, action, offset, leader_epoch
         outcome: Outcome = (await self._shares.write(self.partition.topic, "change_record", names, args)).decode()
@@ -339,12 +377,19 @@ class Shares:
     """The share groups' records in all partitions: `engine.shares`."""
 
     def __init__(
-        self, storage: Storage, log: Log, announcements: Announcements, settings: Settings,
+        self,
+        storage: Storage,
+        log: Log,
+        announcements: Announcements,
+        settings: Settings,
         copies: Callable[[Topic, int], int],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`copies`: how many copies an acknowledgement must have, by topic and hash slot."""
-        self.storage, self.announcements, self.copies = storage, announcements, copies
-        self.prefix, self.timeout_ms = settings.key_prefix, settings.storage_timeout_ms
+        self.storage = storage
+        self.announcements = announcements
+        self.copies = copies
+        self.prefix = settings.key_prefix
+        self.timeout_ms = settings.storage_timeout_ms
         self._log = log
         self.sources: WeakValueDictionary[tuple[str, bytes, int, bool], Any] = WeakValueDictionary()
         """What the readers in this process know, by group, topic id, partition, and whether they keep records."""

@@ -26,7 +26,8 @@ class Applications:
     """The stream applications of a key space. Descriptions are bytes here."""
 
     def __init__(self, storage: Storage, durability: Durability, key_prefix: str) -> None:
-        self._storage, self._durability = storage, durability
+        self._storage = storage
+        self._durability = durability
         self._key = MetaKeys(key_prefix).streams
 
     async def all(self) -> dict[str, bytes]:

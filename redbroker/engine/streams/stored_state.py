@@ -64,7 +64,8 @@ async def _references(storage: Storage, keys: TaskKeys, store: str, stores: Coll
         return await measure(storage, "ZCARD", names[:KEYS_MAX], len(names))
     sizes = []
     for table in map(keys.store, stores):
-        rows, some = await storage.call(table, "HLEN", table), await storage.call(table, "HRANDFIELD", table, KEYS_MAX)
+        rows = await storage.call(table, "HLEN", table)
+        some = await storage.call(table, "HRANDFIELD", table, KEYS_MAX)
         sizes.append(await measure(storage, "ZCARD", [keys.references(store, each) for each in some], rows))
     return max(sizes)._replace(estimated=True)
 
@@ -93,7 +94,8 @@ async def delete_state(storage: Storage, key_prefix: str, application_id: str) -
     pattern = _beginning(f"{key_prefix}:{{s:{application_id}:")
     deleted = 0
     for slot in storage.slots().values():
-        master, cursor = copies_key(slot), b"0"
+        master = copies_key(slot)
+        cursor = b"0"
         while True:
             cursor, found = await storage.call(master, "SCAN", cursor, "MATCH", pattern, "COUNT", PAGE_KEYS)
             for some in portions(found, DELETED_TOGETHER):

@@ -75,12 +75,15 @@ class StoredTask:
     """A task, as its owner uses it. `epoch` is 0 until `take`."""
 
     def __init__(self, storage: Storage, durability: Durability, keys: TaskKeys, timeout_ms: int) -> None:
-        self.storage, self.keys = storage, keys
-        self._durability, self._timeout_ms = durability, timeout_ms
+        self.storage = storage
+        self.keys = keys
+        self._durability = durability
+        self._timeout_ms = timeout_ms
         self._slot = key_slot(keys.task)
         self._commit = script("commit_task")
         self._attempts = Attempts(f"The task {keys.stem.decode()} cannot commit")
-        self.epoch = self.number = 0
+        self.epoch = 0
+        self.number = 0
         self.error: KafkaError | None = None
         """Why the commit is repeated now."""
 
@@ -134,7 +137,8 @@ class StateReads:
     def __init__(self, storage: Storage, keys: TaskKeys, has_too_many: HasTooMany) -> None:
         self.has_too_many = has_too_many
         self.written: list[Any] | None = None
-        self._storage, self._attempts = storage, Attempts(f"The task {keys.stem.decode()} cannot read its state")
+        self._storage = storage
+        self._attempts = Attempts(f"The task {keys.stem.decode()} cannot read its state")
 
     async def call(self, key: bytes, *command: Argument) -> Any:
         """The reply to a command. Raises StateError if repeating it does not help."""
@@ -151,7 +155,8 @@ class Attempts:
     """The pause between attempts. After `EXPLAIN_AFTER` of them, a warning explains what waits."""
 
     def __init__(self, what: str) -> None:
-        self._what, self._count = what, 0
+        self._what = what
+        self._count = 0
 
     async def pause(self, error: KafkaError) -> None:
         """Wait after an attempt that has failed."""

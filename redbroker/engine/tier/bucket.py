@@ -95,7 +95,8 @@ class Bucket:
 
         StorageError if credentials, bucket or rights are wrong.
         """
-        path, data = f"check/{secrets.token_hex(8)}", secrets.token_bytes(64)
+        path = f"check/{secrets.token_hex(8)}"
+        data = secrets.token_bytes(64)
         version = await self.put(path, data)
         found = await self.get(path, 0, len(data))
         names = [name async for page in self.list("check") for name, _ in page]
@@ -177,7 +178,8 @@ class Bucket:
                 self._stores = self._folder_stores(self._folder) if self._folder else self._cloud_stores()
             except (BaseError, OSError) as error:
                 credentials = _CREDENTIALS.get(self._scheme)
-                reason, fix = _first_line(str(error)), f"check {credentials}" if credentials else "change tier_url"
+                reason = _first_line(str(error))
+                fix = f"check {credentials}" if credentials else "change tier_url"
                 raise _wrong(f"{self.url} cannot be opened: {reason}. fix: {fix}") from None
         return self._stores
 

@@ -56,7 +56,8 @@ def chain_of(found: Iterable[LogObject]) -> Chain:
         start[each] = each.first_offset
         if candidates:  # of the same epoch, both have the same records: the one with the longer log counts
             best = max(candidates, key=lambda other: (other.leader_epoch, -start[other], other))
-            before[each], start[each] = best, start[best]
+            before[each] = best
+            start[each] = start[best]
         ending.setdefault(each.last_offset + 1, []).append(each)
     if not ordered:
         return Chain((), ())

@@ -42,7 +42,8 @@ PARTITIONS_AT_ONCE = 8
 OBJECTS_AT_ONCE = 4
 PAGE = 1_000
 DAY_S = 86_400.0
-PAUSE_S_MIN, PAUSE_S_MAX = 5.0, 3_600.0
+PAUSE_S_MIN = 5.0
+PAUSE_S_MAX = 3_600.0
 """Between two partitions that a worker checks by itself."""
 
 Kind = Literal["lost", "missing", "damaged", "unneeded", "unknown", "unknown topic"]
@@ -100,19 +101,33 @@ class Checking:
     """Checks the bucket of a cluster."""
 
     def __init__(
-        self, storage: Storage, settings: Settings, topics: Topics, bucket: Bucket, cluster_id: str,
-        *, read: bool = False, delete: bool = False, copy_again: bool = False,
+        self,
+        storage: Storage,
+        settings: Settings,
+        topics: Topics,
+        bucket: Bucket,
+        cluster_id: str,
+        *,
+        read: bool = False,
+        delete: bool = False,
+        copy_again: bool = False,
         progress: Callable[[int], None] = lambda _: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """What workers are to do then: `delete` the objects that are not needed, a day later, and `copy_again` records
         whose object is missing or damaged.
 
         `read`: also read all objects. `progress` is called with the number of objects that were just checked.
         """
-        self._storage, self._prefix, self._topics = storage, settings.key_prefix, topics
-        self._bucket, self._cluster_id, self._read = bucket, cluster_id, read
-        self._delete, self._copies_again = delete, copy_again
-        self._progress, self._reads = progress, asyncio.Semaphore(OBJECTS_AT_ONCE)
+        self._storage = storage
+        self._prefix = settings.key_prefix
+        self._topics = topics
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._read = read
+        self._delete = delete
+        self._copies_again = copy_again
+        self._progress = progress
+        self._reads = asyncio.Semaphore(OBJECTS_AT_ONCE)
 
     async def run(self, topics: Sequence[Topic] = ()) -> Checked:
         """Check these topics, or the whole bucket."""
@@ -148,7 +163,8 @@ class Checking:
             log.debug("%s could not be compared with the bucket: %s", partition.name, error)
             return
         if losses := [each for each in found if each.kind in LOSSES]:
-            first, last = losses[0].first_offset, losses[0].last_offset
+            first = losses[0].first_offset
+            last = losses[0].last_offset
             sentence = f"{partition.name}: the bucket lacks records, for example with the offsets {first} to {last}"
             stats.failed("check", sentence)
             log.error("%s. fix: `redbroker tier check %s` shows all of them.", sentence, partition.name.topic)

@@ -54,11 +54,24 @@ class Cleaning:
     """Deletes objects, for the partitions that this worker leads and for deleted topics."""
 
     def __init__(
-        self, storage: Storage, keys: MetaKeys, durability: Durability, bucket: Bucket, cluster_id: str,
-        stats: TierStats, may_write: Callable[[], Awaitable[bool]], now_s: Callable[[], float] = time.time,
-    ) -> None:  # fmt: skip
-        self._storage, self._keys, self._durability, self._may_write = storage, keys, durability, may_write
-        self._bucket, self._cluster_id, self._stats, self._now_s = bucket, cluster_id, stats, now_s
+        self,
+        storage: Storage,
+        keys: MetaKeys,
+        durability: Durability,
+        bucket: Bucket,
+        cluster_id: str,
+        stats: TierStats,
+        may_write: Callable[[], Awaitable[bool]],
+        now_s: Callable[[], float] = time.time,
+    ) -> None:
+        self._storage = storage
+        self._keys = keys
+        self._durability = durability
+        self._may_write = may_write
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._stats = stats
+        self._now_s = now_s
 
     async def run(self, own_partitions: OwnPartitions, is_controller: Callable[[], bool]) -> None:
         """Delete what is due, about once a minute. Never returns. One worker, the controller, deletes topics."""
@@ -109,7 +122,8 @@ class Cleaning:
 
     async def clean(self, partition: Partition) -> bool:
         """Delete up to `DELETED_AT_ONCE` objects of a partition that are due. Returns whether there may be more."""
-        keys, topic = partition.keys, partition.topic
+        keys = partition.keys
+        topic = partition.topic
         now_ms, names = await self._durability.write(
             self._storage, "tier_due", (keys.state, *keys.tier), (topic.hex, DELETED_AT_ONCE), required=True
         )
@@ -123,7 +137,8 @@ class Cleaning:
 
     async def clean_topics(self) -> None:
         """Delete the objects of deleted topics."""
-        key, args = self._keys.waste, ((self._keys.waste, self._keys.topics), (TOPICS_AT_ONCE,))
+        key = self._keys.waste
+        args = ((self._keys.waste, self._keys.topics), (TOPICS_AT_ONCE,))
         while (await self._storage.run(script("tier_due_topics"), *args))[1] and await self._may_write():
             now_ms, entries = await self._durability.write(self._storage, "tier_due_topics", *args, required=True)
             self._check_clock(now_ms)

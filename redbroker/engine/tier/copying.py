@@ -87,9 +87,15 @@ class Copying:
         may_write: Callable[[], Awaitable[bool]],
         trim: Callable[[Iterable[Partition]], Awaitable[None]],
     ) -> None:
-        self._storage, self._partitions, self._bucket, self._cluster_id = storage, partitions, bucket, cluster_id
-        self._settings, self._pressure, self._stats = settings, pressure, stats
-        self._may_write, self._trim = may_write, trim
+        self._storage = storage
+        self._partitions = partitions
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._settings = settings
+        self._pressure = pressure
+        self._stats = stats
+        self._may_write = may_write
+        self._trim = trim
         self._failures: dict[Partition, tuple[int, float]] = {}  # how many, and when to try again
         self._buffers: list[bytearray] = []  # of finished objects, for the next ones
 
@@ -145,17 +151,22 @@ class Copying:
 
     async def copy(self, partition: Partition) -> bool:
         """Write the next object if it is due. Returns whether it did."""
-        keys, topic, holder = partition.keys, partition.topic, secrets.token_hex(16)
+        keys = partition.keys
+        topic = partition.topic
+        holder = secrets.token_hex(16)
         smaller = FILLING_PART if self._pressure.filling.is_set() else 1
         taken, *reply = await self._storage.run(
             script("tier_begin"),
             (keys.state, keys.janitor, keys.waste, keys.objects, keys.log),
             (
-                topic.hex, holder, self._settings.janitor_lease_ms, *self._partitions.watermark(partition),
+                topic.hex,
+                holder,
+                self._settings.janitor_lease_ms,
+                *self._partitions.watermark(partition),
                 self._settings.tier_object_bytes // smaller,
                 upload_ms(topic, self._settings),
             ),
-        )  # fmt: skip
+        )
         if not taken:
             if reply[0] < 0:
                 await self._partitions.tier.restore(partition)
@@ -168,7 +179,9 @@ class Copying:
             await self._storage.run(script("release_lease"), keys.compaction, (holder,))
 
     async def _copy(self, partition: Partition, holder: str, begun: Begun) -> bool:
-        topic, keys, started_s = partition.topic, partition.keys, time.monotonic()
+        topic = partition.topic
+        keys = partition.keys
+        started_s = time.monotonic()
         fence = (topic.hex, holder, self._settings.janitor_lease_ms, begun.replication_id)
         await self._partitions.load_epochs(partition, begun.copied)
         epoch = partition.epoch_of(begun.copied)
@@ -184,9 +197,14 @@ class Copying:
         data, head = writer.finish(aborted)
         newest_ms = max(block.max_timestamp for block in head.blocks)
         written = LogObject(
-            begun.copied, last, newest_ms if newest_ms >= 0 else int(time.time() * 1000), epoch,
-            begun.copied_written + batches_bytes, new_token(), newest_ms >= 0,
-        )  # fmt: skip
+            begun.copied,
+            last,
+            newest_ms if newest_ms >= 0 else int(time.time() * 1000),
+            epoch,
+            begun.copied_written + batches_bytes,
+            new_token(),
+            newest_ms >= 0,
+        )
         name = str(written)
         path = partition_path(self._cluster_id, topic.id, partition.name.partition) + name
         if not await self._storage.run(script("tier_write"), (keys.state, keys.janitor), (*fence, name)):
@@ -211,7 +229,8 @@ class Copying:
 
     async def _read(self, partition: Partition, writer: ObjectWriter, start: str, end: str) -> int:
         """Add batches up to `tier_object_bytes`. Returns the last offset, or -1 without any."""
-        key, last = partition.keys.log, -1
+        key = partition.keys.log
+        last = -1
         while writer.nbytes < self._settings.tier_object_bytes:
             count = partition.entry_count(READ_BYTES, self._settings.read_overshoot_bytes, time.monotonic())
             entries = await self._storage.call(key, "XRANGE", key, start, end, "COUNT", count)
@@ -220,7 +239,8 @@ class Copying:
             for id_, fields in entries:
                 each = stored(id_, fields)
                 writer.add(each.batch, each.base_offset, each.next_offset)
-                last, start = each.next_offset - 1, f"({id_.decode()}"
+                last = each.next_offset - 1
+                start = f"({id_.decode()}"
                 if writer.nbytes >= self._settings.tier_object_bytes:
                     break
         return last

@@ -48,7 +48,8 @@ class Listing:
     """Finds the object that has an offset."""
 
     def __init__(self, storage: Storage, restore: Restore) -> None:
-        self._storage, self._restore = storage, restore
+        self._storage = storage
+        self._restore = restore
         self._known: Recently[tuple[Partition, int], list[LogObject]] = Recently(KNOWN_MAX, len)  # sorted, with gaps
 
     def find(self, partition: Partition, offset: int) -> LogObject | None:
@@ -59,7 +60,8 @@ class Listing:
 
     async def look_up(self, partition: Partition, offset: int) -> LogObject:
         """Ask Redis for the object with this offset, and remember the next ones, too."""
-        epoch, found = partition.leader_epoch, await objects_from(self._storage, partition, offset, PAGE, self._restore)
+        epoch = partition.leader_epoch
+        found = await objects_from(self._storage, partition, offset, PAGE, self._restore)
         if not found or found[0].first_offset > offset:
             raise KafkaError(
                 ErrorCode.KAFKA_STORAGE_ERROR,

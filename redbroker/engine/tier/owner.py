@@ -54,17 +54,27 @@ class Owner:
     """Whether this cluster owns its records in the bucket."""
 
     def __init__(
-        self, storage: Storage, keys: MetaKeys, bucket: Bucket, cluster_id: str,
-        replaces: Callable[[], bool] = lambda: False, wait_s: float = CHECK_S,
+        self,
+        storage: Storage,
+        keys: MetaKeys,
+        bucket: Bucket,
+        cluster_id: str,
+        replaces: Callable[[], bool] = lambda: False,
+        wait_s: float = CHECK_S,
         failed: Callable[[str], None] = lambda reason: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`replaces`: whether this process replaces the token now. `wait_s`: the time from Redis to the bucket.
 
         `failed` is called with the reason after each check that has found another owner.
         """
-        self._storage, self._keys, self._bucket, self._cluster_id = storage, keys, bucket, cluster_id
-        self._replaces, self._wait_ms = replaces, round(wait_s * 1000)
-        self._path, self._failed = OWNERS + cluster_id, failed
+        self._storage = storage
+        self._keys = keys
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._replaces = replaces
+        self._wait_ms = round(wait_s * 1000)
+        self._path = OWNERS + cluster_id
+        self._failed = failed
         self._checked_s = float("-inf")
         self._checking = asyncio.Lock()
         self.owned = True
@@ -102,7 +112,9 @@ class Owner:
                 log.error("%s Nothing is copied to the bucket or deleted there. Reads continue. %s", reason, fix)
         elif not self.owned:
             log.info("This cluster owns its records in %s again.", self._bucket.url)
-        self.owned, self.pauses, self._checked_s = owned == 1, owned in (WAITING, ONLY_READ), time.monotonic()
+        self.owned = owned == 1
+        self.pauses = owned in (WAITING, ONLY_READ)
+        self._checked_s = time.monotonic()
 
     async def compare(self) -> int:
         """The same without the log. Returns `owned` of tier_own.lua."""
@@ -128,7 +140,8 @@ class Owner:
         await self._storage.call(self._keys.tier, "HSET", self._keys.tier, "tokens", f"0 {token}")
         await self._storage.call(self._keys.tier, "HDEL", self._keys.tier, "run")
         await self._bucket.put(self._path, token.encode())
-        self.owned, self._checked_s = True, time.monotonic()
+        self.owned = True
+        self._checked_s = time.monotonic()
 
     async def only_read(self) -> None:
         """Let this cluster only read the bucket: it gets a token that the bucket never has."""

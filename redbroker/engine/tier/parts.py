@@ -25,14 +25,17 @@ class Part(NamedTuple):
 
     def read(self, offset: int, nbytes: int) -> Slice:
         """The batches from `offset` on: up to `nbytes`, but at least one."""
-        blocks, shift = self.head.blocks, self.head.blocks[self.first].position
+        blocks = self.head.blocks
+        shift = self.head.blocks[self.first].position
         index = self.head.block_of(offset)
         start = blocks[index].position - shift
         if blocks[index].first_offset < offset:
             start = self._batch_of(start, offset)
         end = start
         while index < min(self.first + PART_BLOCKS, len(blocks)) and blocks[index].end - shift - start <= nbytes:
-            end, next_offset, index = blocks[index].end - shift, self.head.end_of(index), index + 1
+            end = blocks[index].end - shift
+            next_offset = self.head.end_of(index)
+            index = index + 1
         if end == start:  # less than a block
             end, next_offset = self._batches(start, blocks[index].end - shift, nbytes)
         return Slice(self.data[start:end], next_offset, next_offset - offset)
@@ -47,12 +50,14 @@ class Part(NamedTuple):
 
     def _batches(self, start: int, limit: int, nbytes: int) -> tuple[int, int]:
         """The position and the offset after as many batches as fit, but at least one."""
-        end, next_offset = start, -1
+        end = start
+        next_offset = -1
         while end < limit:
             header = read_header(self.data[end:])
             if end > start and end + header.nbytes - start > nbytes:
                 break
-            end, next_offset = end + header.nbytes, header.base_offset + header.last_offset_delta + 1
+            end = end + header.nbytes
+            next_offset = header.base_offset + header.last_offset_delta + 1
         return end, next_offset
 
 

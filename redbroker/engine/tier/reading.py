@@ -59,10 +59,18 @@ class TierReader(SearchedTier):
     """Reads objects, and keeps their parts in `tier_cache_bytes` of memory."""
 
     def __init__(
-        self, storage: Storage, bucket: Bucket, cluster_id: str, settings: Settings, stats: TierStats,
+        self,
+        storage: Storage,
+        bucket: Bucket,
+        cluster_id: str,
+        settings: Settings,
+        stats: TierStats,
         restoring: Restoring,
-    ) -> None:  # fmt: skip
-        self._storage, self._bucket, self._cluster_id, self._stats = storage, bucket, cluster_id, stats
+    ) -> None:
+        self._storage = storage
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._stats = stats
         self._restoring = restoring
         self._listing = Listing(storage, restoring.restore)
         self._heads: Recently[str, Head] = Recently(HEADS_MAX, lambda head: len(head.blocks) + len(head.aborted))
@@ -126,7 +134,8 @@ class TierReader(SearchedTier):
         while missing > 0 and offset < partition.local_start_offset and self._loading.running < REQUESTS_MAX:
             part = self._find(partition, offset)
             if part is not None:
-                missing, offset = missing - len(part.data), part.next_offset
+                missing = missing - len(part.data)
+                offset = part.next_offset
                 continue
             key = partition, partition.leader_epoch, offset
             if key not in self._loading:
@@ -139,7 +148,8 @@ class TierReader(SearchedTier):
             nbytes = found.written - before.written if before is not None else AHEAD_BYTES
             if nbytes > FIRST_BYTES:
                 return
-            missing, offset = missing - nbytes, found.last_offset + 1
+            missing = missing - nbytes
+            offset = found.last_offset + 1
 
     # --- loading -------------------------------------------------------------------------------------------------
 
@@ -163,9 +173,11 @@ class TierReader(SearchedTier):
             self._warned_s = {each: at for each, at in self._warned_s.items() if now_s - at < WARN_AGAIN_S}
             self._warned_s[partition] = now_s
             log.warning(
-                "%s: offset %d cannot be read from the bucket, so its consumers wait: %s", partition.name, offset,
+                "%s: offset %d cannot be read from the bucket, so its consumers wait: %s",
+                partition.name,
+                offset,
                 error.message,
-            )  # fmt: skip
+            )
 
     async def _part_of(self, path: str, offset: int) -> Part:
         head = self._heads.use(path)

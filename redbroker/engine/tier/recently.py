@@ -14,7 +14,8 @@ class Recently(Generic[K, V]):
     """All entries together weigh at most `most`, or there is only one."""
 
     def __init__(self, most: int, weigh: Callable[[V], int]) -> None:
-        self._most, self._weigh = most, weigh
+        self._most = most
+        self._weigh = weigh
         self._entries: OrderedDict[K, tuple[V, int]] = OrderedDict()
         self.weight = 0
 

@@ -80,7 +80,8 @@ async def choose_cluster(bucket: Bucket, storage: Storage, keys: MetaKeys) -> st
     recovery = await storage.call(keys.tier, "HGET", keys.tier, RECOVERY) or b""
     if recovery.startswith(UNFINISHED):  # it was killed, and runs again
         return recovery.removeprefix(UNFINISHED).decode()
-    found, current = await clusters(bucket), await storage.call(keys.cluster, "GET", keys.cluster)
+    found = await clusters(bucket)
+    current = await storage.call(keys.cluster, "GET", keys.cluster)
     others = found
     if current is not None and not await storage.call(keys.topics, "HLEN", keys.topics):
         # A worker that was started after the loss has created this id.
@@ -108,8 +109,12 @@ class Recovery:
     def __init__(
         self, storage: Storage, settings: Settings, durability: Durability, bucket: Bucket, cluster_id: str
     ) -> None:
-        self._storage, self._settings, self._durability = storage, settings, durability
-        self._bucket, self._cluster_id, self._prefix = bucket, cluster_id, settings.key_prefix
+        self._storage = storage
+        self._settings = settings
+        self._durability = durability
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._prefix = settings.key_prefix
         self._keys = MetaKeys(self._prefix)
         self._owner = Owner(storage, self._keys, bucket, cluster_id)
         self._snapshots = Snapshots(storage, self._prefix, bucket, cluster_id, self._owner)
@@ -222,7 +227,8 @@ class Recovery:
     # --- steps -------------------------------------------------------------------------------------------------
 
     async def _begin(self, *, only_read: bool) -> None:
-        keys, snapshot = self._keys, self._snapshot
+        keys = self._keys
+        snapshot = self._snapshot
         if only_read and await self._owner.is_own_token():
             raise _refused("This Redis owns the bucket; fix: use --only-read with another, empty Redis.")
         url = (await self._storage.run(script("tier_open"), (keys.tier,), (self._bucket.url, ""))).decode()
@@ -254,7 +260,8 @@ class Recovery:
             await self._storage.call(keys.deleted, "HDEL", keys.deleted, topic_id)
 
     async def _end(self, *, only_read: bool) -> None:
-        keys, snapshot = self._keys, self._snapshot
+        keys = self._keys
+        snapshot = self._snapshot
         for key, name in ((keys.configs, "configs"), (keys.group_configs, "group_configs")):
             if snapshot.hashes.get(name) and not await self._storage.call(key, "HLEN", key):
                 changed = key, keys.versions, keys.changes, keys.journal
@@ -277,7 +284,8 @@ class Recovery:
     async def _restore_logs(
         self, topic: Topic, objects: Mapping[tuple[str, int], Sequence[LogObject]], found: Recovered, *, dry_run: bool
     ) -> None:
-        logs, result = self._snapshot.logs.get(topic.id.hex, ()), RestoredTopic(topic.name, topic.partitions)
+        logs = self._snapshot.logs.get(topic.id.hex, ())
+        result = RestoredTopic(topic.name, topic.partitions)
         found.topics.append(result)
 
         async def one(number: int) -> None:
@@ -311,7 +319,8 @@ class Recovery:
             result.records += what.log_end - what.log_start
             result.lost += max(0, before.log_end - (what.log_end if what.chain.objects else before.log_start))
             if unused := [each for each in what.chain.unused if each.first_offset >= before.log_start]:
-                first, last = unused[0].first_offset, max(each.last_offset for each in unused)
+                first = unused[0].first_offset
+                last = max(each.last_offset for each in unused)
                 found.problems.append(
                     f"{name}: {len(unused)} objects between the offsets {first} and {last} do not belong to the log,"
                     " because others are missing or newer"
@@ -328,7 +337,8 @@ class Recovery:
 
     def _restored_topic(self, name: str, stored: bytes) -> Topic:
         """The topic. If Redis does not have it, it is newer than all others that had its name."""
-        topic, existing = unpack_topic(name, stored, None), self._existing.get(name)
+        topic = unpack_topic(name, stored, None)
+        existing = self._existing.get(name)
         if existing is not None and existing.id == topic.id:
             return existing
         return replace(

@@ -66,11 +66,12 @@ class Question(NamedTuple):
 class RelayedTier(SearchedTier):
     """Asks workers for records from the bucket."""
 
-    def __init__(
-        self, storage: Storage, settings: Settings, workers: Workers, announcements: Announcements
-    ) -> None:  # fmt: skip
-        self._storage, self._workers, self._announcements = storage, workers, announcements
-        self._prefix, self._reads_channel = settings.key_prefix, MetaKeys(settings.key_prefix).reads
+    def __init__(self, storage: Storage, settings: Settings, workers: Workers, announcements: Announcements) -> None:
+        self._storage = storage
+        self._workers = workers
+        self._announcements = announcements
+        self._prefix = settings.key_prefix
+        self._reads_channel = MetaKeys(settings.key_prefix).reads
         self._reads: Loads[tuple[Partition, int, int, int], TierRecords] = Loads()  # … leader epoch, offset, bytes
         self._channel = b""  # where the answers arrive
         self._questions: dict[bytes, Question] = {}  # by token
@@ -154,9 +155,7 @@ class RelayedTier(SearchedTier):
         try:
             await self._storage.call(self._channel, "SPUBLISH", self._channel, token + b" 0 ")
             while subscription and subscription == self._announcements.subscription(self._channel):
-                done, _ = await asyncio.wait(
-                    [answer, own], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED
-                )  # fmt: skip
+                done, _ = await asyncio.wait([answer, own], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     return
         finally:
@@ -188,11 +187,20 @@ class Relay:
     """Answers such questions, in a worker."""
 
     def __init__(
-        self, storage: Storage, keys: MetaKeys, partitions: Partitions, topics: Topics, workers: Workers,
+        self,
+        storage: Storage,
+        keys: MetaKeys,
+        partitions: Partitions,
+        topics: Topics,
+        workers: Workers,
         reader: TierReader,
-    ) -> None:  # fmt: skip
-        self._storage, self._keys, self._partitions = storage, keys, partitions
-        self._topics, self._workers, self._reader = topics, workers, reader
+    ) -> None:
+        self._storage = storage
+        self._keys = keys
+        self._partitions = partitions
+        self._topics = topics
+        self._workers = workers
+        self._reader = reader
         self._answers: dict[str, asyncio.Task[None]] = {}  # by token
 
     async def start(self, announcements: Announcements) -> None:
@@ -212,9 +220,7 @@ class Relay:
             if self._workers.leader(topic.name, int(number)).node_id != self._workers.node_id:
                 return
             partition = self._partitions.get(topic, int(number))
-            answer = self._answer(
-                partition, channel, token, int(offset), min(int(nbytes), BYTES_MAX), int(position)
-            )  # fmt: skip
+            answer = self._answer(partition, channel, token, int(offset), min(int(nbytes), BYTES_MAX), int(position))
         except (ValueError, KafkaError):  # an empty message: some may be missing
             return
         task = self._answers[token] = asyncio.create_task(answer)
@@ -257,7 +263,8 @@ def decode(answer: memoryview, partition: Partition, offset: int) -> TierRecords
         raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{partition.name}: {reason}")
     start = 5 + ABORTED.size * int.from_bytes(answer[1:5], "big")
     aborted = [AbortedRange(*each) for each in ABORTED.iter_unpack(answer[5:start])]
-    batches, next_offset = answer[start:], offset
+    batches = answer[start:]
+    next_offset = offset
     for header in read_headers(batches):
         next_offset = header.base_offset + header.last_offset_delta + 1
     return TierRecords(Slice(batches, next_offset, next_offset - offset), aborted)

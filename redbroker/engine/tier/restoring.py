@@ -69,7 +69,8 @@ def restored(found: Iterable[LogObject], before: Logged) -> Restored:
     Without an object, the log begins where the lost one ended, so no offset is used twice.
     """
     found = list(found)
-    chain, deleted = chain_of(found), [each for each in found if each.last_offset < before.log_start]
+    chain = chain_of(found)
+    deleted = [each for each in found if each.last_offset < before.log_start]
     if chain.end > before.log_start:
         return Restored(chain.since(before.log_start), max(chain.start, before.log_start), chain.end, deleted)
     end = max(chain.end, before.log_start, before.log_end)
@@ -80,7 +81,8 @@ def first_written(objects: Sequence[LogObject]) -> int:
     """The counter `written` where the first object begins. Only its end is known, so the size is estimated."""
     if not objects or not objects[0].first_offset:
         return 0
-    first, last = objects[0], objects[-1]
+    first = objects[0]
+    last = objects[-1]
     records = last.last_offset - first.last_offset
     average = (last.written - first.written) / records if records else first.written / (first.last_offset + 1)
     return max(0, first.written - round(average * (first.last_offset + 1 - first.first_offset)))
@@ -93,34 +95,59 @@ def parse_names(paths: Sequence[str]) -> list[LogObject]:
 
 
 async def store(
-    storage: Storage, prefix: str, name: TopicPartition, topic_id: UUID, created_ms: int, what: Restored,
-    before: Logged, older_end: int = -1,
-) -> str:  # fmt: skip
+    storage: Storage,
+    prefix: str,
+    name: TopicPartition,
+    topic_id: UUID,
+    created_ms: int,
+    what: Restored,
+    before: Logged,
+    older_end: int = -1,
+) -> str:
     """Create the log in Redis. Returns a result of tier_restore.lua.
 
     `older_end`: the end of a log that Redis has from a backup. It is replaced if the one in the bucket continues it.
     """
-    keys, objects = PartitionKeys(prefix, name), what.chain.objects
+    keys = PartitionKeys(prefix, name)
+    objects = what.chain.objects
     listed = [*what.deleted, *objects]
     names = (keys.log, keys.state, keys.epochs, keys.producers, keys.times)
     newest = max(objects, key=lambda each: each.max_timestamp, default=None)
     written = objects[-1].written if objects else 0
     state = (
-        first_written(objects), written, written // (before.batch_bytes or BATCH_BYTES), max(0, before.batch_bytes_max),
-        newest.max_timestamp if newest else -1, newest.last_offset if newest else -1, what.epoch_starts,
-    )  # fmt: skip
+        first_written(objects),
+        written,
+        written // (before.batch_bytes or BATCH_BYTES),
+        max(0, before.batch_bytes_max),
+        newest.max_timestamp if newest else -1,
+        newest.last_offset if newest else -1,
+        what.epoch_starts,
+    )
     shares = orjson.dumps(dict(before.shares))
     older_epoch = next((each.leader_epoch for each in objects if each.last_offset >= older_end - 1), -1)
     for _ in range(ATTEMPTS):
-        added, result = 0, b""
+        added = 0
+        result = b""
         for some in portions(listed, NAMES_AT_ONCE) if listed else [()]:
             last = added + len(some) == len(listed)
             result = await run_declaring(
-                storage, "tier_restore",
+                storage,
+                "tier_restore",
                 (*names, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue),
-                (topic_id.hex, created_ms, added, what.log_start, what.log_end if last else -1, *state,
-                 older_end, older_epoch, before.log_start, shares, *map(str, some)),
-            )  # fmt: skip
+                (
+                    topic_id.hex,
+                    created_ms,
+                    added,
+                    what.log_start,
+                    what.log_end if last else -1,
+                    *state,
+                    older_end,
+                    older_epoch,
+                    before.log_start,
+                    shares,
+                    *map(str, some),
+                ),
+            )
             added += len(some)
             if result != b"done":
                 break
@@ -143,8 +170,11 @@ class Restoring:
     """Restores single partitions for a worker, when a client needs them."""
 
     def __init__(self, storage: Storage, prefix: str, bucket: Bucket, cluster_id: str, snapshots: Snapshots) -> None:
-        self._storage, self._prefix, self._bucket = storage, prefix, bucket
-        self._cluster_id, self._snapshots = cluster_id, snapshots
+        self._storage = storage
+        self._prefix = prefix
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self._snapshots = snapshots
         self._running: dict[Partition, asyncio.Task[bool]] = {}
         self._free = asyncio.Semaphore(AT_ONCE)
         self._logs: dict[int, dict[str, list[Logged]]] = {}  # by the time of the snapshot, and the topic id
@@ -171,7 +201,8 @@ class Restoring:
             return await self._restore_now(partition)
 
     async def _restore_now(self, partition: Partition) -> bool:
-        topic, name = partition.topic, partition.name
+        topic = partition.topic
+        name = partition.name
         folder = partition_path(self._cluster_id, topic.id, name.partition)
         missing = await add_names(self._storage, partition.keys, topic.id)
         if not missing:
@@ -180,23 +211,30 @@ class Restoring:
         if missing > 0:
             still = await add_names(self._storage, partition.keys, topic.id, parse_names(paths))
             log.warning(
-                "%s: Redis has lost the names of its objects in the bucket up to offset %d. %s", name, missing - 1,
+                "%s: Redis has lost the names of its objects in the bucket up to offset %d. %s",
+                name,
+                missing - 1,
                 f"Those up to offset {still - 1} are not in the bucket." if still else "They are restored.",
-            )  # fmt: skip
+            )
             return True
         if not paths:
             if await self._snapshots.owner.compare() == EMPTY:
                 raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, " ".join(self._snapshots.owner.reason(EMPTY)))
             return False
-        started_s, before = time.monotonic(), await self.last_known(topic.id.hex, name.partition)
+        started_s = time.monotonic()
+        before = await self.last_known(topic.id.hex, name.partition)
         what = restored(parse_names(paths), before)
         result = await store(self._storage, self._prefix, name, topic.id, topic.created_ms, what, before)
         if result == "done":
             log.warning(
                 "%s was missing in Redis. It is restored from the bucket, from offset %d to %d, in %.1f s. Later"
-                " records are lost%s.", name, what.log_start, what.log_end, time.monotonic() - started_s,
+                " records are lost%s.",
+                name,
+                what.log_start,
+                what.log_end,
+                time.monotonic() - started_s,
                 f": up to offset {before.log_end}, or more" if before.log_end > what.log_end else "",
-            )  # fmt: skip
+            )
         return result in ("done", "exists")
 
     async def last_known(self, topic_id: str, number: int) -> Logged:

@@ -44,12 +44,15 @@ class SearchedTier:
 
     async def find_max_time(self, partition: Partition, first: int) -> tuple[int, int, int] | None:
         """See `Tier.find_max_time`."""
-        best, newest, newest_ms = None, None, -2
+        best = None
+        newest = None
+        newest_ms = -2
         async for each in self._objects(partition, first):
             if each.first_offset < first:  # the largest timestamp may be that of a deleted record
                 best = latest_record([batch async for batch in self._batches(partition, each, first)], first)
             elif (max_timestamp := each.max_timestamp if each.timed else -1) > newest_ms:
-                newest, newest_ms = each, max_timestamp
+                newest = each
+                newest_ms = max_timestamp
         if newest is not None and (best is None or newest_ms > best[1]):
             return await self._search(partition, newest, newest_ms, first)
         return best

@@ -43,7 +43,8 @@ if TYPE_CHECKING:
     from redbroker.engine.tier.bucket import Bucket
     from redbroker.engine.tier.owner import Owner
 
-RECOVERY, UNFINISHED = "recovery", b"unfinished "
+RECOVERY = "recovery"
+UNFINISHED = b"unfinished "
 """A field of `rb:{meta}:tier`. While Redis has only some of the data, it is `UNFINISHED` and the cluster id."""
 FORMAT = 1
 AT_ONCE = 50
@@ -52,7 +53,8 @@ PAUSE_S = 0.02
 """After each of these steps, so that 10,000 groups take some seconds, and a small part of the worker's time."""
 CHUNK_BYTES = 1024 * 1024
 GZIP = 31
-HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+HOUR_MS = 3_600_000
+DAY_MS = 86_400_000
 
 
 class Logged(NamedTuple):
@@ -123,9 +125,13 @@ class Snapshots:
     """Reads and writes the snapshots of one cluster."""
 
     def __init__(self, storage: Storage, prefix: str, bucket: Bucket, cluster_id: str, owner: Owner) -> None:
-        self._storage, self._prefix, self._bucket = storage, prefix, bucket
-        self._cluster_id, self.owner = cluster_id, owner
-        self._keys, self._folder = MetaKeys(prefix), meta_path(cluster_id)
+        self._storage = storage
+        self._prefix = prefix
+        self._bucket = bucket
+        self._cluster_id = cluster_id
+        self.owner = owner
+        self._keys = MetaKeys(prefix)
+        self._folder = meta_path(cluster_id)
         self._written = b""  # the digest of the last snapshot
 
     async def write(self, now_ms: int) -> bool:
@@ -173,7 +179,9 @@ class Snapshots:
 
     async def _collect(self, time_ms: int) -> tuple[bytes, bytes]:
         """Read everything. Returns the compressed snapshot, and a digest that changes only with the rest."""
-        packer, digest, packed = zlib.compressobj(wbits=GZIP), hashlib.blake2b(digest_size=16), bytearray()
+        packer = zlib.compressobj(wbits=GZIP)
+        digest = hashlib.blake2b(digest_size=16)
+        packed = bytearray()
 
         def pack(lines: Sequence[bytes]) -> None:
             text = b"".join(lines)
@@ -188,12 +196,14 @@ class Snapshots:
             nbytes += len(line)
             if nbytes > CHUNK_BYTES:
                 await asyncio.to_thread(pack, waiting)
-                waiting, nbytes = [], 0
+                waiting = []
+                nbytes = 0
         await asyncio.to_thread(pack, waiting)
         return bytes(packed + packer.flush()), digest.digest()
 
     async def _lines(self) -> AsyncIterator[bytes]:
-        keys, security = self._keys, SecurityKeys(self._prefix)
+        keys = self._keys
+        security = SecurityKeys(self._prefix)
         names = (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs)
         loaded = await self._storage.run(script("load_topics"), (*names, keys.journal), ("", 1, LEVEL))
         _, _, topics, _, configs, group_configs = loaded
@@ -218,7 +228,8 @@ class Snapshots:
             await asyncio.sleep(PAUSE_S)
 
     async def _logs(self, topic: str, partitions: int) -> list[Logged]:
-        keys, found = PartitionKeys.states(self._prefix, topic), []
+        keys = PartitionKeys.states(self._prefix, topic)
+        found = []
         names = ("lost", "first", "start", "next", "written", "batches", "largest")
         for some in portions(range(partitions), AT_ONCE):
             states = await asyncio.gather(
@@ -234,7 +245,8 @@ class Snapshots:
 
     async def _shares(self, name: TopicPartition) -> dict[str, int]:
         """The first offset that each share group has not finished. Jobs that finish meanwhile may run again."""
-        key, found = PartitionKeys(self._prefix, name).shares, {}
+        key = PartitionKeys(self._prefix, name).shares
+        found = {}
         for group, stored in sorted(parse_hash(await self._storage.call(key, "HGETALL", key)).items()):
             offset, in_flight = map(int, stored.split()[:2])
             held = ShareKeys(self._prefix, name, group).held

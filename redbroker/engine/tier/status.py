@@ -80,7 +80,9 @@ def overdue(status: TierStatus, topic: Topic, settings: Settings) -> Overdue:
 
     An object is due when `tier_object_bytes` have collected, or after `upload_ms`.
     """
-    waiting, waited_s, complete = status.waiting_bytes, status.waiting_s, settings.tier_object_bytes
+    waiting = status.waiting_bytes
+    waited_s = status.waiting_s
+    complete = settings.tier_object_bytes
     late_s = max(0.0, waited_s - upload_ms(topic, settings) / 1000)
     if not topic.copying or (not late_s and waiting <= complete):
         return Overdue(0, 0.0)

@@ -48,13 +48,31 @@ class WorkerTier:
     """Copies records to the bucket, and reads them, for this worker and for apps. Await `open`, and then run `run`."""
 
     def __init__(
-        self, storage: Storage, keys: MetaKeys, settings: Settings, cluster_id: str, partitions: Partitions,
-        topics: Topics, workers: Workers, durability: Durability, pressure: Pressure, announcements: Announcements,
-        own_partitions: OwnPartitions, trim: Callable[[Iterable[Partition]], Awaitable[None]],
-    ) -> None:  # fmt: skip
-        self._storage, self._keys, self._settings, self._cluster_id = storage, keys, settings, cluster_id
-        self._partitions, self._topics, self._workers, self._pressure = partitions, topics, workers, pressure
-        self._durability, self._announcements, self._own_partitions = durability, announcements, own_partitions
+        self,
+        storage: Storage,
+        keys: MetaKeys,
+        settings: Settings,
+        cluster_id: str,
+        partitions: Partitions,
+        topics: Topics,
+        workers: Workers,
+        durability: Durability,
+        pressure: Pressure,
+        announcements: Announcements,
+        own_partitions: OwnPartitions,
+        trim: Callable[[Iterable[Partition]], Awaitable[None]],
+    ) -> None:
+        self._storage = storage
+        self._keys = keys
+        self._settings = settings
+        self._cluster_id = cluster_id
+        self._partitions = partitions
+        self._topics = topics
+        self._workers = workers
+        self._pressure = pressure
+        self._durability = durability
+        self._announcements = announcements
+        self._own_partitions = own_partitions
         self._trim = trim
         self.stats = TierStats()
         self.bucket: Bucket | None = None
@@ -76,7 +94,8 @@ class WorkerTier:
 
     async def _stored_url(self) -> str:
         """The URL in Redis, which all workers use. It can be changed while no topic and no worker needs it."""
-        stored, url = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url"), self._settings.tier_url
+        stored = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url")
+        url = self._settings.tier_url
         if not stored or not url or stored.decode().rstrip("/") == url.rstrip("/"):
             return (stored or b"").decode()
         if self._workers.any_tiered() or any(topic.tiered for topic in self._topics.all().values()):
@@ -92,7 +111,8 @@ class WorkerTier:
         If the cluster uses the bucket already, an error of the bucket is only logged: this worker is needed for the
         records in Redis, too.
         """
-        stored, bucket = await self._stored_url(), await self.find_bucket()
+        stored = await self._stored_url()
+        bucket = await self.find_bucket()
         if bucket is None:
             return
         try:
@@ -106,16 +126,25 @@ class WorkerTier:
         if not stored:  # a wrong URL is not stored, so that it can be corrected
             before = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url") or b""
             await self._storage.run(script("tier_open"), (self._keys.tier,), (bucket.url, before))
-        storage, partitions, settings = self._storage, self._partitions, self._settings
+        storage = self._storage
+        partitions = self._partitions
+        settings = self._settings
         failed = partial(self.stats.failed, "copy")
         self.owner = Owner(storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, failed=failed)
         self._snapshots = Snapshots(storage, settings.key_prefix, bucket, self._cluster_id, self.owner)
         restoring = Restoring(storage, settings.key_prefix, bucket, self._cluster_id, self._snapshots)
         self.reader = TierReader(storage, bucket, self._cluster_id, settings, self.stats, restoring)
         self.copying = Copying(
-            storage, partitions, bucket, self._cluster_id, settings, self._pressure, self.stats, self.owner.may_write,
+            storage,
+            partitions,
+            bucket,
+            self._cluster_id,
+            settings,
+            self._pressure,
+            self.stats,
+            self.owner.may_write,
             self._trim,
-        )  # fmt: skip
+        )
         self.cleaning = Cleaning(
             storage, self._keys, self._durability, bucket, self._cluster_id, self.stats, self.owner.may_write
         )
@@ -129,8 +158,10 @@ class WorkerTier:
         if others:
             log.warning(
                 "Redis has no topics, but %s has records of the cluster %s. If Redis has lost its data, stop all"
-                " workers and run `redbroker tier recover` before clients write.", bucket.url, " and ".join(others[:3]),
-            )  # fmt: skip
+                " workers and run `redbroker tier recover` before clients write.",
+                bucket.url,
+                " and ".join(others[:3]),
+            )
 
     async def run(self) -> None:
         """Copy the partitions that this worker leads, and delete old objects. Returns only if there is no bucket."""

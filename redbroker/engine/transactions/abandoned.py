@@ -31,8 +31,11 @@ class Abandoned:
     def __init__(
         self, storage: Storage, log: Log, pending_offsets: PendingOffsets, transactions: Transactions, markers: Markers
     ) -> None:
-        self._storage, self._log, self._pending_offsets = storage, log, pending_offsets
-        self._transactions, self._markers = transactions, markers
+        self._storage = storage
+        self._log = log
+        self._pending_offsets = pending_offsets
+        self._transactions = transactions
+        self._markers = markers
 
     async def open_in(self, topic: Topic, partition: int, producer_id: int) -> OpenTransaction | None:
         """The open transaction of a producer in a partition."""
@@ -56,9 +59,13 @@ class Abandoned:
         found = await self.open_in(topic, partition, producer.id)
         if found is not None:
             await self._markers.end(
-                found.transactional_id, [(topic, partition)], producer, found.number, commits=commits,
+                found.transactional_id,
+                [(topic, partition)],
+                producer,
+                found.number,
+                commits=commits,
                 now_ms=int(time.time() * 1000),
-            )  # fmt: skip
+            )
 
     async def end(self, topic: Topic, partition: int, producer_id: int) -> bool:
         """End the open transaction of a producer in a partition, if it is abandoned. False if it is still open."""
@@ -69,9 +76,13 @@ class Abandoned:
         if outcome is not None and await self.open_in(topic, partition, producer_id) == found:  # not just marked
             log.warning("%s-%d: %s", topic.name, partition, lost(found, commits=outcome))
             await self._markers.end(
-                found.transactional_id, [(topic, partition)], ProducerEpoch(producer_id, 0), found.number,
-                commits=outcome, now_ms=self._transactions.now_ms(found.transactional_id),
-            )  # fmt: skip
+                found.transactional_id,
+                [(topic, partition)],
+                ProducerEpoch(producer_id, 0),
+                found.number,
+                commits=outcome,
+                now_ms=self._transactions.now_ms(found.transactional_id),
+            )
         return await self.open_in(topic, partition, producer_id) is None
 
     async def end_offsets(self, group: str) -> list[OpenTransaction]:
@@ -98,7 +109,8 @@ class Abandoned:
 
         The coordinator remembers which of its last transactions were committed. Older ones are aborted.
         """
-        name, number = found.transactional_id, found.number
+        name = found.transactional_id
+        number = found.number
         known = await self._transactions.get(name, certain=True)
         if known is not None and not known.is_known:
             return None  # a later version has the outcome

@@ -40,8 +40,10 @@ class HeldUp:
     def __init__(
         self, partitions: Partitions, offsets: Offsets, maintenance: Maintenance, abandoned: Abandoned
     ) -> None:
-        self._partitions, self._offsets = partitions, offsets
-        self._maintenance, self._abandoned = maintenance, abandoned
+        self._partitions = partitions
+        self._offsets = offsets
+        self._maintenance = maintenance
+        self._abandoned = abandoned
         self._loop = asyncio.get_running_loop()
         self._readers: dict[tuple[Partition, int], float] = {}  # (partition, first open offset) -> since when
         self._groups: dict[str, float] = {}
@@ -54,8 +56,10 @@ class HeldUp:
 
     async def round(self) -> None:
         """Look after those that have waited for `WAIT_S`."""
-        readers, self._partitions.held_up = self._partitions.held_up, set()
-        groups, self._offsets.held_up = self._offsets.held_up, set()
+        readers = self._partitions.held_up
+        self._partitions.held_up = set()
+        groups = self._offsets.held_up
+        self._offsets.held_up = set()
         partitions = self._due(self._readers, ((each, each.first_open_offset) for each in readers))
         work = [partial(self._free_readers, each) for each, offset in partitions if each.first_open_offset == offset]
         work += [partial(self._free_group, name) for name in self._due(self._groups, groups)]
@@ -81,7 +85,8 @@ class HeldUp:
             log.exception("Consumers still wait for a transaction")
 
     async def _free_readers(self, partition: Partition) -> None:
-        topic, number = partition.topic, partition.name.partition
+        topic = partition.topic
+        number = partition.name.partition
         while found := await self._abandoned.oldest_in(topic, number):
             await self._maintenance.end_if_due(found.transactional_id)
             if not await self._abandoned.end(topic, number, found.producer_id):

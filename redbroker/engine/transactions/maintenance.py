@@ -52,7 +52,9 @@ class Maintenance:
     """Maintains transactions until the engine closes."""
 
     def __init__(self, transactions: Transactions, workers: Workers, outages: Outages) -> None:
-        self._transactions, self._workers, self._outages = transactions, workers, outages
+        self._transactions = transactions
+        self._workers = workers
+        self._outages = outages
         self._loop = asyncio.get_running_loop()
         self._next_s: dict[str, float] = {}  # when to check each transactional id that this process maintains
         self._listed: Mapping[str, int] = {}  # all ids, with their time-outs
@@ -79,7 +81,8 @@ class Maintenance:
 
     async def round(self) -> None:
         """Begin to check every transactional id that is due. If one master is slow, the others do not wait for it."""
-        now_s, live = self._loop.time(), self._workers.live()
+        now_s = self._loop.time()
+        live = self._workers.live()
         if live is not self._live or now_s >= self._refresh_s:
             await self._refresh(live)
             self._refresh_s = now_s + REFRESH_S * self._workers.stretch() * random.uniform(0.8, 1.2)
@@ -114,7 +117,8 @@ class Maintenance:
         for name in self._next_s.keys() - listed.keys():
             del self._next_s[name]
         self._missing &= self._next_s.keys()
-        self._listed, self._live = listed, live
+        self._listed = listed
+        self._live = live
 
     def _is_coordinated(self, name: str, live: Sequence[Worker]) -> bool:
         if live is self._live and name in self._listed:
@@ -124,7 +128,8 @@ class Maintenance:
     # --- one transactional id --------------------------------------------------------------------------------------
 
     async def _check(self, name: str) -> None:
-        server, next_s = self._transactions.server(name), RETRY_S * random.uniform(0.5, 1)
+        server = self._transactions.server(name)
+        next_s = RETRY_S * random.uniform(0.5, 1)
         if self._may_try(server):
             try:
                 left_s = await self.end_if_due(name)
@@ -173,13 +178,15 @@ class Maintenance:
         elif known.ending:
             await self._transactions.finish(name)
         elif known.deadline_ms is not None:
-            now_ms, server = self._transactions.now_ms(name), self._transactions.server(name)
+            now_ms = self._transactions.now_ms(name)
+            server = self._transactions.server(name)
             left_ms = self._outages.deadline_ms(server, known.started_ms, known.timeout_ms, now_ms) - now_ms
             if left_ms > 0:
                 return left_ms / 1000
             if await self._transactions.abort(name, known.number):
                 log.info(
                     "Transaction %r was open for longer than its transaction.timeout.ms (%d), so it was aborted.",
-                    name, known.timeout_ms,
-                )  # fmt: skip
+                    name,
+                    known.timeout_ms,
+                )
         return min(known.timeout_ms / 1000, IDLE_S * random.uniform(0.8, 1))

@@ -63,7 +63,9 @@ class Markers:
         self, storage: Storage, log: Log, pending_offsets: PendingOffsets, topics: Topics, settings: Settings
     ) -> None:
         self._storage = storage
-        self._log, self._pending_offsets, self._topics = log, pending_offsets, topics
+        self._log = log
+        self._pending_offsets = pending_offsets
+        self._topics = topics
         self._timeout_ms = settings.storage_timeout_ms
 
     async def write(self, name: str, transaction: Transaction, now_ms: int, token: str = "") -> None:
@@ -75,7 +77,8 @@ class Markers:
         marker = transaction.marker
         assert marker is not None
         partitions = await self._partitions(transaction)
-        number, commits = transaction.number, transaction.commits
+        number = transaction.number
+        commits = transaction.commits
         ends = [self.end(name, partitions, marker, number, commits=commits, now_ms=now_ms, token=token)]
         ends += [
             self._pending_offsets.end(group, marker.id, name, number, commits=commits, token=token)
@@ -88,9 +91,13 @@ class Markers:
                 raise error
 
     async def _end_older(
-        self, name: str, transaction: Transaction, partitions: list[tuple[Topic, int]], marker: ProducerEpoch,
+        self,
+        name: str,
+        transaction: Transaction,
+        partitions: list[tuple[Topic, int]],
+        marker: ProducerEpoch,
         now_ms: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """End older transactions of the producer. All their markers were stored, so Redis has lost some."""
         for partition in partitions:
             found = await self.open_in(self._log.partitions.get(*partition).keys.transactions, marker.id)
@@ -109,9 +116,16 @@ class Markers:
         return None if stored is None else open_transaction(producer_id, stored)
 
     async def end(
-        self, name: str, partitions: list[tuple[Topic, int]], producer: ProducerEpoch, number: int, *,
-        commits: bool, now_ms: int, token: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        partitions: list[tuple[Topic, int]],
+        producer: ProducerEpoch,
+        number: int,
+        *,
+        commits: bool,
+        now_ms: int,
+        token: str = "",
+    ) -> None:
         """End one transaction in some partitions. Raises the first error, after it has tried all."""
         batch = marker_batch(*producer, commits=commits, now_ms=now_ms)
         header = read_header(batch)

@@ -33,7 +33,8 @@ class Master:
     __slots__ = ("first_ms", "last_ms", "outages")
 
     def __init__(self, now_ms: int) -> None:
-        self.first_ms = self.last_ms = now_ms
+        self.first_ms = now_ms
+        self.last_ms = now_ms
         self.outages: deque[tuple[int, int]] = deque(maxlen=OUTAGES_MAX)
 
 
@@ -41,7 +42,8 @@ class Outages:
     """The outages that this process has noticed since it started."""
 
     def __init__(self, storage: Storage, stretch: Stretch = unstretched) -> None:
-        self._storage, self._stretch = storage, stretch
+        self._storage = storage
+        self._stretch = stretch
         self._masters: dict[str, Master] = {}  # by address
 
     async def run(self) -> None:

@@ -53,7 +53,7 @@ from redbroker.machines.transaction import (
     ProducerEpoch,
     Transaction,
     step,
-)  # fmt: skip
+)
 
 if TYPE_CHECKING:
     from redbroker.engine.health.expiry import Expiry
@@ -119,7 +119,8 @@ class CachedTransaction:
     __slots__ = ("finishing", "key", "lock", "name", "shared", "stored_s", "transaction", "version")
 
     def __init__(self, name: str, key: bytes) -> None:
-        self.name, self.key = name, key
+        self.name = name
+        self.key = key
         self.version: bytes | None = None
         self.transaction: Transaction | None = None
         self.finishing: asyncio.Task[None] | None = None
@@ -132,17 +133,29 @@ class Transactions:
     """The transactions of one key space: `engine.transactions`."""
 
     def __init__(
-        self, storage: Storage, settings: Settings, durability: Durability, markers: Markers,
-        new_producer_id: Callable[[], int], expiry: Expiry,
-    ) -> None:  # fmt: skip
-        self._storage, self._settings, self._durability = storage, settings, durability
-        self._markers, self._new_producer_id, self._expiry = markers, new_producer_id, expiry
+        self,
+        storage: Storage,
+        settings: Settings,
+        durability: Durability,
+        markers: Markers,
+        new_producer_id: Callable[[], int],
+        expiry: Expiry,
+    ) -> None:
+        self._storage = storage
+        self._settings = settings
+        self._durability = durability
+        self._markers = markers
+        self._new_producer_id = new_producer_id
+        self._expiry = expiry
         keys = MetaKeys(settings.key_prefix)
         self._ids_key = keys.transactional_ids
         self._creators = Creators(
-            storage, keys.transactional_ids, keys.transactional_id_creators, "transactional_ids_max",
+            storage,
+            keys.transactional_ids,
+            keys.transactional_id_creators,
+            "transactional_ids_max",
             settings.transactional_ids_max,
-        )  # fmt: skip
+        )
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedTransaction] = {}
         self._clocks_ms: dict[str, float] = {}  # by master: its time minus that of the event loop
@@ -221,9 +234,15 @@ class Transactions:
         return number
 
     async def end(
-        self, name: str, producer: ProducerEpoch, *, commit: bool, bumps: bool = True, number: int | None = None,
+        self,
+        name: str,
+        producer: ProducerEpoch,
+        *,
+        commit: bool,
+        bumps: bool = True,
+        number: int | None = None,
         awaited_max: int | None = None,
-    ) -> ProducerEpoch:  # fmt: skip
+    ) -> ProducerEpoch:
         """Commit or abort the open transaction. Returns the producer for the next one.
 
         The outcome is certain then. All records are visible, too, unless writing the markers takes longer than
@@ -380,9 +399,13 @@ class Transactions:
         return True
 
     async def _store(
-        self, cached: CachedTransaction, transaction: Transaction | None, expiration_ms: int | None = None, *,
+        self,
+        cached: CachedTransaction,
+        transaction: Transaction | None,
+        expiration_ms: int | None = None,
+        *,
         marks: bool = False,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         """Store a transaction on all copies. False if another process has changed it.
 
         With `marks`, it has an outcome, and its markers are sent in the same round trip.
@@ -390,7 +413,9 @@ class Transactions:
         assert cached.version is not None and transaction is not None
         if expiration_ms is None:
             expiration_ms = 0 if transaction.is_open else self._settings.transactional_id_expiration_ms
-        keys, token, marked = (cached.key,), secrets.token_hex(6), False
+        keys = (cached.key,)
+        token = secrets.token_hex(6)
+        marked = False
         held = expiration_ms and self._expiry.holds(cached.key, expiration_ms)
         words = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms, held)
         cached.version = None  # unknown if this fails or is cancelled
@@ -409,7 +434,9 @@ class Transactions:
         swapped, version, now_ms = reply
         self._set_clock(cached.key, now_ms)
         if swapped:
-            cached.version, cached.transaction, cached.stored_s = bytes(version), transaction, began_s
+            cached.version = bytes(version)
+            cached.transaction = transaction
+            cached.stored_s = began_s
             if marked:
                 self._complete(cached, transaction)
         return bool(swapped)
@@ -534,7 +561,8 @@ class Transactions:
             for some in portions([*entries], LISTED_AT_ONCE):
                 listed.update((name, int(entries[name].partition(b" ")[0])) for name in some)
                 await asyncio.sleep(0)
-            self._listed, self._listed_from = listed, entries
+            self._listed = listed
+            self._listed_from = entries
         for name in self.cached().keys() - self._listed.keys():
             known = await self.get(name)
             if known is not None:

@@ -35,8 +35,10 @@ class TransactionalWrites:
     def __init__(
         self, log: Log, pending_offsets: PendingOffsets, transactions: Transactions, abandoned: Abandoned
     ) -> None:
-        self._log, self._pending_offsets = log, pending_offsets
-        self._transactions, self._abandoned = transactions, abandoned
+        self._log = log
+        self._pending_offsets = pending_offsets
+        self._transactions = transactions
+        self._abandoned = abandoned
         self._renewals: dict[tuple[bytes, int, bytes], asyncio.Future[bytes | KafkaError]] = {}
 
     async def enter(
@@ -62,9 +64,18 @@ class TransactionalWrites:
         return result
 
     async def commit_offsets(
-        self, name: str, producer: ProducerEpoch, group: str, commits: Sequence[Commit], *, add: bool = True,
-        number: int | None = None, member_id: str = "", epoch: int = -1, instance_id: str | None = None,
-    ) -> list[KafkaError | None]:  # fmt: skip
+        self,
+        name: str,
+        producer: ProducerEpoch,
+        group: str,
+        commits: Sequence[Commit],
+        *,
+        add: bool = True,
+        number: int | None = None,
+        member_id: str = "",
+        epoch: int = -1,
+        instance_id: str | None = None,
+    ) -> list[KafkaError | None]:
         """Store offsets of a group that become valid when the transaction commits. `add` as for `enter`.
 
         `number`: the group was added to the transaction with this number.
@@ -72,9 +83,15 @@ class TransactionalWrites:
         Errors as `PendingOffsets.commit` and `Transactions.add`.
         """
         commit = partial(
-            self._pending_offsets.commit, group, commits, producer.id, name, member_id=member_id, epoch=epoch,
+            self._pending_offsets.commit,
+            group,
+            commits,
+            producer.id,
+            name,
+            member_id=member_id,
+            epoch=epoch,
             instance_id=instance_id,
-        )  # fmt: skip
+        )
         if number is None and (known := self._transactions.just_added(name, producer, group)) is not None:
             try:
                 return await commit(known, unchecked=True)

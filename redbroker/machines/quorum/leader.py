@@ -86,4 +86,6 @@ class Leadership:
             raise ValueError("add or remove one voter at a time")
         if any(voter < self.state.next_voter for voter in state.voters.keys() - self.state.voters.keys()):
             raise ValueError("a new voter needs a new id")
-        self.state, self.version, self._stored = state, self.version + 1, set()
+        self.state = state
+        self.version = self.version + 1
+        self._stored = set()

@@ -214,7 +214,8 @@ def _continue(shard: Shard, seen: Mapping[str, Seen | None]) -> list[Step]:
 def _join(shard: Shard, master: Seen, seen: Mapping[str, Seen | None], joining: Mapping[str, Joining]) -> list[Step]:
     """The master is right: add the copies that are not in sync."""
     steps: list[Step] = []
-    required, unlisted = set(shard.in_sync), False
+    required = set(shard.in_sync)
+    unlisted = False
     for copy in shard.copies:
         found = seen[copy]
         if copy == shard.master or found is None:

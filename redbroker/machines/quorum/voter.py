@@ -66,7 +66,8 @@ class Voter:
             return Rejected(self.term, self.leader)
         if term > self.term and candidate != self.leader and now_ms - self.renewed_ms < quiet_ms:
             return Rejected(self.term, self.leader)
-        self.term, self.leader = term, candidate
+        self.term = term
+        self.leader = candidate
         return self.entry
 
     def store(self, term: int, leader: str, version: int, state: str, now_ms: float) -> Rejected | None:
@@ -76,7 +77,9 @@ class Voter:
         """
         if term < self.term:
             return Rejected(self.term, self.leader)
-        self.term, self.leader, self.renewed_ms = term, leader, now_ms
+        self.term = term
+        self.leader = leader
+        self.renewed_ms = now_ms
         if (term, version) > self.entry[:2]:
             self.entry = Entry(term, version, state)
         return None

@@ -134,9 +134,16 @@ class StreamsGroup:
 
 
 PLAIN = (
-    "epoch", "target_epoch", "target_ms", "delayed_until_ms", "session_timeout_ms", "standby_replicas", "required_tags",
-    "shutdown_by", "endpoints_epoch",
-)  # fmt: skip
+    "epoch",
+    "target_epoch",
+    "target_ms",
+    "delayed_until_ms",
+    "session_timeout_ms",
+    "standby_replicas",
+    "required_tags",
+    "shutdown_by",
+    "endpoints_epoch",
+)
 FIELDS = {"type", "topology", "topics", "members", "target", *PLAIN}
 
 

@@ -286,7 +286,8 @@ def check_tasks(group: StreamsGroup, member: Member, event: StreamsHeartbeat) ->
 
 def statuses(group: StreamsGroup, member: Member) -> Iterator[tuple[Status, str]]:
     """What a member must know about its group, in Kafka's order."""
-    own_epoch, epoch = member.client.topology_epoch, group.topology.epoch
+    own_epoch = member.client.topology_epoch
+    epoch = group.topology.epoch
     if own_epoch < epoch:
         yield Status.STALE_TOPOLOGY, f"The topology of the member has epoch {own_epoch}, that of the group {epoch}."
     if group.epoch > group.target_epoch:

@@ -164,7 +164,8 @@ def copartition(subtopologies: Sequence[Subtopology], counts: Mapping[str, int],
 def common_count(names: Iterable[str], counts: Mapping[str, int]) -> int:
     """The number of partitions that all these topics must have."""
     ordered = sorted((counts[name], name) for name in names)
-    (least, smallest), (most, largest) = ordered[0], ordered[-1]
+    least, smallest = ordered[0]
+    most, largest = ordered[-1]
     if least != most:
         raise PartitionsError(
             f"Topics must be co-partitioned, but '{smallest}' has {least} partitions and '{largest}' has {most}."

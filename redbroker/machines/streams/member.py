@@ -134,7 +134,8 @@ def advance(
     """
     if member.state == UNREVOKED and still_owned(member.revoking, owned):
         return member
-    has, free = member.assigned, free_tasks(member, target, others)
+    has = member.assigned
+    free = free_tasks(member, target, others)
     revoke = Tasks(has.active - target.active, has.standby - target.standby - target.active)
     keep = Tasks(has.active & target.active, (has.standby - revoke.standby) | (has.active & free.standby))
     moved = replace(member, previous_epoch=member.epoch)
@@ -172,7 +173,8 @@ def free_tasks(member: Member, target: Tasks, others: Iterable[Member]) -> Tasks
         for held in (other.assigned, other.revoking):
             active -= held.active
             if other.client.process_id == member.client.process_id:
-                active, standby = active - held.standby, standby - held.active - held.standby
+                active = active - held.standby
+                standby = standby - held.active - held.standby
     return Tasks(active, standby)
 
 

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 TOPICS_AT_ONCE = 50
 """Number of topics whose newest batches are read at the same time, to find those with dead letters."""
 
-FIRST_PORTION, LAST_PORTION = 25, 500
+FIRST_PORTION = 25
+LAST_PORTION = 500
 """How many offsets of a partition are read at once, from the newest on. Each read doubles it."""
 RECENT_BYTES = 16 << 20
 VARIABLE = re.compile(r"(?<!\w)(?![45]\d\d(?![\w.:/@-]))[\w.:/@-]*\d[\w:/@-]*")
@@ -72,9 +73,11 @@ def _translated(record: Record) -> Record:
         return record
     origin = b"%b/%b/%b/%d" % (kafka["topic"], kafka["partition"], kafka["offset"], max(0, record.timestamp))
     found = {
-        "attempt": kafka.get("delivery.count", b"1"), "group": kafka.get("group", b""), "origin": origin,
+        "attempt": kafka.get("delivery.count", b"1"),
+        "group": kafka.get("group", b""),
+        "origin": origin,
         "cause": kafka.get("message", b""),
-    }  # fmt: skip
+    }
     own = [each for each in record.headers if not each[0].startswith((KAFKA, PREFIX))]
     return record._replace(headers=[*own, *((PREFIX + name, value) for name, value in found.items())])
 
@@ -170,7 +173,9 @@ async def recent(cluster: Cluster, topic: Topic, ends: Mapping[int, int], count:
     The letters of one partition keep their order, even if their timestamps do not.
     """
     now_s = asyncio.get_running_loop().time
-    deadline_s, portion, nbytes = now_s() + seconds_max, FIRST_PORTION, 0
+    deadline_s = now_s() + seconds_max
+    portion = FIRST_PORTION
+    nbytes = 0
     starts = await resolve(cluster, topic, Position("start"), ends)
     lows = {partition: max(end, starts[partition]) for partition, end in ends.items()}
     waiting: dict[int, list[Letter]] = {partition: [] for partition in ends}  # those read, the oldest first

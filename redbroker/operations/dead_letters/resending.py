@@ -78,7 +78,9 @@ async def resend(
 
     `refusal` returns why nothing may be sent to a topic, or an empty text.
     """
-    cluster, topic, now_s = sender.cluster, sender.topic, asyncio.get_running_loop().time
+    cluster = sender.cluster
+    topic = sender.topic
+    now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + seconds_max
     async with (
         _alone(sender),

@@ -66,7 +66,8 @@ async def _waiting(engine: Engine, topic: Topic) -> Waiting | None:
         return None
     unread = [number for number, first in firsts.items() if first < bounds[number].high_watermark]
     oldest = [each for number in unread if (each := await _history(engine, topic, number, firsts[number], 1))]
-    next_ms, last_ms = min(each.due_ms for each in oldest or newest), max(each.due_ms for each in newest)
+    next_ms = min(each.due_ms for each in oldest or newest)
+    last_ms = max(each.due_ms for each in newest)
     members = await engine.groups.get(group)
     return Waiting(topic.name, newest[0].topic, group, count, next_ms, last_ms, len(members.members) if members else 0)
 

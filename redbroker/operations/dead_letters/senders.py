@@ -63,7 +63,9 @@ class RedisSender:
     """A `Sender` with the SDK's producer."""
 
     def __init__(self, connection: Connection, topic: Topic, caller: Caller | None = None) -> None:
-        self._engine, self.topic, self._holder = on_redis(connection.engine), topic, uuid4().hex
+        self._engine = on_redis(connection.engine)
+        self.topic = topic
+        self._holder = uuid4().hex
         self.cluster = OverRedis(self._engine, caller)
         self.producer = Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
 
@@ -77,7 +79,8 @@ class RedisSender:
 
     async def send(self, letter: Letter) -> str:
         """A job with `result=` that has failed waits again, with the same id."""
-        engine, timeout_s = self._engine, DELIVERY_TIMEOUT_MS / 1000
+        engine = self._engine
+        timeout_s = DELIVERY_TIMEOUT_MS / 1000
         record = letter.record._replace(headers=letter.headers)
         if (topic := await engine.topics.find(letter.history.topic)) is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {letter.history.topic}")
@@ -109,7 +112,9 @@ class PortSender:
     """A `Sender` with Kafka's requests. The worker writes the audit log in `mark`."""
 
     def __init__(self, port: ThroughPort, topic: Topic) -> None:
-        self.cluster, self.topic, self._holder = port, topic, uuid4().hex
+        self.cluster = port
+        self.topic = topic
+        self._holder = uuid4().hex
         self.producer = PortProducer(port, skips=True)
 
     async def lease(self, *, release: bool = False) -> int:
@@ -131,18 +136,23 @@ class PortSender:
                 if wants_result(job)
                 else await self._add(letter, job)
             )
-        record, name = letter.record, letter.history.topic
+        record = letter.record
+        name = letter.history.topic
         number = _partition(letter, self.cluster.topics()[name])
         await self.producer.send(name, record.value, key=record.key, headers=letter.headers, partition=number)
         return ""
 
     async def _add(self, letter: Letter, job: Record) -> str:
-        id, topic = new_id(), self.cluster.topics()[letter.history.topic]
+        id = new_id()
+        topic = self.cluster.topics()[letter.history.topic]
         given = {"number": UNIQUE_PARTITION, "id": id, "unique": unique_of(job), "due_ms": 0, "delay_ms": 0}
         call = {
-            "queue": letter.history.group, "call": "add", "topic_id": topic.id, "data": _batch(job, id),
+            "queue": letter.history.group,
+            "call": "add",
+            "topic_id": topic.id,
+            "data": _batch(job, id),
             "arguments": orjson.dumps(given | {"findable": False}),
-        }  # fmt: skip
+        }
 
         async def add() -> Any:
             return checked(*checked(await self.cluster.connection.ask("call_queues", calls=[call])).results)
@@ -171,6 +181,7 @@ def _batch(job: Record, id: str) -> bytes:
 
 def _partition(letter: Letter, topic: Topic) -> int | None:
     """The partition that a record came from, if librdkafka has chosen it: the other records of its key are there."""
-    key, origin = letter.record.key, letter.history
+    key = letter.record.key
+    origin = letter.history
     is_own = letter.header("origin").startswith(f"{topic.name}/")  # and not a part for an internal topic
     return origin.partition if key and is_own and zlib.crc32(key) % topic.partitions == origin.partition else None

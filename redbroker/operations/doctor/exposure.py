@@ -31,7 +31,8 @@ RENEW = "renew it; RedBroker uses the new file without a restart"
 
 def check_settings(settings: Settings) -> list[Finding]:
     """Check the settings of this process."""
-    found, listeners = [], []
+    found = []
+    listeners = []
     try:
         listeners = listeners_of(settings)
     except SettingsError as error:
@@ -48,15 +49,20 @@ def check_listener(listener: Listener) -> Iterable[Finding]:
     place = f"listener {listener.name}"
     if listener.open_to_anyone:
         yield Finding(
-            "note", place, f"clients need no login, and other machines can connect to {listener.host}",
+            "note",
+            place,
+            f"clients need no login, and other machines can connect to {listener.host}",
             "each of them can read, write and delete topics, unless an ACL for User:ANONYMOUS says otherwise",
             "use sasl_ssl, or client_auth=required, in the setting listeners",
-        )  # fmt: skip
+        )
     if not (listener.tls or is_loopback(listener.host)):
         yield Finding(
-            "note", place, "the connection to clients is not encrypted",
-            "the network can read and change records", "use ssl or sasl_ssl in the setting listeners",
-        )  # fmt: skip
+            "note",
+            place,
+            "the connection to clients is not encrypted",
+            "the network can read and change records",
+            "use ssl or sasl_ssl in the setting listeners",
+        )
 
 
 def check_rights(settings: Settings, listeners: Sequence[Listener]) -> Iterable[Finding]:
@@ -64,16 +70,20 @@ def check_rights(settings: Settings, listeners: Sequence[Listener]) -> Iterable[
     named = [each.name for each in listeners if each.names_clients]
     if named and settings.acls is False:
         yield Finding(
-            "note", f"listener {named[0]}", "clients log in, but acls is false", "each user may do everything",
+            "note",
+            f"listener {named[0]}",
+            "clients log in, but acls is false",
+            "each user may do everything",
             "remove the setting acls, and add rights with redbroker acl add",
-        )  # fmt: skip
+        )
     elif settings.allow_everyone_if_no_acl_found and (named or settings.acls):
         yield Finding(
-            "note", f"listener {(named or [each.name for each in listeners])[0]}",
+            "note",
+            f"listener {(named or [each.name for each in listeners])[0]}",
             "allow_everyone_if_no_acl_found is true",
             "each user may read, change and delete all topics and groups without ACLs, and use their transactional ids",
             "add the rights that users need with redbroker acl add, then remove this setting",
-        )  # fmt: skip
+        )
 
 
 def check_files(settings: Settings) -> Iterable[Finding]:
@@ -88,9 +98,12 @@ def check_files(settings: Settings) -> Iterable[Finding]:
             continue  # a missing file stops the worker, which names it
         if readable:
             yield Finding(
-                "note", name, "every user of this machine can read the file",
-                "one of them can log in as this worker, or pretend to be it", "chmod o-r, as its owner",
-            )  # fmt: skip
+                "note",
+                name,
+                "every user of this machine can read the file",
+                "one of them can log in as this worker, or pretend to be it",
+                "chmod o-r, as its owner",
+            )
 
 
 def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Iterable[Finding]:
@@ -107,16 +120,22 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
         ends = certificate.not_valid_after_utc
         if ends - datetime.now(UTC) < RENEWED_BEFORE:
             yield Finding(
-                "note", name, f"the certificate ends on {ends:%Y-%m-%d}", "then no new connection is possible",
+                "note",
+                name,
+                f"the certificate ends on {ends:%Y-%m-%d}",
+                "then no new connection is possible",
                 RENEW if name == "tls_cert_file" else "renew it",
-            )  # fmt: skip
+            )
         for listener in listeners if name == "tls_cert_file" else ():
             host = listener.address(0)[0]
             if listener.tls and not covers(certificate, host):
                 yield Finding(
-                    "note", f"listener {listener.name}", f"the certificate is not valid for {host}",
-                    "clients that connect to this name reject it", "issue it for this name, or advertise another one",
-                )  # fmt: skip
+                    "note",
+                    f"listener {listener.name}",
+                    f"the certificate is not valid for {host}",
+                    "clients that connect to this name reject it",
+                    "issue it for this name, or advertise another one",
+                )
 
 
 def ending_certificates(ends_s: Mapping[str, float]) -> dict[str, str]:
@@ -136,15 +155,21 @@ def check_workers(workers: Iterable[Worker]) -> Iterable[Finding]:
         name = f"{worker.host}:{worker.port}"
         if not worker.settings:
             yield Finding(
-                "note", name, "this worker has an older version without logins, ACLs and quotas",
-                "each client that can connect to it may do everything", "update it",
-            )  # fmt: skip
+                "note",
+                name,
+                "this worker has an older version without logins, ACLs and quotas",
+                "each client that can connect to it may do everything",
+                "update it",
+            )
         for setting, value in worker.settings:
             known.setdefault(setting, {}).setdefault(value, []).append(name)
     for setting, values in known.items():
         if len(values) > 1:
             fewest = min(values.values(), key=len)
             yield Finding(
-                "note", ", ".join(sorted(fewest)), f"{setting} is not the same as in the other workers",
-                "what a client may do depends on the worker", "use the same settings for all workers",
-            )  # fmt: skip
+                "note",
+                ", ".join(sorted(fewest)),
+                f"{setting} is not the same as in the other workers",
+                "what a client may do depends on the worker",
+                "use the same settings for all workers",
+            )

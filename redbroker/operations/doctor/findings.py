@@ -38,7 +38,8 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict
     facts: dict[str, Any] = {"storage": storage_name(settings.storage_url)}
     try:
         async with Engine.open(settings) as engine:
-            storage, durability = engine.storage, engine.durability
+            storage = engine.storage
+            durability = engine.durability
             facts |= {
                 "masters": list(storage.slots()),
                 "replicas": durability.replicas_min,
@@ -57,17 +58,26 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict
             found += await check_exposure(storage, settings)
             found += [*await check_quorum(storage), *check_workers(engine.workers.live())]
             found += [
-                Finding("note", address, "this worker has ended, but was not stopped",
-                        "clients use the others, if there are any",
-                        "read the end of its log, and start it again; if it is not needed:"
-                        f" redbroker doctor --forget-worker {address}")
+                Finding(
+                    "note",
+                    address,
+                    "this worker has ended, but was not stopped",
+                    "clients use the others, if there are any",
+                    "read the end of its log, and start it again; if it is not needed:"
+                    f" redbroker doctor --forget-worker {address}",
+                )
                 for address in await engine.workers.missing()
-            ]  # fmt: skip
+            ]
             found += [
-                Finding("note", address, f"the TLS certificate of this worker {when}",
-                        "clients cannot connect after its end", RENEW)
+                Finding(
+                    "note",
+                    address,
+                    f"the TLS certificate of this worker {when}",
+                    "clients cannot connect after its end",
+                    RENEW,
+                )
                 for address, when in ending_certificates(engine.workers.certificates()).items()
-            ]  # fmt: skip
+            ]
             bucket, about_tier = await check_tier(engine, uses_bucket=uses_bucket)
             facts |= {"bucket": bucket} if bucket else {}
             found += about_tier

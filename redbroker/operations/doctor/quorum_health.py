@@ -12,7 +12,9 @@ if TYPE_CHECKING:
     from redbroker.engine.quorum.overview import Copy, Overview
     from redbroker.machines.quorum.state import Shard
 
-WELL, MISSING, STOPPED = 0, 3, 4
+WELL = 0
+MISSING = 3
+STOPPED = 4
 
 
 class Health(NamedTuple):
@@ -24,8 +26,10 @@ class Health(NamedTuple):
 
 def health(seen: Overview) -> Health:
     """The worst that is wrong."""
-    report, state = seen.report, seen.report.state
-    voters, missing = len(report.state.voters), len(report.errors)
+    report = seen.report
+    state = seen.report.state
+    voters = len(report.state.voters)
+    missing = len(report.errors)
     copies = [copy for shard in seen.shards for copy in shard]
     behind = [copy for copy in copies if not (copy.in_sync and copy.replies)]
     for number, shard in enumerate(seen.shards):

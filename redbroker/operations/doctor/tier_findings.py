@@ -63,14 +63,26 @@ async def check_bucket(engine: Engine, url: str) -> list[Finding]:
         sentence, _, fix = error.message.partition(". fix: ")
         if engine.settings.tier_url:  # this process has the environment of a worker
             return [Finding("risk", "bucket", sentence, f"{loses}, and older ones cannot be read", fix)]
-        return [Finding("note", "bucket", sentence, f"if workers have the same problem: {loses}",
-                        f"run this command with the environment of a worker{fix and f', or {fix}'}")]  # fmt: skip
+        return [
+            Finding(
+                "note",
+                "bucket",
+                sentence,
+                f"if workers have the same problem: {loses}",
+                f"run this command with the environment of a worker{fix and f', or {fix}'}",
+            )
+        ]
     if not keeps_versions:
         return []
     return [
-        Finding("note", "bucket", "it keeps old versions of objects", "you pay for records that are deleted",
-                "add a lifecycle rule that deletes noncurrent versions after some days")
-    ]  # fmt: skip
+        Finding(
+            "note",
+            "bucket",
+            "it keeps old versions of objects",
+            "you pay for records that are deleted",
+            "add a lifecycle rule that deletes noncurrent versions after some days",
+        )
+    ]
 
 
 def check_failures(engine: Engine, failures: Mapping[int, Failure]) -> Iterable[Finding]:
@@ -87,10 +99,12 @@ def check_access(engine: Engine) -> Iterable[Finding]:
     for worker in engine.workers.live():
         if not dict(worker.features).get(TIER):
             yield Finding(
-                "risk", f"worker {worker}", "it does not use the bucket",
+                "risk",
+                f"worker {worker}",
+                "it does not use the bucket",
                 "it copies no records, so Redis fills up, and consumers cannot read older ones from it",
                 "restart it with this version and the setting tier_url",
-            )  # fmt: skip
+            )
 
 
 def check_local_retention(topics: Iterable[Topic]) -> Iterable[Finding]:
@@ -104,9 +118,12 @@ def check_local_retention(topics: Iterable[Topic]) -> Iterable[Finding]:
     if names:
         more = f" and {len(names) - 1} more" if names[1:] else ""
         yield Finding(
-            "note", f"topic {names[0]}{more}", "Redis keeps all records that the bucket has",
-            "tiered storage saves no memory", f"redbroker topic config {names[0]} --set local.retention.ms=4h",
-        )  # fmt: skip
+            "note",
+            f"topic {names[0]}{more}",
+            "Redis keeps all records that the bucket has",
+            "tiered storage saves no memory",
+            f"redbroker topic config {names[0]} --set local.retention.ms=4h",
+        )
 
 
 async def check_copies(engine: Engine, topics: Iterable[Topic]) -> list[Finding]:
@@ -120,7 +137,12 @@ async def check_copies(engine: Engine, topics: Iterable[Topic]) -> list[Finding]
         if (longest_s := max((each.seconds for each in late), default=0)) > LATE_S:
             behind = f"{size(sum(each.nbytes for each in late))} of {counted(topic.partitions, 'partition')}"
             found.append(
-                Finding("risk", f"topic {topic.name}", f"{behind} should be in the bucket for {age(longest_s)}",
-                        "Redis keeps these records and fills up", "redbroker tier status shows the last errors")
-            )  # fmt: skip
+                Finding(
+                    "risk",
+                    f"topic {topic.name}",
+                    f"{behind} should be in the bucket for {age(longest_s)}",
+                    "Redis keeps these records and fills up",
+                    "redbroker tier status shows the last errors",
+                )
+            )
     return found

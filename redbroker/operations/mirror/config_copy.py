@@ -22,8 +22,13 @@ if TYPE_CHECKING:
 INTERVAL_S = 60.0
 AT_ONCE = 50
 OF_THE_CLUSTER = (
-    "min.insync.replicas", "remote.", "local.", "leader.replication.", "follower.replication.", "mirror.",
-)  # fmt: skip
+    "min.insync.replicas",
+    "remote.",
+    "local.",
+    "leader.replication.",
+    "follower.replication.",
+    "mirror.",
+)
 """Beginnings of configs that are not copied, because they depend on the cluster."""
 
 COPIED = "mirror.configs"
@@ -36,7 +41,8 @@ class ConfigCopy:
     """The configs of all mirrored topics. Those that were only changed here stay as they are."""
 
     def __init__(self, engine: Engine, source: Source) -> None:
-        self._engine, self._source = engine, source
+        self._engine = engine
+        self._source = source
         self._due_s = 0.0
 
     async def first(self, topic: str) -> dict[str, str]:
@@ -46,7 +52,8 @@ class ConfigCopy:
 
     async def _update(self, topic: str) -> None:
         try:
-            configs, copy = await self._read(topic), self._engine.topics.get(topic)
+            configs = await self._read(topic)
+            copy = self._engine.topics.get(topic)
             before = json.loads(copy.configs.get(COPIED, "{}")) if copy else configs  # else it was just deleted here
             if configs != before:
                 changed = {name: value for name, value in configs.items() if before.get(name) != value}

@@ -48,7 +48,9 @@ class Copies:
         self, source: Source, reject: Callable[[str, str], object], on_copied: Callable[[int], object]
     ) -> None:
         """`on_copied` is called with the number of records that were just copied."""
-        self._source, self._reject, self._on_copied = source, reject, on_copied
+        self._source = source
+        self._reject = reject
+        self._on_copied = on_copied
         self._copies: dict[TopicPartition, PartitionCopy] = {}
         self._of_topic: dict[str, set[TopicPartition]] = {}
         self.suspended: set[TopicPartition] = set()
@@ -114,7 +116,8 @@ class Copies:
         """Reject topics that were created again in Kafka, after their records were read and before they are stored."""
         ids = await self._source.topic_ids(topics)
         for copy in [self._copies[at] for name in ids for at in self._of_topic.get(name, ())]:
-            at, topic_id = copy.at, ids[copy.at.topic]
+            at = copy.at
+            topic_id = ids[copy.at.topic]
             if isinstance(topic_id, KafkaError):
                 self._note(at, topic_id)
             elif topic_id != copy.mirrored_id:

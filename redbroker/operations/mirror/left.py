@@ -26,9 +26,11 @@ async def records_left(engine: Engine, source: Source, topics: Mapping[str, int]
     """
     if not topics:
         return {}
-    known, ids = engine.topics.all(), await source.topic_ids(topics)
+    known = engine.topics.all()
+    ids = await source.topic_ids(topics)
     partitions = [TopicPartition(name, number) for name, count in topics.items() for number in range(count)]
-    starts, ends = await source.starts(partitions), await source.ends(partitions)
+    starts = await source.starts(partitions)
+    ends = await source.ends(partitions)
 
     async def count(at: TopicPartition) -> int | None:
         if at not in starts or at not in ends:

@@ -66,7 +66,9 @@ class Mirror:
         on_copied: Callable[[int], object] = lambda count: None,
     ) -> None:
         """`on_copied` is called with the number of records that were just copied."""
-        self._engine, self._source, self._patterns = engine, source, patterns
+        self._engine = engine
+        self._source = source
+        self._patterns = patterns
         self._signs = MirrorSigns(engine.storage, engine.settings.key_prefix)
         self._copies = Copies(source, self._reject, on_copied)
         self._configs = ConfigCopy(engine, source)
@@ -181,14 +183,16 @@ class Mirror:
 
     async def _copy_until(self, ends: Mapping[TopicPartition, int]) -> None:
         """Copy all records before these offsets."""
-        refresh_s, before = time.monotonic() + REFRESH_S, self._copies.positions
+        refresh_s = time.monotonic() + REFRESH_S
+        before = self._copies.positions
         while left := self._left(ends):
             await self._copies.advance()
             if time.monotonic() > refresh_s:
                 if self._copies.positions == before:
                     log.warning("%s waits for more records. Is a transaction open in Kafka?", left[0])
                 await self.refresh()  # topics can be deleted meanwhile
-                refresh_s, before = time.monotonic() + REFRESH_S, self._copies.positions
+                refresh_s = time.monotonic() + REFRESH_S
+                before = self._copies.positions
 
     def _left(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         """The partitions that are not copied up to these offsets."""
@@ -214,7 +218,8 @@ class Mirror:
         await self._begin(sorted(found.keys() - self._rejected.keys() - self.finished), ids)
         known = self._engine.topics.all()
         self._same = {name for name in self.finished & known.keys() if known[name].mirrored_id == ids.get(name)}
-        left, positions = self._records_left(), self._copies.positions
+        left = self._records_left()
+        positions = self._copies.positions
         ends = {at: end for at, end in (await self._log_ends()).items() if not isinstance(end, KafkaError)}
         for at, position in positions.items():
             if ends.get(at, position) < position:  # Redis has lost records
@@ -224,7 +229,8 @@ class Mirror:
             self._log.add(("group", error.code), logging.WARNING, "%s", error.message)
         await self._find_late()
         await self._configs.update(self.topics)
-        followed, self._ends = bool(self._ends) and not left, await self._source.ends(positions)
+        followed = bool(self._ends) and not left
+        self._ends = await self._source.ends(positions)
         if followed and not self._followed and not self._finishing and self.topics:
             log.info("All records and offsets of %s are copied. New ones follow.", counted(len(self.topics), "topic"))
         elif left:
@@ -233,7 +239,8 @@ class Mirror:
 
     async def _trim(self, starts: Mapping[TopicPartition, int]) -> None:
         """Delete the records that Kafka has deleted since the last refresh."""
-        topics, positions = self._engine.topics.all(), self._copies.positions
+        topics = self._engine.topics.all()
+        positions = self._copies.positions
         changed = {
             at: start
             for at, start in starts.items()
@@ -261,8 +268,10 @@ class Mirror:
                 if self._late.get(name) != records:
                     log.warning(
                         "Topic %s is finished, but Kafka has newer records: the last %s. fix: stop its producers there,"
-                        " and send these records again.", name, records,
-                    )  # fmt: skip
+                        " and send these records again.",
+                        name,
+                        records,
+                    )
                 self._late[name] = records
 
     async def _log_ends(self) -> dict[TopicPartition, int | KafkaError]:
@@ -328,7 +337,8 @@ class Mirror:
 
     async def _prepare(self, name: str, found_id: str | KafkaError) -> list[PartitionCopy]:
         """Create a topic, or its new partitions. Returns copies for those that have none yet."""
-        count, topic_id = self._found[name], raised(found_id)
+        count = self._found[name]
+        topic_id = raised(found_id)
         source = f"{self._source.servers} {topic_id}"
         topic = await self._engine.topics.find(name)
         if topic is None:

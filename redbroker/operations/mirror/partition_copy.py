@@ -48,7 +48,8 @@ class PartitionCopy:
 
     def __init__(self, engine: Engine, topic: Topic, number: int) -> None:
         self.at = TopicPartition(topic.name, number)
-        self.position = self._epoch = -1
+        self.position = -1
+        self._epoch = -1
         self.mirrored_id = topic.mirrored_id
         self._log = engine.log
         own = {name: value for name, value in topic.configs.items() if name != "mirror.source"}
@@ -75,18 +76,28 @@ class PartitionCopy:
                 self.position += append.header.last_offset_delta + 1
 
     def _batches(self, records: Sequence[Record], end: int) -> Iterator[Append]:
-        base, payload, count, last, first_ms, max_ms = self.position, bytearray(), 0, 0, -1, -1
+        base = self.position
+        payload = bytearray()
+        count = 0
+        last = 0
+        first_ms = -1
+        max_ms = -1
         for offset, ms, key, value, headers in records:
             if count and (len(payload) > BATCH_BYTES or offset - base > DELTA_MAX):
                 yield self._append(base, payload, count, last, first_ms, max_ms)
-                base, payload, count = last + 1, bytearray(), 0
+                base = last + 1
+                payload = bytearray()
+                count = 0
             if not count:
                 for filler in self._fillers(base, offset - DELTA_MAX):
                     yield filler
                     base += filler.header.last_offset_delta + 1
-                first_ms = max_ms = ms
+                first_ms = ms
+                max_ms = ms
             add_record(payload, ms - first_ms, offset - base, key, value, headers)
-            count, last, max_ms = count + 1, offset, max(max_ms, ms)
+            count = count + 1
+            last = offset
+            max_ms = max(max_ms, ms)
         if count:
             yield self._append(base, payload, count, last, first_ms, max_ms)
             base = last + 1
@@ -94,9 +105,18 @@ class PartitionCopy:
 
     def _append(self, base: int, payload: bytearray, count: int, last: int, first_ms: int, max_ms: int) -> Append:
         batch = compressed_batch(
-            payload, count, first_ms, max_ms, self._topic, self._compression, last_delta=last - base,
-            base_offset=base, producer_id=PRODUCER_ID, producer_epoch=self._epoch, base_sequence=base % SEQUENCES,
-        )  # fmt: skip
+            payload,
+            count,
+            first_ms,
+            max_ms,
+            self._topic,
+            self._compression,
+            last_delta=last - base,
+            base_offset=base,
+            producer_id=PRODUCER_ID,
+            producer_epoch=self._epoch,
+            base_sequence=base % SEQUENCES,
+        )
         return Append.of(self._topic, self.at.partition, batch)
 
     def _fillers(self, base: int, end: int) -> Iterator[Append]:
@@ -106,9 +126,17 @@ class PartitionCopy:
             payload = bytearray()
             add_record(payload, 0, delta, *ABORT, ())
             batch = batch_of_payload(
-                payload, 1, delta, -1, -1, base_offset=base, producer_id=PRODUCER_ID, producer_epoch=self._epoch,
-                base_sequence=base % SEQUENCES, flags=CONTROL,
-            )  # fmt: skip
+                payload,
+                1,
+                delta,
+                -1,
+                -1,
+                base_offset=base,
+                producer_id=PRODUCER_ID,
+                producer_epoch=self._epoch,
+                base_sequence=base % SEQUENCES,
+                flags=CONTROL,
+            )
             yield Append.of(self._topic, self.at.partition, batch)
             base += delta + 1
 

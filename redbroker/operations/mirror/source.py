@@ -24,7 +24,10 @@ MESSAGES_MAX = 5_000
 READ_S = 0.1
 QUEUED_KIB_MAX = 32 * 1024
 GROUPS_AT_ONCE = 20
-PARTITION_EOF, AUTO_OFFSET_RESET, NO_LEADERS = -191, -140, -156  # librdkafka's codes
+# librdkafka's codes
+PARTITION_EOF = -191
+AUTO_OFFSET_RESET = -140
+NO_LEADERS = -156
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +82,8 @@ class Source:
         self._consumer.close()
         # They refer to `_failed`, and so to each other. If the garbage collector deleted them in one of librdkafka's
         # threads, librdkafka would abort the process.
-        self._consumer = self._admin = None
+        self._consumer = None
+        self._admin = None
 
     # --- topics ------------------------------------------------------------------------------------------------------
 
@@ -149,7 +153,8 @@ class Source:
     def _read(self) -> Written:
         found = Written(defaultdict(list), {}, {})
         for message in self._consumer.consume(MESSAGES_MAX, READ_S):
-            at, error = TopicPartition(message.topic(), message.partition()), message.error()
+            at = TopicPartition(message.topic(), message.partition())
+            error = message.error()
             if error is None:
                 try:
                     headers = message.headers() or ()

@@ -50,7 +50,9 @@ class Payload:
     @cached_property
     def starts(self) -> array[int]:
         """Where each record begins, and where the last one ends. Raises KafkaError if they are damaged."""
-        data, end, at = self.data, len(self.data), 0
+        data = self.data
+        end = len(self.data)
+        at = 0
         starts = array("L", [0])
         add = starts.append
         try:
@@ -86,7 +88,8 @@ class Payload:
 
     def _decoded(self, place: int, count: int) -> list[Record]:
         data = self.data[self.starts[place] : self.starts[place + count]]
-        base, first_ms = self.stored.base_offset, self.header.first_timestamp
+        base = self.stored.base_offset
+        first_ms = self.header.first_timestamp
         return decode_records(data, count, base, first_ms, self.append_ms, (Record, (), ()))
 
 

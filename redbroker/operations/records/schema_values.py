@@ -46,14 +46,17 @@ class SchemaValues:
     """Decodes with the registry of the settings. Without one, it decodes nothing."""
 
     def __init__(self, settings: Settings, now_s: Callable[[], float] = time.monotonic) -> None:
-        self._problem, self._now_s, self._failed_s = "", now_s, -math.inf
+        self._problem = ""
+        self._now_s = now_s
+        self._failed_s = -math.inf
         self._loading: asyncio.Task[None] | None = None
         self._readers: Readers | None = None
         if settings.schema_registry_url is not None:
             from redbroker.schemas import readers, registry
 
             found = registry.Registry(settings.schema_registry_url, settings.schema_registry_timeout_ms / 1000)
-            self._name, self._readers = found.name, readers.Readers(found, _reader_of, now_s)
+            self._name = found.name
+            self._readers = readers.Readers(found, _reader_of, now_s)
 
     @property
     def is_on(self) -> bool:
@@ -68,9 +71,11 @@ class SchemaValues:
         if self._readers is None:
             return ""
         missing = Counter(
-            FromHeader(head_of(data)) for each in records for part in PARTS
+            FromHeader(head_of(data))
+            for each in records
+            for part in PARTS
             if (data := _part_of(each, part)) and self._readers.is_missing(data)
-        )  # fmt: skip
+        )
         if missing and self._loading is None:
             await asyncio.to_thread(_import_formats)
         end_s = math.inf if within_s is None else time.monotonic() + within_s
@@ -106,14 +111,16 @@ class SchemaValues:
     async def _load(self, readers: Readers, missing: Counter[FromHeader]) -> None:
         from redbroker.schemas.registry import UnavailableError, UnreadableError
 
-        self._problem, unknown = "", 0
+        self._problem = ""
+        unknown = 0
         try:
             for head, _ in missing.most_common():
                 if unknown < UNKNOWN_MAX and readers.is_missing(head):
                     try:
                         unknown += not await readers.load(head)
                     except UnreadableError as error:  # only this schema is not shown
-                        self._problem, unknown = f"{error}.", unknown + 1
+                        self._problem = f"{error}."
+                        unknown = unknown + 1
                         readers.give_up(head, "cannot be used")
         except (UnavailableError, ImportError) as error:
             self._problem, self._failed_s = f"{error}.", self._now_s()
@@ -150,11 +157,13 @@ def _reader_of(written: Written) -> Reader:
     from redbroker.schemas.protobuf_values import plain_of
 
     formats: dict[str, Callable[[], Schema]] = {"AVRO": Avro, "PROTOBUF": Protobuf, "JSON": JsonSchema}
-    name, read = NAMES[written.format], formats[written.format]()._reader(written)
+    name = NAMES[written.format]
+    read = formats[written.format]()._reader(written)
 
     def reader(data: bytes) -> Decoded:
         if written.format == "JSON":
-            value, text = from_json(check_json(data), allow_inf_nan=False), data
+            value = from_json(check_json(data), allow_inf_nan=False)
+            text = data
         else:
             value = plain_of(read(data)) if written.format == "PROTOBUF" else read(data)
             if _chars(value) > NAME_CHARS_MAX + len(data):

@@ -28,7 +28,9 @@ class QueueCalls:
     """Any worker serves any queue. A process chooses one at random, and another one if that fails or stops."""
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics, tasks: Tasks) -> None:
-        self.brokers, self.topics, self._tasks = brokers, topics, tasks
+        self.brokers = brokers
+        self.topics = topics
+        self._tasks = tasks
         self.is_plain = not brokers.has("call_queues")
         self._worker: Address | None = None
         self._failed: Address | None = None
@@ -45,7 +47,8 @@ class QueueCalls:
             if not (is_lost(error) or error.code is ErrorCode.UNSUPPORTED_VERSION):  # as during an update
                 raise
             if self._worker == worker:
-                self._worker, self._failed = None, worker
+                self._worker = None
+                self._failed = worker
             self.topics.changed()
             raise KafkaError(ErrorCode.NETWORK_EXCEPTION, error.message) from None
 
@@ -71,10 +74,12 @@ class QueueCalls:
         return checked(result)
 
     async def _send(self, lane: str) -> None:
-        waiting, sent = self._waiting[lane], list[tuple[dict[str, Any], asyncio.Future[Any]]]()
+        waiting = self._waiting[lane]
+        sent = list[tuple[dict[str, Any], asyncio.Future[Any]]]()
         try:
             while waiting:
-                sent, nbytes = [], 0
+                sent = []
+                nbytes = 0
                 while waiting and len(sent) < CALLS_MAX and nbytes < FULL_BYTES:
                     call, future = waiting.popleft()
                     if not future.done():

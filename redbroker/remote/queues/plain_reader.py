@@ -32,9 +32,11 @@ if TYPE_CHECKING:
     from redbroker.remote.topics import RemoteTopics
 
 TYPES = {"accept": 1, "release": 2, "return": 2, "reject": 3, "renew": 4}
-RECORD_LIMIT, EPOCH_MAX = 1, 2**31 - 1
+RECORD_LIMIT = 1
+EPOCH_MAX = 2**31 - 1
 Configs = Callable[["Address"], Awaitable[Mapping[str, str]]]
-POLL_S, POLL_S_MAX = 0.005, 0.25
+POLL_S = 0.005
+POLL_S_MAX = 0.25
 
 
 @dataclass
@@ -56,12 +58,19 @@ class PlainShare(NamedTuple):
 class PlainReader:
     """See `Reader`. `configs` returns those of the group that a broker knows."""
 
-    new_first, unread, oldest_ms = False, 0, None
+    new_first = False
+    unread = 0
+    oldest_ms = None
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics, queue: str, member: str, configs: Configs) -> None:
-        self._brokers, self._topics, self._queue, self._member = brokers, topics, queue, member
+        self._brokers = brokers
+        self._topics = topics
+        self._queue = queue
+        self._member = member
         self._sessions: dict[Address, Session] = defaultdict(Session)
-        self._configs, self._pauses, self._polls = configs, Tasks(), Backoff(POLL_S, POLL_S_MAX)
+        self._configs = configs
+        self._pauses = Tasks()
+        self._polls = Backoff(POLL_S, POLL_S_MAX)
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
         self._polls.failures = 0
@@ -83,7 +92,8 @@ class PlainReader:
 
     async def read(self, partitions: Partitions, *, max_records: int, max_bytes: int) -> list[Delivery | KafkaError]:
         """The partitions are those of one topic. Their leaders are asked one after another, until one has jobs."""
-        found, led = dict[int, Delivery | KafkaError](), defaultdict[Any, list[int]](list)
+        found = dict[int, Delivery | KafkaError]()
+        led = defaultdict[Any, list[int]](list)
         for topic, number in partitions:
             led[self._topics.leader(topic, number)].append(number)
         for leader, numbers in led.items():
@@ -99,20 +109,30 @@ class PlainReader:
         return [found.get(number, Delivery()) for _, number in partitions]
 
     async def _fetch(self, leader: Address, topic: Topic, numbers: list[int], most: int, max_bytes: int) -> list[Any]:
-        session, wanted = self._sessions[leader], {(topic.id, each) for each in numbers}
+        session = self._sessions[leader]
+        wanted = {(topic.id, each) for each in numbers}
         if not session.epoch and "share.auto.offset.reset" not in await self._configs(leader):
             raise KafkaError(ErrorCode.INVALID_CONFIG, f"{leader} lacks the configs of the group, and would skip jobs.")
         async with session.turn:
-            others, session.partitions = session.partitions - wanted if session.epoch else (), wanted
+            others = session.partitions - wanted if session.epoch else ()
+            session.partitions = wanted
             return await self._ask(
-                "share_fetch", leader, topic, [{"partition_index": each} for each in numbers], max_records=most,
-                batch_size=most, max_bytes=max_bytes, min_bytes=1, share_acquire_mode=RECORD_LIMIT,
+                "share_fetch",
+                leader,
+                topic,
+                [{"partition_index": each} for each in numbers],
+                max_records=most,
+                batch_size=most,
+                max_bytes=max_bytes,
+                min_bytes=1,
+                share_acquire_mode=RECORD_LIMIT,
                 forgotten_topics_data=[{"topic_id": topic_id, "partitions": [number]} for topic_id, number in others],
-            )  # fmt: skip
+            )
 
     async def _delivery(self, topic: Topic, result: Any) -> Delivery:
         """Kafka also locks offsets without a job."""
-        batches, locked = job_batches(result.records), result.acquired_records
+        batches = job_batches(result.records)
+        locked = result.acquired_records
         ranges = [
             AcquiredRange(each.first_offset, each.last_offset, each.delivery_count, False, b"") for each in locked
         ]
@@ -125,7 +145,8 @@ class PlainReader:
         self, topic: Topic, number: int, member: str, limits: ShareLimits, ends: Sequence[Acknowledgement]
     ) -> list[int]:
         """Kafka applies all acknowledgements of a request, or none. Then each job gets a request of its own."""
-        send, lost = partial(self._send, topic, number), set[int]()
+        send = partial(self._send, topic, number)
+        lost = set[int]()
         applied = [*ends] if await send(ends) else []
         for index, each in enumerate(() if applied else ends):
             for offset in range(each.first_offset, each.last_offset + 1):
@@ -165,12 +186,19 @@ class PlainReader:
 
     async def _ask(self, api: str, leader: Address, topic: Topic, partitions: list[Any], **fields: Any) -> list[Any]:
         session = self._sessions[leader]
-        epoch, session.epoch = session.epoch, session.epoch % EPOCH_MAX + 1
+        epoch = session.epoch
+        session.epoch = session.epoch % EPOCH_MAX + 1
         try:
             response = await self._brokers.ask(
-                api, to=leader, lane=self._member, group_id=self._queue, member_id=self._member,
-                share_session_epoch=epoch, topics=[{"topic_id": topic.id, "partitions": partitions}], **fields,
-            )  # fmt: skip
+                api,
+                to=leader,
+                lane=self._member,
+                group_id=self._queue,
+                member_id=self._member,
+                share_session_epoch=epoch,
+                topics=[{"topic_id": topic.id, "partitions": partitions}],
+                **fields,
+            )
             self._brokers.check(response, (Right.READ_GROUP, self._queue))
         except KafkaError:
             session.epoch = 0

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.remote.queues.calls import QueueCalls
 
-WAIT_S_MAX, ERROR_PAUSE_S = 5.0, 0.1
+WAIT_S_MAX = 5.0
+ERROR_PAUSE_S = 0.1
 
 
 class WorkerShare(NamedTuple):
@@ -31,7 +32,8 @@ class WorkerShare(NamedTuple):
     topic_partition: tuple[Topic, int]
 
     async def acknowledge(self, member: str, limits: ShareLimits, ends: Sequence[Acknowledgement]) -> list[int]:
-        (topic, number), lost = self.topic_partition, list[int]()
+        topic, number = self.topic_partition
+        lost = list[int]()
         own = limits.lock_ms, limits.in_flight_max
         for first in range(0, len(ends), TOGETHER_MAX):
             some = ends[first : first + TOGETHER_MAX]
@@ -46,10 +48,15 @@ class WorkerReader:
     def __init__(
         self, calls: QueueCalls, queue: str, member: str, rules: Callable[[], ShareRules], on_dead: OnDead
     ) -> None:
-        self._calls, self._queue, self._member, self._rules, self._on_dead = calls, queue, member, rules, on_dead
+        self._calls = calls
+        self._queue = queue
+        self._member = member
+        self._rules = rules
+        self._on_dead = on_dead
         self._known: dict[tuple[UUID, int], StoredBatch] = {}  # the last batch of each partition
         self._counts: dict[UUID, tuple[int, int]] = {}  # `unread` and `oldest_ms` of each topic
-        self._was_throttled = self.new_first = False
+        self._was_throttled = False
+        self.new_first = False
 
     @property
     def unread(self) -> int:
@@ -60,7 +67,8 @@ class WorkerReader:
         return min((time_ms for _, time_ms in self._counts.values() if time_ms >= 0), default=None)
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
-        self._known, self._counts = {}, {}
+        self._known = {}
+        self._counts = {}
 
     def share(self, topic: Topic, number: int) -> WorkerShare:
         return WorkerShare(self._calls, self._queue, (topic, number))
@@ -69,7 +77,8 @@ class WorkerReader:
         """The partitions are those of one topic."""
         if not partitions:
             return []
-        known, found = self._known, list[Delivery | KafkaError]()
+        known = self._known
+        found = list[Delivery | KafkaError]()
         try:
             response = await self._ask(partitions, max_records=max_records, max_bytes=max_bytes)
         except KafkaError as error:
@@ -117,15 +126,24 @@ class WorkerReader:
         self._calls.brokers.close_lane(self._member)
 
     async def _ask(self, partitions: Partitions, **fields: Any) -> Any:
-        limits, asked = self._rules().limits, []
+        limits = self._rules().limits
+        asked = []
         for topic, number in partitions:
             _, offset, _, epoch = self._known.get((topic.id, number), (b"", -1, -1, -1))
             asked.append({"topic_id": topic.id, "partition": number, "known_offset": offset, "known_epoch": epoch})
         return await self._calls.ask(
-            "lock_jobs", lane=self._member, queue=self._queue, member_id=self._member, lock_ms=limits.lock_ms,
-            attempts_max=limits.attempts_max, in_flight_max=min(limits.in_flight_max, IN_FLIGHT_MAX),
-            alone_from=limits.alone_from, new_first=self.new_first, partitions=asked, **fields,
-        )  # fmt: skip
+            "lock_jobs",
+            lane=self._member,
+            queue=self._queue,
+            member_id=self._member,
+            lock_ms=limits.lock_ms,
+            attempts_max=limits.attempts_max,
+            in_flight_max=min(limits.in_flight_max, IN_FLIGHT_MAX),
+            alone_from=limits.alone_from,
+            new_first=self.new_first,
+            partitions=asked,
+            **fields,
+        )
 
 
 def job_batches(records: Any) -> list[StoredBatch]:

@@ -67,15 +67,30 @@ class RemoteStore:
     """`timeout_s`: for so long, `cancel_unique` waits for a worker."""
 
     def __init__(self, calls: QueueCalls, log: RemoteLog, queue: str, timeout_s: float) -> None:
-        self.calls, self.queue, self.is_plain = calls, queue, calls.is_plain
-        self._brokers, self._log, self._timeout_s = calls.brokers, log, timeout_s
+        self.calls = calls
+        self.queue = queue
+        self.is_plain = calls.is_plain
+        self._brokers = calls.brokers
+        self._log = log
+        self._timeout_s = timeout_s
 
-    create, add, register = asked(Calls.create), asked(Calls.add), asked(Calls.register)
-    schedule, scheduled, send_due = asked(Calls.schedule), asked(Calls.scheduled), asked(Calls.send_due)
-    read, find, cancel = asked(Calls.read), asked(Calls.find), asked(Calls.cancel)
-    begin, note, end = asked(Calls.begin), asked(Calls.note), asked(Calls.end)
-    acknowledge, copied, report = asked(Calls.acknowledge), asked(Calls.copied), asked(Calls.report)
-    begin_unique, _cancel_unique = asked(Calls.begin_unique), asked(Calls.cancel_unique)
+    create = asked(Calls.create)
+    add = asked(Calls.add)
+    register = asked(Calls.register)
+    schedule = asked(Calls.schedule)
+    scheduled = asked(Calls.scheduled)
+    send_due = asked(Calls.send_due)
+    read = asked(Calls.read)
+    find = asked(Calls.find)
+    cancel = asked(Calls.cancel)
+    begin = asked(Calls.begin)
+    note = asked(Calls.note)
+    end = asked(Calls.end)
+    acknowledge = asked(Calls.acknowledge)
+    copied = asked(Calls.copied)
+    report = asked(Calls.report)
+    begin_unique = asked(Calls.begin_unique)
+    _cancel_unique = asked(Calls.cancel_unique)
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
         """It cannot be repeated, so it first finds a worker that responds."""
@@ -97,9 +112,13 @@ class RemoteStore:
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
         async with self._brokers.coordinator(GROUP, self.queue) as to:
             response = await self._brokers.ask(
-                "share_group_heartbeat", to=to, group_id=self.queue, member_id=heartbeat.member_id,
-                member_epoch=heartbeat.member_epoch, subscribed_topic_names=heartbeat.topics,
-            )  # fmt: skip
+                "share_group_heartbeat",
+                to=to,
+                group_id=self.queue,
+                member_id=heartbeat.member_id,
+                member_epoch=heartbeat.member_epoch,
+                subscribed_topic_names=heartbeat.topics,
+            )
             self._brokers.check(response, (Right.READ_GROUP, self.queue))
         ids = [str(each.topic_id) for each in response.assignment.topic_partitions] if response.assignment else []
         return response.member_epoch, ids, partial(asyncio.sleep, response.heartbeat_interval_ms / 1000)
@@ -116,13 +135,15 @@ class RemoteStore:
 
     async def wait(self, id: str, timeout_s: float, instead: Callable[[], Awaitable[bytes | None]]) -> bytes | None:
         now_s = asyncio.get_running_loop().time
-        began_s, check_s = now_s(), CHECK_S
+        began_s = now_s()
+        check_s = CHECK_S
 
         async def value() -> bytes | None:
             return None if (job := await self.read(id)) is None else job.value
 
         while True:
-            waited_s, found = now_s() - began_s, None
+            waited_s = now_s() - began_s
+            found = None
             try:
                 async with timeout(max(LAST_CALL_S, timeout_s - waited_s)):
                     if (found := await value()) is None and waited_s >= min(check_s, timeout_s):

@@ -161,7 +161,8 @@ def _parse(table: Mapping[str, Config], kind: str, name: str, value: ConfigValue
     try:
         return config.check(as_text(value).strip())
     except ValueError as reason:
-        shown, sentence = f"{value!r:.100}", str(reason)
+        shown = f"{value!r:.100}"
+        sentence = str(reason)
         if sentence == NO_WHOLE_NUMBER and isinstance(value, str):
             sentence += UNITS.get(name.rpartition(".")[2], "")
         elif isinstance(value, timedelta) and name.endswith(".ms"):  # `without_units` has converted all others

@@ -19,7 +19,10 @@ from redbroker.settings.kafka_configs.types import (
     integer,
 )
 
-BOOLEAN, INT, LONG, DOUBLE = ConfigType.BOOLEAN, ConfigType.INT, ConfigType.LONG, ConfigType.DOUBLE
+BOOLEAN = ConfigType.BOOLEAN
+INT = ConfigType.INT
+LONG = ConfigType.LONG
+DOUBLE = ConfigType.DOUBLE
 
 _THREADS = "a worker has one event loop. Start more workers instead"
 _CLEANER = "a worker compacts one partition at a time, in a limited share of its time"

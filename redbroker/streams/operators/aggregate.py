@@ -23,24 +23,38 @@ class Aggregate(Operator):
     """
 
     def __init__(
-        self, task: TaskContext, store: str, key: Serde, value: Serde, initial: Callable[[], Any],
+        self,
+        task: TaskContext,
+        store: str,
+        key: Serde,
+        value: Serde,
+        initial: Callable[[], Any],
         update: Callable[[Any, Any, Any], Any],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
-        self._store, self._key, self._value = task.store(store), key, value
-        self._initial, self._update, self._counts, self._name = initial, update, task.counts, store
+        self._store = task.store(store)
+        self._key = key
+        self._value = value
+        self._initial = initial
+        self._update = update
+        self._counts = task.counts
+        self._name = store
 
     async def process(self, records: Records) -> None:
         records = self._counts.usable(self._name, records, values=True)
-        store, update = self._store, self._update
+        store = self._store
+        update = self._update
         encode, decode = self._value
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await store.load(fields)
-        old, new, times_ms = [], [], []
+        old = []
+        new = []
+        times_ms = []
         for field, key, value, time_ms in zip(fields, records.keys, records.values, records.times_ms, strict=True):
             stored = store.get(field)
             if stored is None:
-                before, after = None, update(key, value, self._initial())
+                before = None
+                after = update(key, value, self._initial())
             else:
                 before = decode(stored[TIME.size :])
                 after = update(key, value, before if type(before) in CONSTANT else decode(stored[TIME.size :]))

@@ -27,13 +27,23 @@ class DelayedLookup(TableLookup):
     """Records wait in a store until the stream time is their time and `grace_ms`. Later ones are joined at once."""
 
     def __init__(
-        self, task: TaskContext, name: str, rows: Rows, joiner: Joiner, *, left: bool, serdes: tuple[Serde, Serde],
+        self,
+        task: TaskContext,
+        name: str,
+        rows: Rows,
+        joiner: Joiner,
+        *,
+        left: bool,
+        serdes: tuple[Serde, Serde],
         grace_ms: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(task, name, rows, joiner, left=left, needs_key=not left)
-        self._time, self._store, self._timers = task.time, task.store(name), task.timers(name)
+        self._time = task.time
+        self._store = task.store(name)
+        self._timers = task.timers(name)
         self._key, self._value = serdes
-        self._grace_ms = self.delay_ms = grace_ms
+        self._grace_ms = grace_ms
+        self.delay_ms = grace_ms
 
     async def process(self, records: Records) -> None:
         await self._store.load([NUMBER])
@@ -78,7 +88,8 @@ class DelayedLookup(TableLookup):
             end = TIME.size + TIME.unpack_from(stored)[0]
             names = orjson.loads(stored[TIME.size : end])
             headers = tuple((name, None if data is None else bytes.fromhex(data)) for name, data in names)
-            key, value = self._key.decode(field[TIME.size : -TIME.size]), self._value.decode(stored[end:])
+            key = self._key.decode(field[TIME.size : -TIME.size])
+            value = self._value.decode(stored[end:])
             time_ms = TIME.unpack_from(field)[0]
             ready.append((key, value, time_ms, headers, time_ms))
             self._store.put(field, None)

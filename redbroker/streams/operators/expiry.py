@@ -32,8 +32,12 @@ class Expiring(Operator):
     ) -> None:
         super().__init__()
         operator.next = self.next
-        self._operator, self._store, self._timers = operator, task.store(store), task.timers(store)
-        self._key, self._value, self._ttl_ms = key, value, ttl_ms
+        self._operator = operator
+        self._store = task.store(store)
+        self._timers = task.timers(store)
+        self._key = key
+        self._value = value
+        self._ttl_ms = ttl_ms
 
     @property
     def next_ms(self) -> float:

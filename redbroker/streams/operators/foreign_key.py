@@ -41,7 +41,8 @@ NO_ROW = -1
 """The hash of a row that does not exist."""
 FIRST: Reference = (-1, b"")
 REST = b"rest"
-PAGE, READS = 1_000, 50
+PAGE = 1_000
+READS = 50
 """References that are read at once, and how many such reads run at once."""
 PART_BYTES = 8 << 20
 """About so much is sent before a commit. The rest of a change of many rows follows after it."""
@@ -170,13 +171,17 @@ class Referenced(Operator):
 
     def __init__(self, task: TaskContext, store: str, view: View, key: Serde, value: Serde) -> None:
         super().__init__()
-        self._references, self._waiting = task.references(store), task.store(f"{store}-waiting")
-        self._view, self._key, self._value = view, key, value
+        self._references = task.references(store)
+        self._waiting = task.store(f"{store}-waiting")
+        self._view = view
+        self._key = key
+        self._value = value
 
     async def subscribe(self, records: Records) -> None:
         """Process subscriptions."""
         await self._view.load([key for key in records.keys if key is not None])
-        put, encode = self._references.put, self._key.encode
+        put = self._references.put
+        encode = self._key.encode
         keys: list[bytes] = []
         responses: list[Response] = []
         times_ms: list[int] = []
@@ -223,7 +228,8 @@ class Referenced(Operator):
     async def _send(self, changed: list[Changed]) -> list[Changed]:
         """Send changes to their subscribers, in order, until it is enough for one commit. Returns the rest."""
         sent: list[tuple[bytes, Response, int, Headers, int]] = []
-        room, done = PART_BYTES, 0
+        room = PART_BYTES
+        done = 0
         while done < len(changed) and room > 0:
             some = changed[done : done + READS]
             pages = await asyncio.gather(*(self._references.read(each.key, each.after, PAGE) for each in some))
@@ -256,7 +262,10 @@ class Responses(Operator):
 
     def __init__(self, view: View, key: Serde, value: Serde, joiner: RowJoiner) -> None:
         super().__init__()
-        self._view, self._key, self._value, self._joiner = view, key, value, joiner
+        self._view = view
+        self._key = key
+        self._value = value
+        self._joiner = joiner
 
     async def process(self, records: Records) -> None:
         await self._view.load(records.keys)
@@ -282,9 +291,12 @@ def _encode_rest(rest: Sequence[Changed]) -> bytes:
 def _decode_rest(data: bytes) -> list[Changed]:
     return [
         Changed(
-            key.encode("latin-1"), None if value is None else value.encode("latin-1"), time_ms, now_ms,
+            key.encode("latin-1"),
+            None if value is None else value.encode("latin-1"),
+            time_ms,
+            now_ms,
             [(name, None if data is None else data.encode("latin-1")) for name, data in headers],
             (after[0], after[1].encode("latin-1")),
         )
         for key, value, time_ms, now_ms, headers, after in orjson.loads(data)
-    ]  # fmt: skip
+    ]

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from redbroker.streams.values.serdes import Serde
 
 
-MANY, KNOWN_MAX = 100, 10
+MANY = 100
+KNOWN_MAX = 10
 """So many keys with many windows stay decoded for the next batch."""
 CHANGES_MAX = 1_000
 """Changes of windows before the event loop can do something else."""
@@ -54,11 +55,20 @@ class KeyWindows(Operator):
 
     def __init__(self, task: TaskContext, of: Aggregation, *, close_ms: int, keep_ms: int) -> None:
         super().__init__()
-        self._store, self._timers, self._late = task.store(of.store), task.timers(of.store), LateRecords(task, of)
-        self._counts, self._batch, self._name = task.counts, task.batch, of.store
-        self._key, self._value, self._initial, self._update = of.key, of.result, of.initial, of.update
+        self._store = task.store(of.store)
+        self._timers = task.timers(of.store)
+        self._late = LateRecords(task, of)
+        self._counts = task.counts
+        self._batch = task.batch
+        self._name = of.store
+        self._key = of.key
+        self._value = of.result
+        self._initial = of.initial
+        self._update = of.update
         self._known: dict[bytes, tuple[bytes, list[KeyWindow]]] = {}  # keys with many windows: as stored, and decoded
-        self._final, self._close_ms, self._keep_ms = of.final, close_ms, max(keep_ms, of.retention_ms)
+        self._final = of.final
+        self._close_ms = close_ms
+        self._keep_ms = max(keep_ms, of.retention_ms)
 
     @property
     def next_ms(self) -> float:
@@ -180,7 +190,9 @@ class KeyWindowView(View):
     """Reads windows by `WindowedKey`, for other operators of the same task: see `View`."""
 
     def __init__(self, store: Store, key: Serde, value: Serde) -> None:
-        self._store, self._encode, self._decode = store, key.encode, value.decode
+        self._store = store
+        self._encode = key.encode
+        self._decode = value.decode
         self._read: dict[bytes, tuple[bytes | None, dict[tuple[int, int], KeyWindow]]] = {}
         """By key: its windows as they are stored, and by start and end."""
 
@@ -192,7 +204,8 @@ class KeyWindowView(View):
     def get(self, key: WindowedKey[Any]) -> Valued | None:
         """The value of a key; None if there is no such window."""
         field = self._encode(key.key) or b""
-        stored, read = self._store.get(field), self._read.get(field)
+        stored = self._store.get(field)
+        read = self._read.get(field)
         if read is None or read[0] is not stored:
             read = self._read[field] = stored, {(each.start_ms, each.end_ms): each for each in read_windows(stored)}
         found = read[1].get((key.start_ms, key.end_ms))

@@ -19,7 +19,8 @@ class MapAsync(Operator):
 
     def __init__(self, function: Callable[[Any, Any], Awaitable[Any]], concurrency: int) -> None:
         super().__init__()
-        self._function, self._concurrency = function, concurrency
+        self._function = function
+        self._concurrency = concurrency
 
     async def process(self, records: Records) -> None:
         results: list[Any] = [None] * len(records.keys)

@@ -38,12 +38,14 @@ class KeyContext:
     __slots__ = ("_headers", "_results", "clock_ms", "is_by_clock", "key", "now_ms", "state", "timer", "timestamp_ms")
 
     def __init__(self, results: list[Row], clock_ms: int = -1) -> None:
-        self._results, self.clock_ms = results, clock_ms
+        self._results = results
+        self.clock_ms = clock_ms
         self.timer: tuple[int | None] | None = None  # what the function sets
         self.is_by_clock = False
         self.key: Any = None
         self.state: Any = None
-        self.timestamp_ms = self.now_ms = -1
+        self.timestamp_ms = -1
+        self.now_ms = -1
         self._headers: Headers = ()
 
     @property
@@ -64,11 +66,13 @@ class KeyContext:
         With `clock=True`, the time of the clock counts, also if no records arrive: `set_timer(ctx.clock_ms + 60_000,
         clock=True)`. `on_timer` can set the next one, which must be later.
         """
-        self.timer, self.is_by_clock = (min(int(due_ms), LATEST_MS),), clock
+        self.timer = (min(int(due_ms), LATEST_MS),)
+        self.is_by_clock = clock
 
     def cancel_timer(self) -> None:
         """Remove the timer of this key."""
-        self.timer, self.is_by_clock = (None,), False
+        self.timer = (None,)
+        self.is_by_clock = False
 
 
 class Process(Operator):
@@ -79,22 +83,37 @@ class Process(Operator):
     """
 
     def __init__(
-        self, task: TaskContext, store: str, key: Serde, value: Serde, function: Callable[[Any, Any, KeyContext], None],
+        self,
+        task: TaskContext,
+        store: str,
+        key: Serde,
+        value: Serde,
+        function: Callable[[Any, Any, KeyContext], None],
         on_timer: Callable[[Any, KeyContext], None] | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
-        self._store, self._timers, self._time = task.store(store), task.timers(store), task.time
-        self._task, self._clock_timers = task, task.clock_timers(store)
-        self._counts, self._batch, self._name = task.counts, task.batch, store
-        self._key, self._value = key, value
-        self._function, self._on_timer, self._leave_out = function, on_timer, task.leave_out
+        self._store = task.store(store)
+        self._timers = task.timers(store)
+        self._time = task.time
+        self._task = task
+        self._clock_timers = task.clock_timers(store)
+        self._counts = task.counts
+        self._batch = task.batch
+        self._name = store
+        self._key = key
+        self._value = value
+        self._function = function
+        self._on_timer = on_timer
+        self._leave_out = task.leave_out
 
     async def process(self, records: Records) -> None:
         records = self._counts.usable(self._name, records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
         results: list[Row] = []
-        ctx, function, timers = KeyContext(results, self._task.clock_ms), self._function, self._timers
+        ctx = KeyContext(results, self._task.clock_ms)
+        function = self._function
+        timers = self._timers
         for field, key, value, time_ms, headers, now_ms in zip(
             fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=True
         ):
@@ -129,7 +148,8 @@ class Process(Operator):
 
         `done_ms`: what was due up to this time is done. So the results must not be earlier for later operations.
         """
-        due, is_by_clock = await timers.due(now_ms, DUE_MAX), timers is self._clock_timers
+        due = await timers.due(now_ms, DUE_MAX)
+        is_by_clock = timers is self._clock_timers
         if is_by_clock:
             done_ms = self._time.now_ms
         if len(due) == DUE_MAX:  # there can be millions, and the group waits for heartbeats
@@ -159,7 +179,8 @@ class Process(Operator):
     ) -> bytes | None:
         stored = self._store.get(field)
         ctx.key, ctx.state, ctx.timestamp_ms, ctx.now_ms = key, self._value.decode(stored), time_ms, now_ms
-        ctx._headers, ctx.timer = headers, None
+        ctx._headers = headers
+        ctx.timer = None
         return stored
 
     def _end(self, ctx: KeyContext, field: bytes, stored: bytes | None) -> None:

@@ -20,7 +20,8 @@ class Sessions(KeyWindows):
     def __init__(self, task: TaskContext, of: Aggregation, windows: SessionWindows) -> None:
         close_ms = windows.gap_ms + windows.grace_ms
         super().__init__(task, of, close_ms=close_ms, keep_ms=close_ms)
-        self._gap_ms, self._merge = windows.gap_ms, of.merge
+        self._gap_ms = windows.gap_ms
+        self._merge = of.merge
         self.delay_ms = close_ms + 1 if of.final else 0
 
     def add(

@@ -37,12 +37,17 @@ class Sink(Operator):
                   reader, it has a stream time that is so much earlier: otherwise it would close their windows
     """
 
-    keeps_order, ahead_ms = True, 0
+    keeps_order = True
+    ahead_ms = 0
 
     def __init__(self, task: TaskContext, topic: str, key: Serde, value: Serde, *, internal: bool = False) -> None:
         super().__init__()
-        self._outputs, self._key, self._value, self.topic = task.outputs, key, value, topic
-        self.internal, self._has_marks = internal, task.has_marks
+        self._outputs = task.outputs
+        self._key = key
+        self._value = value
+        self.topic = topic
+        self.internal = internal
+        self._has_marks = task.has_marks
         self._unregistered = [each.schema for each in (key, value) if isinstance(each, SchemaSerde)]
 
     async def process(self, records: Records) -> None:
@@ -52,7 +57,8 @@ class Sink(Operator):
             except KafkaError as error:  # it is not the fault of the record
                 raise StateError(error.code, error.message) from error
             self._unregistered.pop()
-        keys, values = list(map(self._key.encode, records.keys)), list(map(self._value.encode, records.values))
+        keys = list(map(self._key.encode, records.keys))
+        values = list(map(self._value.encode, records.values))
         headers_of = records.headers
         if not self.internal:
             if self._has_marks and any(headers_of):
@@ -83,7 +89,9 @@ class SinkByRecord(Operator):
         self, task: TaskContext, topics: Callable[[Records], Sequence[Any]], sink_to: Callable[[str], Sink]
     ) -> None:
         super().__init__()
-        self._task, self._topics, self._sink_to = task, topics, sink_to
+        self._task = task
+        self._topics = topics
+        self._sink_to = sink_to
         self._sinks: dict[str, Sink] = {}
 
     async def process(self, records: Records) -> None:

@@ -28,7 +28,8 @@ class Sliding(KeyWindows):
     needs_value = True
 
     def __init__(self, task: TaskContext, of: Aggregation, windows: SlidingWindows) -> None:
-        size_ms, close_ms = windows.difference_ms, windows.grace_ms
+        size_ms = windows.difference_ms
+        close_ms = windows.grace_ms
         # A record that is not late needs the windows that begin up to twice the difference before it.
         super().__init__(task, of, close_ms=close_ms, keep_ms=close_ms + 2 * size_ms)
         self._size_ms = size_ms
@@ -68,13 +69,20 @@ class Addition:
     def __init__(
         self, operator: Sliding, known: dict[int, KeyWindow], key: Any, value: Any, time_ms: int, open_ms: int
     ) -> None:
-        self._operator, self._known, self._key, self._value = operator, known, key, value
-        self._time_ms, self._open_ms, self._size_ms = time_ms, open_ms, operator._size_ms
+        self._operator = operator
+        self._known = known
+        self._key = key
+        self._value = value
+        self._time_ms = time_ms
+        self._open_ms = open_ms
+        self._size_ms = operator._size_ms
         self.changes: list[Change] = []
         self.is_late = False
 
     def add(self) -> None:
-        known, time_ms, size_ms = self._known, self._time_ms, self._size_ms
+        known = self._known
+        time_ms = self._time_ms
+        size_ms = self._size_ms
         before: KeyWindow | None = None  # the last window without this record
         after: KeyWindow | None = None  # contains the records that follow it, if there are any
         previous_ms: int | None = None  # the record before it
@@ -84,7 +92,8 @@ class Addition:
                 continue
             if start_ms + size_ms < time_ms:
                 if start_ms >= time_ms - 2 * size_ms:
-                    before, previous_ms = window, window.time_ms
+                    before = window
+                    previous_ms = window.time_ms
                 break
             self._change(start_ms, window)
             if start_ms + size_ms > time_ms:
@@ -102,8 +111,10 @@ class Addition:
 
     def add_early(self) -> None:
         """Windows cannot begin before 0. So the one that begins there has all records up to its end."""
-        known, time_ms = self._known, self._time_ms
-        first, after = known.get(0), None
+        known = self._known
+        time_ms = self._time_ms
+        first = known.get(0)
+        after = None
         for start_ms in sorted(known):
             if 0 < start_ms <= time_ms:
                 after = known[start_ms]

@@ -66,7 +66,8 @@ class KeyRecords:
         """The records between two times, earliest first."""
         places = self._places
         if places is None:
-            data, at = self.data, 0
+            data = self.data
+            at = 0
             places = self._places = []
             while at < len(data):
                 time_ms, _, size = ENTRY.unpack_from(data, at)
@@ -92,7 +93,8 @@ class KeyRecords:
 
     def _change(self) -> bytearray:
         if not self.is_changed:
-            self.data, self.is_changed = bytearray(self.data), True
+            self.data = bytearray(self.data)
+            self.is_changed = True
         assert isinstance(self.data, bytearray)
         return self.data
 
@@ -109,13 +111,25 @@ class Side:
     """
 
     def __init__(
-        self, windows: WindowStore, value: Serde, before_ms: int, after_ms: int, is_outer: bool, is_left: bool,
+        self,
+        windows: WindowStore,
+        value: Serde,
+        before_ms: int,
+        after_ms: int,
+        is_outer: bool,
+        is_left: bool,
         join: Callable[[Any, Any, Any], Any],
-    ) -> None:  # fmt: skip
-        self.windows, self.value, self.join = windows, value, join
-        self.before_ms, self.after_ms, self.is_outer, self.is_left = before_ms, after_ms, is_outer, is_left
+    ) -> None:
+        self.windows = windows
+        self.value = value
+        self.join = join
+        self.before_ms = before_ms
+        self.after_ms = after_ms
+        self.is_outer = is_outer
+        self.is_left = is_left
         self.field = b"left" if is_left else b"right"
-        self.latest_ms = self.last_start = -1
+        self.latest_ms = -1
+        self.last_start = -1
         self.divided: set[int] = set()
 
 
@@ -123,22 +137,39 @@ class StreamJoin(Operator):
     """Its methods `left` and `right` get the records of the two streams. `joiner` gets key, left and right value."""
 
     def __init__(
-        self, task: TaskContext, name: str, key: Serde, left: Serde, right: Serde,
-        joiner: Callable[[Any, Any, Any], Any], window: JoinWindow, how: How,
-    ) -> None:  # fmt: skip
+        self,
+        task: TaskContext,
+        name: str,
+        key: Serde,
+        left: Serde,
+        right: Serde,
+        joiner: Callable[[Any, Any, Any], Any],
+        window: JoinWindow,
+        how: How,
+    ) -> None:
         super().__init__()
-        self._task, self._name, self._key, self._window = task, name, key, window
-        self._size_ms, self._kept_ms = window.stored_ms, window.kept_ms
+        self._task = task
+        self._name = name
+        self._key = key
+        self._window = window
+        self._size_ms = window.stored_ms
+        self._kept_ms = window.kept_ms
         self._needed_ms = max(self._kept_ms, max(window.before_ms, window.after_ms) + window.grace_ms + 1)
         self._reach_ms = {0, window.before_ms, window.after_ms, -window.before_ms, -window.after_ms}
-        self._latest, self._alone = task.store(name), task.timers(name)
+        self._latest = task.store(name)
+        self._alone = task.timers(name)
         self._left = Side(
             task.windows(f"{name}-left"), left, window.before_ms, window.after_ms, how != "inner", True, joiner
         )
         self._right = Side(
-            task.windows(f"{name}-right"), right, window.after_ms, window.before_ms, how == "outer", False,
+            task.windows(f"{name}-right"),
+            right,
+            window.after_ms,
+            window.before_ms,
+            how == "outer",
+            False,
             lambda key, own, other: joiner(key, other, own),
-        )  # fmt: skip
+        )
         self.delay_ms = 0 if how == "inner" else max(window.before_ms, window.after_ms) + window.grace_ms
         self._open: dict[tuple[Window, bytes], KeyRecords] = {}  # what the batch has used
         self._grown: dict[tuple[Side, int, bytes], tuple[bytes, int]] = {}  # by window and part: its key, and a time
@@ -165,8 +196,11 @@ class StreamJoin(Operator):
         fields: list[Any] = list(map(self._key.encode, records.keys))
         sides = list(islice(sides, len(fields)))
         await self._load(sides, fields, records.times_ms)
-        results, late = list["Row"](), list["Row"]()
-        skipped, expect, pause = 0, self._task.batch.expect, DUE_MAX
+        results = list["Row"]()
+        late = list["Row"]()
+        skipped = 0
+        expect = self._task.batch.expect
+        pause = DUE_MAX
         for this, field, key, value, time_ms, headers, now_ms in zip(
             sides, fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=False
         ):
@@ -176,12 +210,14 @@ class StreamJoin(Operator):
             if value is None or (key is None and not this.is_outer):
                 skipped += 1
                 continue
-            data, is_constant = this.value.encode(value) or b"", type(value) in CONSTANT
+            data = this.value.encode(value) or b""
+            is_constant = type(value) in CONSTANT
             if key is None:
                 results.append((None, this.join(None, value, None), time_ms, headers, now_ms))
                 continue
             other = self._right if this.is_left else self._left
-            first_ms, last_ms = time_ms - this.before_ms, time_ms + this.after_ms
+            first_ms = time_ms - this.before_ms
+            last_ms = time_ms + this.after_ms
             if first_ms < other.latest_ms - self._kept_ms or time_ms < this.latest_ms - self._kept_ms:
                 late.append((key, value, time_ms, headers, now_ms))  # partners are forgotten, or will not find it
             found = self._partners(other, field, max(first_ms, other.latest_ms - self._kept_ms + 1), last_ms)
@@ -234,19 +270,25 @@ class StreamJoin(Operator):
                 window = await side.windows.load(start := max(0, place * size_ms), known)
                 if start in side.divided:
                     oldest_ms = side.latest_ms - self._kept_ms + 1
-                    await parts.load(window, [
-                        (field, time_ms + 1, time_ms) if this is side
-                        else (field, max(time_ms - this.before_ms, oldest_ms), time_ms + this.after_ms)
-                        for this, field, time_ms in zip(sides, fields, times_ms, strict=True)
-                        if field is not None and parts.is_index(window.get(field))
-                    ])  # fmt: skip
+                    await parts.load(
+                        window,
+                        [
+                            (field, time_ms + 1, time_ms)
+                            if this is side
+                            else (field, max(time_ms - this.before_ms, oldest_ms), time_ms + this.after_ms)
+                            for this, field, time_ms in zip(sides, fields, times_ms, strict=True)
+                            if field is not None and parts.is_index(window.get(field))
+                        ],
+                    )
 
     async def _load_latest(self) -> None:
         """Read the largest time of each side. It hides older records, as in Kafka Streams."""
         await self._latest.load((b"left", b"right"))
         for side in self._left, self._right:
             latest_ms, *starts = (each for (each,) in TIME.iter_unpack(self._latest.get(side.field) or TIME.pack(-1)))
-            side.latest_ms, side.divided, side.last_start = latest_ms, set(starts), -1
+            side.latest_ms = latest_ms
+            side.divided = set(starts)
+            side.last_start = -1
 
     def _store_latest(self, side: Side) -> None:
         """Version 0.7 expects only the time. So it stops before its first record while a key has parts."""
@@ -257,7 +299,8 @@ class StreamJoin(Operator):
         found: list[tuple[int, bytes]] = []
         if first_ms > last_ms:  # the other side is so far ahead that no partner is left
             return found
-        first, last = self._start(first_ms), self._start(last_ms)
+        first = self._start(first_ms)
+        last = self._start(last_ms)
         for start in (first,) if first == last else (first, last):
             window = side.windows.window(start)
             stored = window.get(field)
@@ -273,7 +316,8 @@ class StreamJoin(Operator):
 
     def _add(self, side: Side, field: bytes, time_ms: int, is_alone: bool, data: bytes) -> None:
         start = self._start(time_ms)
-        window, entry = side.windows.window(start), ENTRY.pack(time_ms, is_alone, len(data)) + data
+        window = side.windows.window(start)
+        entry = ENTRY.pack(time_ms, is_alone, len(data)) + data
         stored = window.get(field)
         if stored is None:
             window.put(field, entry)
@@ -340,7 +384,8 @@ class StreamJoin(Operator):
         missing: defaultdict[Window, list[bytes]] = defaultdict(list)
         for member in due:
             time_ms, is_left = MEMBER.unpack_from(member)
-            side, field = self._left if is_left else self._right, member[MEMBER.size :]
+            side = self._left if is_left else self._right
+            field = member[MEMBER.size :]
             window = side.windows.window(self._start(time_ms))
             if not window.is_loaded(field):
                 missing[window].append(field)

@@ -38,7 +38,8 @@ def change_serde(value: Serde) -> Serde:
     """Encodes changes: the size of the new value or -1, the new value, and the old one if there is one."""
 
     def encode(change: Change) -> bytes:
-        new, old = value.encode(change.new), value.encode(change.old)
+        new = value.encode(change.new)
+        old = value.encode(change.old)
         head = SIZE.pack(-1 if new is None else len(new)) + (new or b"")
         return head if old is None else head + b"\0" + old
 
@@ -83,9 +84,12 @@ def by_group(group: Callable[[Any, Any], Any], rows: Serde | None) -> Callable[[
         if rows is not None:
             headers = [(*own, (ROW, rows.encode(key))) for own, key in zip(headers, records.keys, strict=True)]
         return Records(
-            keys, changes, [records.times_ms[place] for place in places], [headers[place] for place in places],
+            keys,
+            changes,
+            [records.times_ms[place] for place in places],
+            [headers[place] for place in places],
             [records.now_ms[place] for place in places],
-        )  # fmt: skip
+        )
 
     return regroup
 
@@ -94,15 +98,27 @@ class TableAggregate(Operator):
     """`add` and `subtract` get key, value and aggregate, and return the new aggregate; None deletes it."""
 
     def __init__(
-        self, task: TaskContext, store: str, key: Serde, value: Serde, initial: Callable[[], Any],
-        add: Callable[[Any, Any, Any], Any], subtract: Callable[[Any, Any, Any], Any],
-    ) -> None:  # fmt: skip
+        self,
+        task: TaskContext,
+        store: str,
+        key: Serde,
+        value: Serde,
+        initial: Callable[[], Any],
+        add: Callable[[Any, Any, Any], Any],
+        subtract: Callable[[Any, Any, Any], Any],
+    ) -> None:
         super().__init__()
-        self._store, self._key, self._value = task.store(store), key, value
-        self._initial, self._add, self._subtract = initial, add, subtract
+        self._store = task.store(store)
+        self._key = key
+        self._value = value
+        self._initial = initial
+        self._add = add
+        self._subtract = subtract
 
     async def process(self, records: Records) -> None:
-        store, encode, decode = self._store, self._value.encode, self._value.decode
+        store = self._store
+        encode = self._value.encode
+        decode = self._value.decode
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await store.load(fields)
         old: list[Any] = []
@@ -110,9 +126,11 @@ class TableAggregate(Operator):
         times_ms: list[int] = []
         for field, key, change, time_ms in zip(fields, records.keys, records.values, records.times_ms, strict=True):
             stored = store.get(field)
-            before = after = None
+            before = None
+            after = None
             if stored is not None:
-                before, after = decode(stored[TIME.size :]), decode(stored[TIME.size :])
+                before = decode(stored[TIME.size :])
+                after = decode(stored[TIME.size :])
                 time_ms = max(time_ms, TIME.unpack_from(stored)[0])
             if change.old is not None and after is not None:
                 after = self._subtract(key, change.old, after)

@@ -38,7 +38,8 @@ class TableJoin(Operator):
 
     def __init__(self, left: View, right: View, joiner: RowJoiner) -> None:
         super().__init__()
-        self.views, self._joiner = [left, right], joiner
+        self.views = [left, right]
+        self._joiner = joiner
 
     async def left(self, records: Records) -> None:
         """Process changes of the left table."""
@@ -71,7 +72,9 @@ class JoinedView(View):
     """The rows of two joined tables."""
 
     def __init__(self, left: View, right: View, joiner: RowJoiner) -> None:
-        self._left, self._right, self._joiner = left, right, joiner
+        self._left = left
+        self._right = right
+        self._joiner = joiner
 
     async def load(self, keys: Iterable[Any]) -> None:
         keys = list(keys)
@@ -85,5 +88,6 @@ class JoinedView(View):
         return None if value is None else Valued(value, max(each.time_ms for each in found if each is not None))
 
     async def get_many(self, records: Records) -> list[Any]:
-        left, right = await self._left.get_many(records), await self._right.get_many(records)
+        left = await self._left.get_many(records)
+        right = await self._right.get_many(records)
         return call_each(self._joiner.join, records.keys, left, right)

@@ -26,8 +26,12 @@ class TableLookup(Operator):
         self, task: TaskContext, name: str, rows: Rows, joiner: Joiner, *, left: bool, needs_key: bool
     ) -> None:
         super().__init__()
-        self._counts, self._name, self.rows, self._joiner = task.counts, name, rows, joiner
-        self._left, self._needs_key = left, needs_key
+        self._counts = task.counts
+        self._name = name
+        self.rows = rows
+        self._joiner = joiner
+        self._left = left
+        self._needs_key = needs_key
 
     async def ignore(self, records: Records) -> None:
         """Do nothing. But the table is in the same task now, which processes its topics in the order of time."""
@@ -38,5 +42,6 @@ class TableLookup(Operator):
         rows = await self.rows.get_many(records)
         if not self._left and None in rows:
             found = [row is not None for row in rows]
-            records, rows = records.where(found), list(compress(rows, found))
+            records = records.where(found)
+            rows = list(compress(rows, found))
         await self.forward(records.with_values(call_each(self._joiner, records.keys, records.values, rows)))

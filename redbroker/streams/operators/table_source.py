@@ -23,8 +23,11 @@ class TableSource(Operator):
     def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, with_old: bool) -> None:
         super().__init__()
         self._with_old = with_old
-        self._counts, self._name = task.counts, store
-        self._store, self._key, self._value = task.store(store), key, value
+        self._counts = task.counts
+        self._name = store
+        self._store = task.store(store)
+        self._key = key
+        self._value = value
 
     async def process(self, records: Records) -> None:
         records = self._counts.usable(self._name, records)

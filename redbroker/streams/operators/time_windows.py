@@ -32,9 +32,16 @@ class TimeWindowAggregate(Operator):
 
     def __init__(self, task: TaskContext, of: Aggregation, windows: TimeWindows) -> None:
         super().__init__()
-        self.windows, self._store, self._late = windows, task.windows(of.store), LateRecords(task, of)
-        self._counts, self._batch, self._name = task.counts, task.batch, of.store
-        self._key, self._value, self._initial, self._update = of.key, of.result, of.initial, of.update
+        self.windows = windows
+        self._store = task.windows(of.store)
+        self._late = LateRecords(task, of)
+        self._counts = task.counts
+        self._batch = task.batch
+        self._name = of.store
+        self._key = of.key
+        self._value = of.result
+        self._initial = of.initial
+        self._update = of.update
         self._retention_ms = of.retention_ms
         self.delay_ms = windows.open_ms if of.final else 0
 
@@ -54,7 +61,8 @@ class TimeWindowAggregate(Operator):
         if not all(on_time):
             missed = {place for place, is_on_time in zip(places, on_time, strict=True) if not is_on_time}
             await self._late.add(records, [place in missed for place in range(len(records.keys))])
-            starts, places = list(compress(starts, on_time)), list(compress(places, on_time))
+            starts = list(compress(starts, on_time))
+            places = list(compress(places, on_time))
         if starts:
             await self._aggregate(records, starts, places)
 
@@ -84,18 +92,27 @@ class TimeWindowUpdates(TimeWindowAggregate):
 
     async def _aggregate(self, records: Records, starts: Sequence[int], places: Sequence[int]) -> None:
         encode, decode = self._value
-        keys, values, times_ms = records.keys, records.values, records.times_ms
+        keys = records.keys
+        values = records.values
+        times_ms = records.times_ms
         fields: list[Any] = list(map(self._key.encode, keys))
         windows = await self._open(fields, starts, places)
         ends = {start: self.windows.end_ms(start) for start in windows}
-        new_keys, old, new, new_times_ms = [], [], [], []
+        new_keys = []
+        old = []
+        new = []
+        new_times_ms = []
         for start, place in zip(starts, places, strict=True):
-            window, field, time_ms = windows[start][0], fields[place], times_ms[place]
+            window = windows[start][0]
+            field = fields[place]
+            time_ms = times_ms[place]
             stored = window.get(field)
             if stored is None:
-                before, after = None, self._initial()
+                before = None
+                after = self._initial()
             else:
-                before, after = decode(stored[TIME.size :]), decode(stored[TIME.size :])
+                before = decode(stored[TIME.size :])
+                after = decode(stored[TIME.size :])
                 time_ms = max(time_ms, TIME.unpack_from(stored)[0])
             after = self._update(keys[place], values[place], after)
             data = encode(after)
@@ -104,7 +121,8 @@ class TimeWindowUpdates(TimeWindowAggregate):
             old.append(before)
             new.append(after)
             new_times_ms.append(time_ms)
-        headers, now_ms = [records.headers[place] for place in places], [records.now_ms[place] for place in places]
+        headers = [records.headers[place] for place in places]
+        now_ms = [records.now_ms[place] for place in places]
         await self.forward(Records(new_keys, new, new_times_ms, headers, now_ms, old))
 
     async def advance(self, now_ms: int) -> bool:
@@ -129,8 +147,11 @@ class FinalTimeWindows(TimeWindowAggregate):
     async def _aggregate(self, records: Records, starts: Sequence[int], places: Sequence[int]) -> None:
         """Each value is decoded and encoded once, however many records it gets."""
         encode, decode = self._value
-        keys, values, times_ms = records.keys, records.values, records.times_ms
-        initial, update = self._initial, self._update
+        keys = records.keys
+        values = records.values
+        times_ms = records.times_ms
+        initial = self._initial
+        update = self._update
         fields: list[Any] = list(map(self._key.encode, keys))
         for window, own in (await self._open(fields, starts, places)).values():
             aggregates: dict[bytes, Any] = {}
@@ -140,10 +161,12 @@ class FinalTimeWindows(TimeWindowAggregate):
                 aggregates[field] = None if stored is None else decode(stored[TIME.size :])
                 latest[field] = 0 if stored is None else TIME.unpack_from(stored)[0]
             for place in own:
-                field, time_ms = fields[place], times_ms[place]
+                field = fields[place]
+                time_ms = times_ms[place]
                 aggregate = aggregates[field]
                 if aggregate is None:
-                    aggregate, latest[field] = initial(), time_ms
+                    aggregate = initial()
+                    latest[field] = time_ms
                 elif time_ms > latest[field]:
                     latest[field] = time_ms
                 aggregates[field] = update(keys[place], values[place], aggregate)
@@ -156,7 +179,8 @@ class FinalTimeWindows(TimeWindowAggregate):
         values: list[Any] = []
         times_ms: list[int] = []
         while (most := RESULTS_MAX - len(keys)) and (start := await self._store.ended(now_ms)) is not None:
-            found, end = await self._store.window(start).take(most), self.windows.end_ms(start)
+            found = await self._store.window(start).take(most)
+            end = self.windows.end_ms(start)
             for field, stored in found:
                 keys.append(WindowedKey(self._key.decode(field), start, end))
                 values.append(self._value.decode(stored[TIME.size :]))

@@ -27,8 +27,14 @@ class VersionedTable(Operator):
 
     def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, kept_ms: int) -> None:
         super().__init__()
-        self._task, self._counts, self._name, self._kept_ms = task, task.counts, store, kept_ms
-        self._store, self._deleted, self._key, self._value = task.store(store), task.timers(store), key, value
+        self._task = task
+        self._counts = task.counts
+        self._name = store
+        self._kept_ms = kept_ms
+        self._store = task.store(store)
+        self._deleted = task.timers(store)
+        self._key = key
+        self._value = value
         self._history = task.history(store, kept_ms)
 
     async def process(self, records: Records) -> None:
@@ -36,7 +42,9 @@ class VersionedTable(Operator):
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
         await self._history.load(fields, records.times_ms)
-        wanted, old, had_parts = [], [], self._history.has_parts
+        wanted = []
+        old = []
+        had_parts = self._history.has_parts
         for field, value, time_ms, now_ms in zip(fields, records.values, records.times_ms, records.now_ms, strict=True):
             data = self._value.encode(value)
             is_latest = self._history.add(field, time_ms, data, now_ms)

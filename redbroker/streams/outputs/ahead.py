@@ -26,7 +26,8 @@ class Ahead:
 
     def __init__(self, topics: Set[str], tasks: int) -> None:
         """`tasks`: how many send to them."""
-        self.topics, self._most = topics, AHEAD_RECORDS // tasks
+        self.topics = topics
+        self._most = AHEAD_RECORDS // tasks
         self._sent: deque[tuple[int, int]] = deque()  # stream time after a commit, and its records
         self._records = 0
 

@@ -91,7 +91,8 @@ class Delivery:
         if before is not None:
             await before  # if it has failed, later outputs must not pass those that it has left
         while self._waiting:
-            entries, self._waiting = self._waiting, []
+            entries = self._waiting
+            self._waiting = []
             batches: defaultdict[TopicPartition, list[bytes]] = defaultdict(list)
             for entry in entries:
                 name, number, batch = entry.split(b" ", 2)
@@ -99,11 +100,14 @@ class Delivery:
             failed = await self._append(batches)
             if failed:
                 await asyncio.gather(*(self._repeat(partition, batches[partition]) for partition in failed))
-            self.delivered, self.error = self.delivered + len(entries), None
+            self.delivered = self.delivered + len(entries)
+            self.error = None
 
     async def _append(self, batches: dict[TopicPartition, list[bytes]]) -> dict[TopicPartition, KafkaError]:
         """Append batches. Returns the first error of each partition. Raises errors that only a person can solve."""
-        appends, partitions, failed = [], [], dict[TopicPartition, KafkaError]()
+        appends = []
+        partitions = []
+        failed = dict[TopicPartition, KafkaError]()
         for partition, some in batches.items():
             topic = self._engine.topics.get(partition.topic)
             if topic is None or partition.partition >= topic.partitions:
@@ -136,7 +140,8 @@ class Delivery:
                 error = failure
             if error is None:
                 return
-            attempts, self.error = attempts + 1, error
+            attempts = attempts + 1
+            self.error = error
             if attempts % EXPLAIN_AFTER == 0:
                 log.warning("The outputs of a stream task to %s wait: %s", partition, error)
             await asyncio.sleep(RETRY_S)
@@ -150,8 +155,9 @@ class Delivery:
             return topic
         log.error(
             "%s does not exist any more, so records that a stream task has sent to it are dropped: the topic was"
-            " created again with fewer partitions.", partition,
-        )  # fmt: skip
+            " created again with fewer partitions.",
+            partition,
+        )
         return None
 
     async def _missing(self, topic: Topic, partition: TopicPartition, batches: list[bytes]) -> list[bytes]:
@@ -172,8 +178,10 @@ class Delivery:
             if ahead > 0:
                 log.error(
                     "%s has lost up to %d records of a stream task in a failover. Fix: see durability in the"
-                    " documentation, min.insync.replicas is too low.", partition, ahead,
-                )  # fmt: skip
+                    " documentation, min.insync.replicas is too low.",
+                    partition,
+                    ahead,
+                )
                 await self._engine.log.expect_sequence(topic, partition.partition, producer_id, first)
             if ahead >= 0:
                 return batches[place:]
@@ -197,6 +205,7 @@ def without(batch: bytes, count: int) -> bytes:
     header = read_header(batch)
     return build_batch(
         [each._replace(offset=each.offset - count) for each in iter_records(batch) if each.offset >= count],
-        producer_id=header.producer_id, producer_epoch=header.producer_epoch,
+        producer_id=header.producer_id,
+        producer_epoch=header.producer_epoch,
         base_sequence=(header.base_sequence + count) % SEQUENCES,
-    )  # fmt: skip
+    )

@@ -45,10 +45,13 @@ class Outputs:
 
     def __init__(self, engine: Engine, keys: TaskKeys, partition: int, fields: Mapping[str, bytes]) -> None:
         """`fields`: of the stored task, see keys.py."""
-        self._topics, self._keys, self._partition = engine.topics, keys, partition
+        self._topics = engine.topics
+        self._keys = keys
+        self._partition = partition
         self.entries: list[bytes] = []
         """What the last commit adds to the outbox."""
-        self.count = self.nbytes = 0
+        self.count = 0
+        self.nbytes = 0
         """How many records that are, and the size of their values."""
         self._producer_id = int(fields["producer"])
         self._sequences: dict[TopicPartition, int] = {}
@@ -75,7 +78,8 @@ class Outputs:
 
         Raises TopicMissing.
         """
-        found, before = self._topics.get(topic), self._partitioners.get(topic)
+        found = self._topics.get(topic)
+        before = self._partitioners.get(topic)
         if found is None:
             raise TopicMissing(topic)
         if before is not None and found.partitions == before[0]:
@@ -105,9 +109,14 @@ class Outputs:
         return places_ms[1:]
 
     def add(
-        self, topic: str, partitions: Iterable[TopicPartition], keys: Sequence[bytes | None],
-        values: Sequence[bytes | None], times_ms: Sequence[int], headers: Sequence[Headers],
-    ) -> None:  # fmt: skip
+        self,
+        topic: str,
+        partitions: Iterable[TopicPartition],
+        keys: Sequence[bytes | None],
+        values: Sequence[bytes | None],
+        times_ms: Sequence[int],
+        headers: Sequence[Headers],
+    ) -> None:
         """Add records. Raises MESSAGE_TOO_LARGE if the topic does not accept one of them."""
         limit = self._message_bytes(topic)
         if _size(keys, values, headers) > limit:
@@ -139,7 +148,8 @@ class Outputs:
     def save(self, changes: Changes) -> None:
         entries: list[bytes] = []
         fields: list[Any] = []
-        self.count = self.nbytes = 0
+        self.count = 0
+        self.nbytes = 0
         for partition, records in self._records.items():
             if not records:
                 continue
@@ -165,7 +175,9 @@ class Outputs:
     def _encode(self, partition: TopicPartition, columns: Columns, sequence: int) -> bytes:
         keys, values, times_ms, headers = columns
         named = {place: each for place, each in enumerate(headers) if each}
-        payload, count, max_ms = join_columns(values, keys, named, range(len(keys)), times_ms), len(keys), max(times_ms)
+        payload = join_columns(values, keys, named, range(len(keys)), times_ms)
+        count = len(keys)
+        max_ms = max(times_ms)
         fields: dict[str, Any] = {"producer_id": self._producer_id, "producer_epoch": 0, "base_sequence": sequence}
         topic = self._topics.get(partition.topic)
         if topic is None:  # deleted: `Delivery` creates it again

@@ -16,7 +16,8 @@ class CacheLimit:
     """The memory of all stores in a process. Each may use an equal share. `stores`: how many there are."""
 
     def __init__(self, nbytes: int = 1 << 28) -> None:
-        self._nbytes, self.stores = nbytes, 0
+        self._nbytes = nbytes
+        self.stores = 0
 
     def exceeded(self, parts: Sequence[Mapping[bytes, bytes | None]]) -> bool:
         """Whether a store has too many values, by the average size of some of them."""

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 LATEST = b"latest"
 DECODED_BYTES = 8 << 20
 """From so much memory on, only the rows of the current batch stay decoded."""
-ROW_BYTES, VERSION_BYTES = 400, 80
+ROW_BYTES = 400
+VERSION_BYTES = 80
 """What Python needs for a decoded row, and for each version, besides its bytes."""
 
 
@@ -44,7 +45,8 @@ class Versions:
         self.stored = stored
         self.times_ms: list[int] = []
         self._packed: list[bytes] = []
-        at, data = 0, stored or b""
+        at = 0
+        data = stored or b""
         while at < len(data):
             time_ms, _, size = ENTRY.unpack_from(data, at)
             end = at + ENTRY.size + size
@@ -71,7 +73,8 @@ class Versions:
             return True
         place = bisect_left(self.times_ms, time_ms)
         end = place + (self.times_ms[place] == time_ms)
-        self.times_ms[place:end], self._packed[place:end] = [time_ms], [packed]
+        self.times_ms[place:end] = [time_ms]
+        self._packed[place:end] = [packed]
         return place == len(self.times_ms) - 1
 
     def forget(self, count: int) -> None:
@@ -91,8 +94,11 @@ class History:
     """
 
     def __init__(self, store: Store, kept_ms: int, time: StreamTime) -> None:
-        self._store, self._kept_ms, self._time = store, kept_ms, time
-        self.latest_ms, self._divided = -1, 0
+        self._store = store
+        self._kept_ms = kept_ms
+        self._time = time
+        self.latest_ms = -1
+        self._divided = 0
         self._rows: dict[bytes, Versions] = {}  # by field
         self._nbytes = 0  # that they need at most
         self._changed: dict[bytes, tuple[bytes, int]] = {}  # by field: its row, and one of its times
@@ -129,7 +135,8 @@ class History:
         return parts.find(self._store, row, time_ms + 1, time_ms)[0]
 
     def _of(self, field: bytes) -> Versions:
-        stored, versions = self._store.get(field), self._rows.get(field)
+        stored = self._store.get(field)
+        versions = self._rows.get(field)
         if versions is None or versions.stored is not stored:
             versions = self._rows[field] = Versions(stored)
             self._nbytes += versions.nbytes
@@ -137,7 +144,8 @@ class History:
 
     def at(self, field: bytes, time_ms: int) -> bytes | None:
         """The value at a time. None if the row did not exist, or if this is too long ago. The latest one is kept."""
-        row, is_old = b"=" + field, time_ms < self._since_ms
+        row = b"=" + field
+        is_old = time_ms < self._since_ms
         versions = self._of(self._part(row, math.inf if is_old else time_ms) if self._divided else row)
         place = bisect_right(versions.times_ms, time_ms) - 1
         if place < 0 or (is_old and place < len(versions.times_ms) - 1):

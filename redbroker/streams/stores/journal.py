@@ -55,7 +55,8 @@ class JournalView(View):
     """A table. For records, it undoes the changes of the batch, and repeats them between the reads."""
 
     def __init__(self, view: View, journal: Journal) -> None:
-        self._view, self._journal = view, journal
+        self._view = view
+        self._journal = journal
 
     async def load(self, keys: Iterable[Any]) -> None:
         await self._view.load(keys)
@@ -70,7 +71,9 @@ class JournalView(View):
         if not (places := self._journal.places):
             return await self._view.rows(records)
         values, fields, before, after = (self._journal.written[each::4] for each in range(4))
-        undone, get, found = sorted(range(len(places)), key=places.__getitem__)[::-1], self._view.get, []
+        undone = sorted(range(len(places)), key=places.__getitem__)[::-1]
+        get = self._view.get
+        found = []
         for at in undone:
             if before[at] is MISSING:
                 del values[at][fields[at]]

@@ -14,7 +14,8 @@ NEXT = struct.Struct(">q")
 WINDOW = struct.Struct(">qqq?I")
 """Start, end, time, whether its final result is out, and the size of the aggregate, which follows."""
 
-START, END = attrgetter("start_ms"), attrgetter("end_ms")
+START = attrgetter("start_ms")
+END = attrgetter("end_ms")
 
 
 class KeyWindow:
@@ -26,10 +27,19 @@ class KeyWindow:
     __slots__ = ("data", "end_ms", "is_out", "packed", "start_ms", "time_ms")
 
     def __init__(
-        self, start_ms: int, end_ms: int, time_ms: int, data: bytes | None, is_out: bool = False,
+        self,
+        start_ms: int,
+        end_ms: int,
+        time_ms: int,
+        data: bytes | None,
+        is_out: bool = False,
         packed: bytes | None = None,
-    ) -> None:  # fmt: skip
-        self.start_ms, self.end_ms, self.time_ms, self.data, self.is_out = start_ms, end_ms, time_ms, data, is_out
+    ) -> None:
+        self.start_ms = start_ms
+        self.end_ms = end_ms
+        self.time_ms = time_ms
+        self.data = data
+        self.is_out = is_out
         self.packed = packed
 
     def pack(self) -> bytes:
@@ -46,7 +56,8 @@ def read_windows(stored: bytes | None) -> list[KeyWindow]:
     at = NEXT.size
     while stored is not None and at < len(stored):
         start_ms, end_ms, time_ms, is_out, size = WINDOW.unpack_from(stored, at)
-        first, at = at, at + WINDOW.size + size
+        first = at
+        at = at + WINDOW.size + size
         found.append(KeyWindow(start_ms, end_ms, time_ms, stored[at - size : at], is_out, stored[first:at]))
     return found
 

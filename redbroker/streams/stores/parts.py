@@ -26,11 +26,15 @@ if TYPE_CHECKING:
 
 ENTRY = struct.Struct(">qBI")
 """Before each value: its time, a flag, and its size. The flag is 0 or 1, except in an index."""
-FLAG_AT, TO_VALUES, TO_INDEX = 8, 2, 3
+FLAG_AT = 8
+TO_VALUES = 2
+TO_INDEX = 3
 FIELD_BYTES = 16
 POINTER = struct.Struct(f">qBI{FIELD_BYTES}s")
 """An entry of an index."""
-WHOLE_BYTES, PART_BYTES, FEW = 32 << 10, 4 << 10, 16
+WHOLE_BYTES = 32 << 10
+PART_BYTES = 4 << 10
+FEW = 16
 """A key, or a part of it, is divided if it has more bytes, and more than `FEW` entries."""
 
 
@@ -76,16 +80,23 @@ def divide(store: Store, field: bytes, time_ms: int) -> bool:
 
 def _divided(store: Store, field: bytes, time_ms: int, most: int, name: bytes) -> bytes:
     """Store a field in parts if it is too large, the first one as `name`. Returns the pointers to them, if any."""
-    data, flag, end = store.get(field) or b"", TO_VALUES, b""
+    data = store.get(field) or b""
+    flag = TO_VALUES
+    end = b""
     if is_index(data):
-        (times_ms, _, fields), flag, end = _read(data), TO_INDEX, b"\0"
+        times_ms, _, fields = _read(data)
+        flag = TO_INDEX
+        end = b"\0"
         place = bisect_right(times_ms, time_ms, 1) - 1
         if new := _divided(store, fields[place], time_ms, PART_BYTES, fields[place]):
             data = data[: place * POINTER.size] + new + data[(place + 1) * POINTER.size :]
             store.put(field, data)
-    entries, pointers, at = [], [], 0
+    entries = []
+    pointers = []
+    at = 0
     while len(data) > most and at < len(data) - len(end):
-        first, at = at, at + ENTRY.size + ENTRY.unpack_from(data, at)[2]
+        first = at
+        at = at + ENTRY.size + ENTRY.unpack_from(data, at)[2]
         entries.append(data[first:at])
     if len(entries) <= FEW:
         return b""

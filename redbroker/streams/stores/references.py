@@ -32,7 +32,8 @@ class References:
     __slots__ = ("_changed", "_key_of", "_new", "_sent", "_storage", "_undo")
 
     def __init__(self, storage: StateReads, key_of: Callable[[bytes], bytes]) -> None:
-        self._storage, self._key_of = storage, key_of
+        self._storage = storage
+        self._key_of = key_of
         self._new: defaultdict[bytes, dict[bytes, int | None]] = defaultdict(dict)  # by foreign key and row
         self._undo: dict[tuple[bytes, bytes], Any] = {}
         self._changed: set[tuple[bytes, bytes]] = set()
@@ -85,7 +86,8 @@ class References:
             changes.add("ZADD", self._key_of(foreign_key), words, step=2)
         for foreign_key, rows in removed.items():
             changes.add("ZREM", self._key_of(foreign_key), rows)
-        self._sent, self._changed = self._changed, set()
+        self._sent = self._changed
+        self._changed = set()
 
     def saved(self) -> None:
         """Forget what Redis has."""

@@ -30,7 +30,9 @@ class Store:
     __slots__ = ("_changed", "_complete", "_key", "_sent", "_storage", "_undo", "values")
 
     def __init__(self, storage: StateReads, key: bytes, *, is_new: bool = False) -> None:
-        self._storage, self._key, self._complete = storage, key, is_new
+        self._storage = storage
+        self._key = key
+        self._complete = is_new
         self.values: dict[bytes, bytes | None] = {}
         self._undo: dict[bytes, Any] = {}
         self._changed: set[bytes] = set()
@@ -93,7 +95,8 @@ class Store:
             changes.add("HSET", self._key, pairs, step=2)
         if deleted:
             changes.add("HDEL", self._key, deleted)
-        self._sent, self._changed = self._changed, set()
+        self._sent = self._changed
+        self._changed = set()
         if self._storage.has_too_many([self.values]):
             # No batch is being processed now, so only Redis must know the others.
             self._complete = False

@@ -33,7 +33,8 @@ class Timers:
     __slots__ = ("_ahead", "_changed", "_heap", "_horizon", "_key", "_sent", "_storage", "_times", "_undo")
 
     def __init__(self, storage: StateReads, key: bytes, *, is_new: bool = False) -> None:
-        self._storage, self._key = storage, key
+        self._storage = storage
+        self._key = key
         self._horizon: tuple[float, bytes] = (math.inf if is_new else -math.inf, b"")
         self._ahead = FIRST
         self._times: dict[bytes, int | None] = {}  # None: deleted, and Redis may not know it yet
@@ -97,7 +98,8 @@ class Timers:
             if member not in self._times:
                 self._times[member] = time_ms
                 heapq.heappush(self._heap, (time_ms, member))
-        before, self._horizon = self._horizon, pairs[-1] if len(pairs) == most else (math.inf, b"")
+        before = self._horizon
+        self._horizon = pairs[-1] if len(pairs) == most else (math.inf, b"")
         if self._ahead < KNOWN_MAX or self._horizon == before:  # many timers can have the same time
             self._ahead *= 4
 
@@ -124,7 +126,8 @@ class Timers:
             changes.add("ZADD", self._key, kept, step=2)  # type: ignore[arg-type]
         if deleted := [member for time_ms, member in times if time_ms is None]:
             changes.add("ZREM", self._key, deleted)
-        self._sent, self._changed = self._changed, set()
+        self._sent = self._changed
+        self._changed = set()
 
     def saved(self) -> None:
         """Forget what only Redis must know: deleted timers, and the latest ones if there are too many."""
@@ -140,8 +143,9 @@ class Timers:
         known = sorted((time_ms, member) for member, time_ms in self._times.items() if time_ms is not None)
         self._horizon = min(self._horizon, known[KNOWN_MAX - 1]) if len(known) >= KNOWN_MAX else self._horizon
         self._times = {
-            member: time_ms for member, time_ms in self._times.items()
+            member: time_ms
+            for member, time_ms in self._times.items()
             if member in busy or time_ms is None or (time_ms, member) <= self._horizon
-        }  # fmt: skip
+        }
         self._heap = [(time_ms, member) for member, time_ms in self._times.items() if time_ms is not None]
         heapq.heapify(self._heap)

@@ -58,7 +58,10 @@ class StoredView(View):
     """
 
     def __init__(self, store: Store, key: Serde, value: Serde, ttl_ms: int | None = None) -> None:
-        self._store, self._encode, self._decode, self._ttl_ms = store, key.encode, value.decode, ttl_ms
+        self._store = store
+        self._encode = key.encode
+        self._decode = value.decode
+        self._ttl_ms = ttl_ms
 
     async def load(self, keys: Iterable[Any]) -> None:
         await self._store.load([field for field in map(self._encode, keys) if field is not None])
@@ -75,7 +78,9 @@ class StoredView(View):
     async def get_many(self, records: Records) -> list[Any]:
         fields = list(map(self._encode, records.keys))
         await self._store.load([field for field in fields if field is not None])
-        get, decode, ttl_ms = self._store.get, self._decode, self._ttl_ms
+        get = self._store.get
+        decode = self._decode
+        ttl_ms = self._ttl_ms
         rows = [None if field is None else get(field) for field in fields]
         if ttl_ms is not None:
             rows = [
@@ -89,7 +94,8 @@ class ChangedView(View):
     """A table whose values are computed from another one. `change` gets key and value; None means no value."""
 
     def __init__(self, view: View, change: Callable[[Any, Any], Any]) -> None:
-        self._view, self._change = view, change
+        self._view = view
+        self._change = change
 
     async def load(self, keys: Iterable[Any]) -> None:
         await self._view.load(keys)

@@ -103,7 +103,10 @@ class WindowStore:
     """
 
     def __init__(self, storage: StateReads, key_of: Callable[[int], bytes], timers: Timers, now_ms: int) -> None:
-        self._storage, self._key_of, self._timers, self._now_ms = storage, key_of, timers, now_ms
+        self._storage = storage
+        self._key_of = key_of
+        self._timers = timers
+        self._now_ms = now_ms
         self._newest: float = -1 if timers.next_ms == math.inf else math.inf  # Redis has no later windows
         self._windows: dict[int, Window] = {}
         self._used: set[int] = set()
@@ -161,13 +164,15 @@ class WindowStore:
             self._windows[start_ms].accept()
         self._changed = (self._changed | used) & self._windows.keys()
         self._deleted = self._dropped | self._deleted
-        self._used, self._dropped = set(), {}
+        self._used = set()
+        self._dropped = {}
 
     def roll_back(self) -> None:
         self._windows |= self._dropped
         for start_ms in self._used:
             self._windows[start_ms].roll_back()
-        self._used, self._dropped = set(), {}
+        self._used = set()
+        self._dropped = {}
 
     def save(self, changes: Changes) -> None:
         for window in self._deleted.values():
@@ -180,7 +185,9 @@ class WindowStore:
         if too_many or len(self._windows) > WINDOWS_MAX:
             self._newest = max(self._newest, *self._windows)
             self._windows = {start_ms: self._windows[start_ms] for start_ms in self._changed}
-        self._changed, self._unlinked, self._deleted = set(), set(self._deleted), {}
+        self._changed = set()
+        self._unlinked = set(self._deleted)
+        self._deleted = {}
 
     def saved(self) -> None:
         self._unlinked = set()
@@ -192,7 +199,9 @@ class WindowView(View):
     """Reads windows by `WindowedKey`, for other operators of the same task: see `View`."""
 
     def __init__(self, store: WindowStore, key: Serde, value: Serde) -> None:
-        self._store, self._encode, self._decode = store, key.encode, value.decode
+        self._store = store
+        self._encode = key.encode
+        self._decode = value.decode
 
     async def load(self, keys: Iterable[WindowedKey[Any]]) -> None:
         """Read the values of some keys."""

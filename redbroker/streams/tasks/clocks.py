@@ -42,8 +42,11 @@ class Clocks:
     """
 
     def __init__(self, now_ms: Callable[[], int], after_max_ms: int, counts: Counts, *, is_shared: bool) -> None:
-        self._now_ms, self._after_max_ms, self._counts = now_ms, after_max_ms, counts
-        self._expects_future, self._is_shared = after_max_ms > AFTER_MAX_MS, is_shared
+        self._now_ms = now_ms
+        self._after_max_ms = after_max_ms
+        self._counts = counts
+        self._expects_future = after_max_ms > AFTER_MAX_MS
+        self._is_shared = is_shared
         self._only_wrong_ms: int | None = None  # all records that were written since then had a wrong time
 
     def check(self, times_ms: Sequence[int]) -> None:
@@ -59,7 +62,8 @@ class Clocks:
         self, runs: Sequence[Run], records: Sequence[ConsumerRecord], times_ms: Sequence[int], seen_ms: int
     ) -> Sequence[int]:
         """The time to which some records of `runs` move the stream time. Raises ValueError as `check` did live."""
-        jump_ms, noted_ms = min(AHEAD_MS, self._after_max_ms), self._now_ms() + NOTED_MS
+        jump_ms = min(AHEAD_MS, self._after_max_ms)
+        noted_ms = self._now_ms() + NOTED_MS
         if max(times_ms) <= min(seen_ms + jump_ms, noted_ms):
             self._only_wrong_ms = None
             return times_ms
@@ -79,7 +83,8 @@ class Clocks:
 
         Otherwise all behind it would wait until the other topics have reached its time, and then be late.
         """
-        jump_ms, ignores = min(AHEAD_MS, self._after_max_ms), self._is_shared and not self._expects_future
+        jump_ms = min(AHEAD_MS, self._after_max_ms)
+        ignores = self._is_shared and not self._expects_future
         seen_ms = time.seen_ms
         for record in records:
             if (time_ms := source.time_ms(record)) > seen_ms + jump_ms:
@@ -105,7 +110,8 @@ class Clocks:
     def _move(self, source: Input, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
         """The time to which a record moves the stream time, which is far before its own."""
         self._check(time_ms, self._known_ms(source, record, seen_ms))
-        written_ms, clock_ms = self._written_ms(source, record), self._now_ms()
+        written_ms = self._written_ms(source, record)
+        clock_ms = self._now_ms()
         is_wrong = time_ms > max(written_ms, seen_ms) + AHEAD_MS
         if self._expects_future or not (is_wrong or time_ms > clock_ms + NOTED_MS):
             return time_ms
@@ -114,9 +120,11 @@ class Clocks:
             ("ahead", record.topic, is_ignored),
             "%s has the time %s, but was written by %s. %s Fix: correct the clock of its producer. In a test, call"
             " advance first.",
-            record_name(record.topic, record.partition, record.offset), time_text(time_ms), time_text(written_ms),
+            record_name(record.topic, record.partition, record.offset),
+            time_text(time_ms),
+            time_text(written_ms),
             "It counts, but closes no windows." if is_ignored else "It can make the records after it late.",
-        )  # fmt: skip
+        )
         if not is_ignored:
             return time_ms
         self._only_wrong_ms = self._only_wrong_ms or written_ms

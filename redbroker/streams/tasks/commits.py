@@ -42,7 +42,8 @@ class Commits:
     """
 
     def __init__(self, engine: Engine, keys: TaskKeys, states: Mapping[bytes, State]) -> None:
-        self._keys, self._states = keys, states
+        self._keys = keys
+        self._states = states
         self._stored = StoredTask(engine.storage, engine.durability, keys, engine.settings.storage_timeout_ms)
         self._delivery = Delivery(engine)
         self._running: asyncio.Task[None] | None = None
@@ -81,16 +82,22 @@ class Commits:
         return self._delivery.delivered > self._trimmed
 
     async def store(
-        self, positions: Mapping[str, Position], orders: Mapping[str, str], time: StreamTime, outputs: Outputs,
-        sinks: Mapping[str, int], next_ms: float,
-    ) -> int:  # fmt: skip
+        self,
+        positions: Mapping[str, Position],
+        orders: Mapping[str, str],
+        time: StreamTime,
+        outputs: Outputs,
+        sinks: Mapping[str, int],
+        next_ms: float,
+    ) -> int:
         """Begin a commit with everything that was accepted, as soon as the one before has ended. Returns its size.
 
         `orders`: see `SortedInput`. `sinks`, `next_ms`: see `Pipeline`.
         """
         await self.until_stored()
         await self._delivery.catch_up()
-        changes, delivered = Changes(), self._delivery.delivered
+        changes = Changes()
+        delivered = self._delivery.delivered
         if delivered > self._trimmed:
             changes.add("LTRIM", self._keys.outbox, [delivered - self._trimmed, -1])
         for state in self._states.values():
@@ -107,7 +114,8 @@ class Commits:
             fields += f"order {topic}", order
         self._entries += len(outputs.entries)
         self._undelivered.append((self._entries, time.now_ms, self.number + 1))
-        sent_ms = number = -1
+        sent_ms = -1
+        number = -1
         while self._undelivered and self._undelivered[0][0] <= delivered:
             _, sent_ms, number = self._undelivered.popleft()
         if sent_ms >= 0 and sinks:
@@ -137,7 +145,8 @@ class Commits:
         self, changes: Changes, entries: list[bytes], delivered: int, positions: Mapping[str, Position]
     ) -> None:
         await self._stored.commit(changes)
-        self._trimmed, self.positions = delivered, positions
+        self._trimmed = delivered
+        self.positions = positions
         for state in self._states.values():
             state.saved()
         self._delivery.send(entries)

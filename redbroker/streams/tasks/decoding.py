@@ -58,7 +58,8 @@ def decoded(runs: Sequence[Run], time: StreamTime, clocks: Clocks, order: Sequen
         values += some_values
         headers += some_headers
     clocks.check(times_ms)
-    kinds, read = [(runs[0][0].source.internal, len(keys))], runs[0][1]
+    kinds = [(runs[0][0].source.internal, len(keys))]
+    read = runs[0][1]
     if len(runs) > 1:  # from here on, the columns are in the order of time, and not in that of `runs`
         places = _places(runs, order)
         columns: list[list[Any]] = [keys, values, times_ms, headers, [one for _, some in runs for one in some]]

@@ -71,7 +71,10 @@ class Input:
     __slots__ = ("_batch", "_records", "in_turn", "offset", "one_by_one", "operator", "rank", "source")
 
     def __init__(self, source: Source, operator: Operator, offset: int | None, one_by_one: bool = False) -> None:
-        self.source, self.operator, self.offset, self.one_by_one = source, operator, offset, one_by_one
+        self.source = source
+        self.operator = operator
+        self.offset = offset
+        self.one_by_one = one_by_one
         self._records: deque[ConsumerRecord] = deque()
         self._batch: Sequence[ConsumerRecord] = ()  # taken, and not done
         self.in_turn: Callable[[Iterable[ConsumerRecord]], Iterator[int]] = lambda records: map(self.time_ms, records)
@@ -188,7 +191,9 @@ class Inputs:
         self, inputs: Sequence[Input], at_end: Callable[[str], bool], time: StreamTime, clock: Callable[[], int]
     ) -> None:
         self.by_topic = {each.source.topic: each for each in inputs}
-        self._at_end, self._time, self._clock = at_end, time, clock
+        self._at_end = at_end
+        self._time = time
+        self._clock = clock
         self._awaited = any(each.source.awaited for each in inputs)
         self.live_until_ms = -1
         self.mark: tuple[float, int] = (-math.inf, -1)
@@ -278,7 +283,9 @@ class Inputs:
                 if each.is_full:
                     log.warning(
                         "%s has %d records that wait for a slower task. They are processed now, so the results of later"
-                        " ones can be different.", each.source.topic, len(each),
-                    )  # fmt: skip
+                        " ones can be different.",
+                        each.source.topic,
+                        len(each),
+                    )
                     time.limit_ms = each.middle_ms() + 1
         return time.limit_ms - 1

@@ -53,7 +53,8 @@ class LeftOut:
     """
 
     def __init__(self, failures: Failures, rows: LeftRows) -> None:
-        self.failures, self.rows = failures, rows
+        self.failures = failures
+        self.rows = rows
         self.failed: dict[tuple[int, ...], Failed] | None = None
         self.source: Node | None = None
         self.nodes: dict[Operator, Node] = {}
@@ -64,7 +65,8 @@ class LeftOut:
     def begin(self) -> None:
         """Count the results from the first one. Those that a result causes have its number before their own."""
         self.results: list[Failed] = []
-        self.is_complete, self.is_removal = True, False
+        self.is_complete = True
+        self.is_removal = False
         self.number: tuple[int, ...] = ()
         self.counts: Counter[tuple[int, ...]] = Counter()
 
@@ -113,24 +115,30 @@ class Guard:
     """Passes on the results of one operation."""
 
     def __init__(self, left_out: LeftOut, node: Node, following: Sequence[Callable[[Records], Any]]) -> None:
-        self._all, self._node, self._following = left_out, node, following
+        self._all = left_out
+        self._node = node
+        self._following = following
         self._sides = [left_out.failures.before(each) for each in node.parents]
 
     async def process(self, records: Records) -> None:
         """Pass on results. Raises if the record that the task processes is known to be wrong."""
-        run, node = self._all, self._node
+        run = self._all
+        node = self._node
         is_stored = node.rows is not None and await run.rows.has_some(node, records)
         if run.failed is None and not is_stored:
             for each in self._following:
                 await each(records)
             return
-        outer, failed, has_passed = run.number, [], False
+        outer = run.number
+        failed = []
+        has_passed = False
         for one in records.one_by_one():
             pairs = [each[0] if each and isinstance(each[0], Pair) else None for each in (one.values, one.old)]
             pair, before = pairs
             one = one._replace(values=[pair.result] if pair else one.values, old=[before.result] if before else one.old)
             if is_stored and (earlier := run.rows.take(node, one)):
-                one, before = earlier, None
+                one = earlier
+                before = None
             run.counts[outer] += 1
             run.number = number = (*outer, run.counts[outer])
             run.is_removal |= node.operation == "source" and one.values[0].new is None
@@ -156,11 +164,13 @@ class Guard:
                 run.number = outer
         for number, key, pair, cause in failed:
             assert run.failed is not None
-            run.failed[number], run.is_complete = self._judge(key, pair, cause, has_passed), False
+            run.failed[number] = self._judge(key, pair, cause, has_passed)
+            run.is_complete = False
 
     def _judge(self, key: Any, pair: Pair | None, error: Exception, has_passed: bool) -> Failed:
         """Decide which value is wrong. `has_passed`: the record that has come has other results."""
-        run, node = self._all, self._node
+        run = self._all
+        node = self._node
         if pair is None:
             if run.source and node.parents and not (run.is_removal and node.operation != "join"):
                 raise error  # behind a total: its new row is wrong. But one that goes must be subtracted

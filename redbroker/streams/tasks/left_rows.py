@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Node, Subtopology
 
 
-STORE, COUNT, NAMES = "rb-left-out", b"count", b"+"
+STORE = "rb-left-out"
+COUNT = b"count"
+NAMES = b"+"
 
 
 class LeftRows:
@@ -111,7 +113,9 @@ class LeftRows:
     def _fields(self, node: Node, one: Records, *, named: bool = True) -> list[bytes]:
         """Where the row of a change may be. Changes of groups come from a source, so their node has no parents."""
         assert node.rows is not None
-        [key], [change], [headers] = one.keys, one.values, one.headers
+        [key] = one.keys
+        [change] = one.values
+        [headers] = one.headers
         if node.parents:
             return [self.field_of(node, key)]
         fields = [self.field_of(node, key, ROW, bytes(data or b"")) for name, data in headers if name == ROW][-1:]
@@ -125,7 +129,9 @@ class PassedView(View):
     """A view without the changes that are left out."""
 
     def __init__(self, rows: LeftRows, node: Node, view: View) -> None:
-        self._rows, self._node, self._view = rows, node, view
+        self._rows = rows
+        self._node = node
+        self._view = view
 
     async def get_many(self, records: Records) -> list[Any]:
         if not await self._rows.has_some(self._node, records):

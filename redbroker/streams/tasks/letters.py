@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 
 SHOWN_BYTES = 1 << 20
-SEARCHED, SEARCHED_BYTES = (100, 10_000), 8 << 20
+SEARCHED = (100, 10_000)
+SEARCHED_BYTES = 8 << 20
 """Among so many of the last records of its partition, one that a join has stored is looked for."""
 REPORTED_MAX = 10_000
 REPEATS: Headers = [(KEPT, b"it may have other results, or still wait in a join, so results could come twice")]
@@ -49,12 +50,14 @@ class Letters:
     """The failures of one task."""
 
     def __init__(self, task: Task, failures: Failures) -> None:
-        self._task, self._failures = task, failures
+        self._task = task
+        self._failures = failures
         self._reported: set[tuple[str, int, int]] = set()  # stored records that have a letter
 
     async def of_record(self, source: Source, record: ConsumerRecord, error: Exception, *, kept: bool = False) -> None:
         """A record that the task has read has failed. `kept`: a join has stored it all the same."""
-        origins, more = self._origins(source.node), REPEATS if kept else ()
+        origins = self._origins(source.node)
+        more = REPEATS if kept else ()
         if source.internal and (original := await self._original(record, origins)):
             if not kept and self._failures.repeats(source):
                 # What is sent again gets the time of the clock. A window needs the one that is in the value.
@@ -104,9 +107,14 @@ class Letters:
         self._add(node.name, origins or self._origins(node), record, error, (), f"The result of {key}")
 
     def _add(
-        self, operation: str, origins: Sequence[Source], record: ConsumerRecord, error: Exception, more: Headers,
+        self,
+        operation: str,
+        origins: Sequence[Source],
+        record: ConsumerRecord,
+        error: Exception,
+        more: Headers,
         name: str = "",
-    ) -> None:  # fmt: skip
+    ) -> None:
         """A record that stays stored can fail with each partner. It gets one letter; later failures are skipped."""
         letter = self._failures.handle(origins, record, error, name)
         if any(each.topic == record.topic for each in origins if each.is_table or more is REPEATS):
@@ -116,7 +124,8 @@ class Letters:
             self._reported.add(record[:3])
         self._task.counts.add(operation, "skipped" if letter is None else "dead")
         if letter is not None:
-            outputs, headers = self._task.outputs, [*letter.headers, *more]
+            outputs = self._task.outputs
+            headers = [*letter.headers, *more]
             partition = outputs.partitioner(letter.topic)(record.key)
             outputs.add(letter.topic, [partition], [record.key], [record.value], [letter.time_ms], [headers])
 
@@ -153,7 +162,8 @@ class Letters:
 
     async def _read(self, name: str, partition: int, offset: int, nbytes: int) -> list[ConsumerRecord]:
         """The batches from an offset on, or from the start of the log. Raises if a later attempt may find them."""
-        log, topic = self._task.engine.log, self._task.engine.topics.get(name)
+        log = self._task.engine.log
+        topic = self._task.engine.topics.get(name)
         if topic is None or not 0 <= partition < topic.partitions:
             return []
         [bounds] = await log.bounds([(topic, partition)])

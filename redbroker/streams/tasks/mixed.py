@@ -53,12 +53,15 @@ class Mixed:
     ) -> None:
         """`before`: the nodes whose results meet others. `is_shared`: later branches meet in a topic."""
         self._is_shared = is_shared
-        self._operators, self._task, self._journal = operators, task, Journal(task.reads)
+        self._operators = operators
+        self._task = task
+        self._journal = Journal(task.reads)
         self._next: dict[Node, list[tuple[Node, str, int]]] = {}  # node, port, and the distance of its places
         ways = dict.fromkeys(operators, 1)
         for node in reversed(list(operators)):
             if node in before or len(node.parents) > 1:
-                self._next[node], ways[node] = [], 0
+                self._next[node] = []
+                ways[node] = 0
                 for other in operators:
                     for port in (port for each, port in zip(other.parents, other.ports, strict=False) if each is node):
                         self._next[node].append((other, port, ways[node] if node in before else 0))
@@ -93,7 +96,8 @@ class Mixed:
         """Up to which record nothing is due that other branches could notice. `next_ms`: see `Pipeline`."""
         if not self.windows:
             return len(now_ms)
-        due_at, until_ms = self._task.time.due_at, next_ms
+        due_at = self._task.time.due_at
+        until_ms = next_ms
         for each in self.windows:  # the part itself can open a window
             starts, _ = each.starts([max(0, due_at(now_ms[first]) - each.grace_ms)])
             until_ms = min(until_ms, min(map(each.end_ms, starts), default=-math.inf) + each.grace_ms)
@@ -120,7 +124,8 @@ class Mixed:
                 for (process, _), records in zip(later, turn, strict=True):
                     await process(records)
         finally:
-            self._journal.places, self._journal.written = [], []
+            self._journal.places = []
+            self._journal.written = []
 
     async def _collect(
         self, node: Node, operator: Operator, parts: list[Part], waiting: dict[Node, list[Part]]
@@ -138,7 +143,8 @@ class Mixed:
 
             return keep
 
-        before, operator.next = operator.next, [to(*each) for each in self._next[node]]
+        before = operator.next
+        operator.next = [to(*each) for each in self._next[node]]
         if node.rows and (rows := self._task.left_out.rows).are_possible:
             operator.next.append(partial(rows.expect_none, node))
         try:
@@ -150,7 +156,8 @@ class Mixed:
                 self._task.reads.written = [] if isinstance(operator, TABLES) else None
                 await getattr(operator, port)(merged([each for each in parts if each[0] == port])[0])
         finally:
-            operator.next, self._task.reads.written = before, None
+            operator.next = before
+            self._task.reads.written = None
 
 
 def merged(parts: Sequence[Part]) -> tuple[Records, list[str]]:

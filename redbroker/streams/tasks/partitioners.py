@@ -28,7 +28,8 @@ PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {
     "murmur2": partition_of,  # Java, the SDK, and internal topics
     "crc32": lambda key, partitions: zlib.crc32(key) % partitions,  # librdkafka
 }
-FIRST_RECORDS, STEP = 2_000, 61
+FIRST_RECORDS = 2_000
+STEP = 61
 """Of each topic, so many keys are checked after a start, and then one of `STEP`."""
 
 
@@ -36,7 +37,8 @@ class Partitioners:
     """Finds the partitioner of a task by its first keys. Its commits store the name: see `State`."""
 
     def __init__(self, subtopology: Subtopology, partitions: int, key: bytes, stored: bytes | None) -> None:
-        self._partitions, self._key = partitions, key
+        self._partitions = partitions
+        self._key = key
         sources = [each for each in subtopology.sources if subtopology.needs_keys(each)]
         plain = [each for each in sources if not each.internal and not isinstance(each.key, WindowedSerde)]
         self._records = {each.topic: 0 for each in plain if partitions > 1}
@@ -45,7 +47,8 @@ class Partitioners:
 
     def check(self, records: Sequence[ConsumerRecord]) -> None:
         """Log a warning if a key is not where the others say."""
-        topic, partition = records[0].topic, records[0].partition
+        topic = records[0].topic
+        partition = records[0].partition
         if (before := self._records.get(topic)) is None:
             return
         self._records[topic] += len(records)
@@ -63,9 +66,10 @@ class Partitioners:
                     " other records. Either producers use different partitioners, or the topic has got more partitions."
                     " Fix: call .repartition() on the streams, read tables as app.stream(…).repartition().to_table(),"
                     " and reset the app. For new records, librdkafka has partitioner=murmur2_random.",
-                    record_name(topic, partition, record.offset), self._place(self._name or "murmur2", record.key),
+                    record_name(topic, partition, record.offset),
+                    self._place(self._name or "murmur2", record.key),
                     self._name or "murmur2",
-                )  # fmt: skip
+                )
                 del self._records[topic]  # once after each start: all producers may share a partitioner of their own
                 return
 
@@ -75,7 +79,8 @@ class Partitioners:
     def accept(self) -> None:
         """Keys are checked before their batch, whatever becomes of it."""
 
-    roll_back = saved = accept
+    roll_back = accept
+    saved = accept
 
     def save(self, changes: Changes) -> None:
         if self._name != self._stored and self._records:

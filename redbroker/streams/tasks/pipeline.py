@@ -87,7 +87,8 @@ class Pipeline:
 
 def _counted(process: Process, name: str, task: TaskContext) -> Process:
     """The same method, which also counts the records."""
-    counts, batch = task.counts, task.batch
+    counts = task.counts
+    batch = task.batch
 
     async def count(records: Records) -> None:
         batch.expect(name, len(records.keys))

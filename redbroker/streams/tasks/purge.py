@@ -35,9 +35,10 @@ async def purge_regularly(engine: ClientEngine, tasks: Mapping[Any, Task]) -> No
         await asyncio.sleep(PURGE_S)
         now = {
             TopicPartition(source.topic, task.partition): task.commits.positions[source.topic].offset
-            for task in tasks.values() for source in task.subtopology.sources
+            for task in tasks.values()
+            for source in task.subtopology.sources
             if source.internal and source.topic in task.commits.positions
-        }  # fmt: skip
+        }
         await delete_before(engine, {partition: offset for partition, offset in before.items() if partition in now})
         before = now
 
@@ -46,8 +47,9 @@ async def delete_before(engine: ClientEngine, before: Mapping[TopicPartition, in
     """Delete the records before these offsets, and return those that succeed. The next round repeats what fails."""
     wanted = [
         (topic, partition.partition, offset)
-        for partition, offset in before.items() if (topic := engine.topics.get(partition.topic)) is not None
-    ]  # fmt: skip
+        for partition, offset in before.items()
+        if (topic := engine.topics.get(partition.topic)) is not None
+    ]
     done = {}
     for (topic, number, offset), result in zip(wanted, await engine.log.trim(wanted), strict=True):
         if isinstance(result, KafkaError):

@@ -26,7 +26,8 @@ class Sizes:
     """The size of each store, over all tasks of this process. `by_store` is empty until they are measured."""
 
     def __init__(self, engine: Engine, tasks: Mapping[Any, Task]) -> None:
-        self._engine, self._tasks = engine, tasks
+        self._engine = engine
+        self._tasks = tasks
         self.by_store: dict[str, StoreSize] = {}
 
     async def measure_regularly(self) -> None:

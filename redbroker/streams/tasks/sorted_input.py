@@ -40,9 +40,19 @@ class SortedInput(Input):
     """An internal topic of a task. Its records are taken in the order of time."""
 
     __slots__ = (
-        "_done", "_end", "_entries", "_first", "_held", "_is_sorted", "_nbytes", "_reached_ms", "_repeated",
-        "_since_first", "_start", "_taken",
-    )  # fmt: skip
+        "_done",
+        "_end",
+        "_entries",
+        "_first",
+        "_held",
+        "_is_sorted",
+        "_nbytes",
+        "_reached_ms",
+        "_repeated",
+        "_since_first",
+        "_start",
+        "_taken",
+    )
 
     def __init__(
         self, source: Source, operator: Operator, offset: int | None, one_by_one: bool = False, order: str = ""
@@ -57,7 +67,9 @@ class SortedInput(Input):
         time_ms, last, until = map(int, order.split()[:3]) if order else (-1, -1, -1)
         self._done = time_ms, last
         self._reached_ms = time_ms  # of the last record taken
-        self._start, self._repeated = offset or 0, until  # records between them can be done already
+        # records between them can be done already
+        self._start = offset or 0
+        self._repeated = until
         self._end = offset or 0  # after the last record added
         self._first, self._since_first = self._end, 0  # no earlier record waits; records done since this was found
 
@@ -83,7 +95,8 @@ class SortedInput(Input):
         return record.timestamp_ms if not record.headers else int(dict(record.headers).get(NOW) or record.timestamp_ms)
 
     def add(self, records: Sequence[ConsumerRecord]) -> None:
-        time_ms, reached_ms = self.time_ms, self._reached_ms
+        time_ms = self.time_ms
+        reached_ms = self._reached_ms
         if records[0].offset < self._repeated:
             if records[0].offset < self._start:  # the topic was created again
                 self._repeated = -1
@@ -143,14 +156,16 @@ class SortedInput(Input):
     def close(self) -> bool:
         if not self._since_first:
             return False
-        before, self._since_first = self.offset, len(self._entries) + len(self._taken)
+        before = self.offset
+        self._since_first = len(self._entries) + len(self._taken)
         self.offset = self._offset()
         return self.offset != before
 
     def left_out(self) -> Sequence[ConsumerRecord]:
         """Take the records that wait although later ones of the log are done. Without them, the offset says all."""
         waiting = sorted(chain(self._taken, self._entries))
-        offsets, last = {offset for _, offset, _ in waiting}, self._end - 1
+        offsets = {offset for _, offset, _ in waiting}
+        last = self._end - 1
         while last in offsets:
             last -= 1
         self._taken = deque(each for each in waiting if each[1] < last)
@@ -163,7 +178,8 @@ class SortedInput(Input):
         if not self._entries and not self._taken:
             self._first = self._end
         elif self._since_first >= len(self._entries) + len(self._taken):
-            self._first, self._since_first = min(offset for _, offset, _ in chain(self._taken, self._entries)), 0
+            self._first = min(offset for _, offset, _ in chain(self._taken, self._entries))
+            self._since_first = 0
         return self._first
 
     def order(self) -> str:

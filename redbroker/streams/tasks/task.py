@@ -95,24 +95,38 @@ class Task:
     left_out: LeftOut
 
     def __init__(
-        self, engine: Engine, application_id: str, subtopology: Subtopology, partition: int, clock: Clock,
-        failures: Failures | None = None, counts: Counts | None = None, cache: CacheLimit | None = None,
-        turns: Turns | None = None, spans: Spans | None = None,
-    ) -> None:  # fmt: skip
-        self.engine, self.subtopology, self.partition = engine, subtopology, partition
+        self,
+        engine: Engine,
+        application_id: str,
+        subtopology: Subtopology,
+        partition: int,
+        clock: Clock,
+        failures: Failures | None = None,
+        counts: Counts | None = None,
+        cache: CacheLimit | None = None,
+        turns: Turns | None = None,
+        spans: Spans | None = None,
+    ) -> None:
+        self.engine = engine
+        self.subtopology = subtopology
+        self.partition = partition
         self.awaited = tuple(each.topic for each in subtopology.sources if each.awaited)
         """Internal topics whose senders this task does not pass."""
         self.application_id = application_id
         self.keys = TaskKeys(
             engine.settings.key_prefix, application_id, subtopology.name, partition, subtopology.stored_as
         )
-        self._clock, self.clock_ms = clock, clock.now_ms()
-        self._busy, self._abandoned = True, False
+        self._clock = clock
+        self.clock_ms = clock.now_ms()
+        self._busy = True
+        self._abandoned = False
         self._wake_ms = math.inf
         self.is_blocked = False  # there are records, but none can be processed yet
         self._blocked_at_s = math.inf  # since when
-        self._failures, self._spans = failures or Failures(), spans
-        self._letters, self.has_marks = Letters(self, self._failures), self._failures.continues
+        self._failures = failures or Failures()
+        self._spans = spans
+        self._letters = Letters(self, self._failures)
+        self.has_marks = self._failures.continues
         self._cache = cache or CacheLimit()
         self._stores = 0  # that share the cache
         self.reads = StateReads(engine.storage, self.keys, self._cache.exceeded)
@@ -124,7 +138,8 @@ class Task:
         self._arrived = asyncio.Event()
         self._before: tuple[int, int] | None = None  # the stream time before a batch that may fail
         self._dirty = False  # something was accepted after the last commit
-        self.batch, self._turns = BatchSize(), turns or Turns()
+        self.batch = BatchSize()
+        self._turns = turns or Turns()
         self._nbytes: dict[str, int] = {}  # by topic: of the values that wait
         self._record_ms = -1  # the stream time at the last record
         self._broken: dict[tuple[str, int], Exception] = {}  # by topic and offset
@@ -164,7 +179,8 @@ class Task:
 
     def windows(self, name: str) -> WindowStore:
         """The time windows of a store."""
-        key_of, timers = partial(self.keys.window, name), self.timers(name)
+        key_of = partial(self.keys.window, name)
+        timers = self.timers(name)
         return self._state(
             WindowStore, self.keys.store(name), lambda: WindowStore(self.reads, key_of, timers, self.time.seen_ms)
         )
@@ -213,16 +229,20 @@ class Task:
         starts: dict[str, Position | None] = {}
         inputs: list[Input] = []
         for source in self.subtopology.sources:
-            topic, operator = source.topic, self._pipeline.sources[source.topic]
-            offset, self._epochs[topic] = fields.get(f"in {topic}"), int(fields.get(f"epoch {topic}", -1))
+            topic = source.topic
+            operator = self._pipeline.sources[source.topic]
+            offset = fields.get(f"in {topic}")
+            self._epochs[topic] = int(fields.get(f"epoch {topic}", -1))
             start = starts[topic] = None if offset is None else Position(int(offset), self._epochs[topic])
-            one_by_one, first = self.subtopology.is_one_by_one(source), None if start is None else start.offset
+            one_by_one = self.subtopology.is_one_by_one(source)
+            first = None if start is None else start.offset
             if source.awaited:
                 order = fields.get(f"order {topic}", b"").decode()
                 inputs.append(SortedInput(source, operator, first, one_by_one, order))
             else:
                 inputs.append(Input(source, operator, first, one_by_one))
-        self.inputs, self._read_to = Inputs(inputs, at_end, self.time, self._clock.now_ms), read_to
+        self.inputs = Inputs(inputs, at_end, self.time, self._clock.now_ms)
+        self._read_to = read_to
         tasks = max(found.partitions for each in starts if (found := self.engine.topics.get(each)) is not None)
         self.ahead = Ahead(self._pipeline.sinks.keys(), tasks)
         reached = [found.partitions for each in self._pipeline.sinks if (found := self.engine.topics.get(each))]
@@ -281,7 +301,8 @@ class Task:
 
     def start_at(self, topic: str, offset: int) -> None:
         """Store where the first read of a topic begins, so that the next owner does not skip records."""
-        self.inputs.by_topic[topic].offset, self._dirty = offset, True
+        self.inputs.by_topic[topic].offset = offset
+        self._dirty = True
 
     def add_broken(self, record: ConsumerRecord, error: Exception) -> bool:
         """Add a batch that cannot be decoded, as one record with its last offset. It fails with this error."""
@@ -298,7 +319,8 @@ class Task:
         """
         while True:
             most = room = self.batch.most
-            began_s, self.clock_ms = time.monotonic(), self._clock.now_ms()
+            began_s = time.monotonic()
+            self.clock_ms = self._clock.now_ms()
             while room and self._pipeline.next_ms > -math.inf and (runs := self._next_runs(room)):
                 if room == most:
                     await self._turns.wait()
@@ -340,7 +362,8 @@ class Task:
     async def abandon(self) -> None:
         """Stop everything. The next owner continues after the last commit."""
         self._cache.stores -= self._stores
-        self._stores, self._abandoned = 0, True
+        self._stores = 0
+        self._abandoned = True
         await self.commits.cancel()
 
     async def _wait(self, on_blocked: Callable[[], None]) -> None:
@@ -364,7 +387,8 @@ class Task:
         if self._arrived.is_set():
             return
         go_on_ms = math.inf if self.is_held_back else self.time.due_ms(self._pipeline.next_ms, self._pipeline.idle_ms)
-        self._busy, self._wake_ms = False, min(go_on_ms, self._pipeline.next_clock_ms)
+        self._busy = False
+        self._wake_ms = min(go_on_ms, self._pipeline.next_clock_ms)
         waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._arrived.wait())]
         if self._wake_ms < math.inf:
             waits.append(asyncio.create_task(self._clock.sleep_until(int(self._wake_ms))))
@@ -390,9 +414,11 @@ class Task:
         before = (self._failures.before(own[name].source.node).values() for name in self.awaited)
         names = {*own, *(each.topic for some in before for each in some if each is not None)}
         logs = [
-            (topic, number) for name in names if (topic := self.engine.topics.get(name))
+            (topic, number)
+            for name in names
+            if (topic := self.engine.topics.get(name))
             for number in ([self.partition] if name in own else range(topic.partitions))
-        ]  # fmt: skip
+        ]
         for (topic, _), bounds in zip(logs, await self.engine.log.bounds(logs), strict=True):
             if isinstance(bounds, KafkaError):
                 return False
@@ -434,7 +460,8 @@ class Task:
 
     def _has_room(self, source: Input, taken: int) -> bool:
         """Whether more records of a topic are needed, after some were taken."""
-        left, topic = len(source), source.source.topic
+        left = len(source)
+        topic = source.source.topic
         self._nbytes[topic] = self._nbytes.get(topic, 0) * left // (left + taken)
         return self._needs_more(source, BUFFERED_RECORDS // 2, BUFFERED_BYTES // 2)
 
@@ -613,7 +640,8 @@ class Task:
     async def _repeat(self, work: Callable[[], Awaitable[Any]], source: Input | None = None) -> Any:
         """Repeat work that has failed, until all results that fail are left out."""
         left_out = self.left_out
-        left_out.failed, left_out.source = {}, None if source is None else source.source.node
+        left_out.failed = {}
+        left_out.source = None if source is None else source.source.node
         try:
             while True:
                 self._roll_back()
@@ -628,13 +656,16 @@ class Task:
             left_out.failed = None
 
     def _accept(self) -> None:
-        self._before, self._dirty, self._blocked_at_s = None, True, math.inf
+        self._before = None
+        self._dirty = True
+        self._blocked_at_s = math.inf
         for state in self._states.values():
             state.accept()
 
     def _roll_back(self) -> None:
         if self._before is not None:
-            (self.time.now_ms, self.time.seen_ms), self._before = self._before, None
+            self.time.now_ms, self.time.seen_ms = self._before
+            self._before = None
         for state in self._states.values():
             state.roll_back()
 
@@ -642,8 +673,9 @@ class Task:
         """Begin a commit with everything that was accepted."""
         positions = {
             topic: Position(each.offset, self._epochs[topic])
-            for topic, each in self.inputs.by_topic.items() if each.offset is not None
-        }  # fmt: skip
+            for topic, each in self.inputs.by_topic.items()
+            if each.offset is not None
+        }
         orders = {topic: order for topic, each in self.inputs.by_topic.items() if (order := each.order())}
         sinks = self._pipeline.sinks
         nbytes = await self.commits.store(positions, orders, self.time, self.outputs, sinks, self._pipeline.next_ms)

@@ -82,11 +82,14 @@ class Progress:
     def look(self, now_s: float, offsets: Sequence[int], ends: Sequence[int], commit: int, delivered: float) -> None:
         """The task has processed `offsets` of `ends`, and delivered the outputs of this commit and those before."""
         if self._offsets != offsets:
-            self._offsets, self._stuck_s = offsets, None
+            self._offsets = offsets
+            self._stuck_s = None
         if self._commit is None and all(map(ge, offsets, self._ends)):
             self._commit = commit
         if self._commit is not None and self._commit <= delivered:
-            self.caught_up_s, self._asked_s, self._ends = self._asked_s, now_s, ends
+            self.caught_up_s = self._asked_s
+            self._asked_s = now_s
+            self._ends = ends
             self._commit = commit if all(map(ge, offsets, ends)) else None
             if self._commit is not None and self._commit <= delivered:
                 self.caught_up_s = now_s
@@ -107,7 +110,9 @@ class Upstream:
     def __init__(
         self, engine: Engine, application_id: str, subtopologies: Iterable[Subtopology], clock: Callable[[], int]
     ) -> None:
-        self._engine, self._application_id, self._clock = engine, application_id, clock
+        self._engine = engine
+        self._application_id = application_id
+        self._clock = clock
         self._senders: dict[str, Subtopology] = {}  # by internal topic
         self._awaited: set[str] = set()  # topics that no task reads before their senders are there
         for each in subtopologies:
@@ -130,11 +135,10 @@ class Upstream:
             return await self._refresh(tasks)
 
     async def _refresh(self, tasks: Sequence[Task]) -> bool:
-        reading = [
-            (each, each.inputs.latest_ms) for each in tasks if each.awaited and not each.time.has_next_limit
-        ]  # fmt: skip
+        reading = [(each, each.inputs.latest_ms) for each in tasks if each.awaited and not each.time.has_next_limit]
         live_until_ms = self._clock() + 2 * LIVE_MS
-        began_s, reached = self._now_s(), dict[str, Reached]()
+        began_s = self._now_s()
+        reached = dict[str, Reached]()
         for task in [each for each in tasks if each.ahead.is_large]:
             senders = [await self._find(topic, reached) for topic in self._awaited & task.ahead.topics]
             task.ahead.reached(min((each.slowest_other_ms(task.partition) for each in senders), default=math.inf))
@@ -144,14 +148,16 @@ class Upstream:
         ends = iter(await self._ends([(topic, task.partition) for task, _ in reading for topic in task.awaited]))
         moved = False
         for task, latest_ms in reading:
-            senders, sent = [reached[topic] for topic in task.awaited], dict(zip(task.awaited, ends, strict=False))
+            senders = [reached[topic] for topic in task.awaited]
+            sent = dict(zip(task.awaited, ends, strict=False))
             slowest_ms = min(each.slowest_ms() for each in senders)
             caught_up_s = min(each.caught_up_s for each in senders)
             own = {task.time.seen_ms: cause} if (cause := task.time.cause(task.time.seen_ms)) else {}
             task.time.causes = own | {time_ms: name for each in senders for time_ms, name in each.causes.items()}
             task.inputs.live_until_ms = live_until_ms if began_s - caught_up_s <= 2 * LIVE_MS / 1000 else -1
             if caught_up_s >= task.inputs.mark[0]:
-                slowest_ms, task.inputs.mark = max(slowest_ms, task.inputs.mark[1] + 1), (began_s, latest_ms)
+                slowest_ms = max(slowest_ms, task.inputs.mark[1] + 1)
+                task.inputs.mark = (began_s, latest_ms)
             if task.time.set_limit(Limit(slowest_ms, max(each.fastest_ms for each in senders), sent, latest_ms)):
                 task.wake()
                 moved = True
@@ -166,14 +172,16 @@ class Upstream:
         if topic in reached:
             return reached[topic]
         reached[topic] = Reached()  # in a circle of topics, each one is looked at once
-        sender, storage = self._senders[topic], self._engine.storage
+        sender = self._senders[topic]
+        storage = self._engine.storage
         before = [await self._find(each.topic, reached) for each in sender.sources if each.internal]
         topics = [each.topic for each in sender.sources]
         numbers = range(max(self._topic(each).partitions for each in topics))
         tasks = [
             TaskKeys(self._engine.settings.key_prefix, self._application_id, sender.name, number) for number in numbers
         ]
-        names, replies = [f"sent {topic}", "cause", "commit", "delivered", *(f"in {each}" for each in topics)], []
+        names = [f"sent {topic}", "cause", "commit", "delivered", *(f"in {each}" for each in topics)]
+        replies = []
         asked_s = min([self._now_s(), *(each.caught_up_s for each in before)])
         for task in tasks:
             replies.append(storage.call(task.task, "HMGET", task.task, *names, "time", "due"))
@@ -181,13 +189,15 @@ class Upstream:
         ends, *answers = await asyncio.gather(
             self._ends([(each, number) for number in numbers for each in topics]), *replies
         )
-        found, is_done = Reached(), not any(each.behind for each in before)
+        found = Reached()
+        is_done = not any(each.behind for each in before)
         gets_more = any(reached[each.topic].behind for each in sender.sources if each.awaited)
         coming_ms = max((reached[each.topic].fastest_ms for each in sender.sources if each.awaited), default=-1)
         for number, task in enumerate(tasks):
             (sent, cause, commit, delivered, *stored, now, due), waiting = answers[2 * number : 2 * number + 2]
             found.causes |= read_cause(cause)
-            sent_ms, offsets = int(sent or -1), [int(offset or 0) for offset in stored]
+            sent_ms = int(sent or -1)
+            offsets = [int(offset or 0) for offset in stored]
             until = ends[number * len(topics) : (number + 1) * len(topics)]
             # Without records, it learns the time a bit later. If results are due then, that is work like a record.
             offsets.append(now_ms := int(now or -1))
@@ -205,8 +215,10 @@ class Upstream:
             log.warning(
                 "Task %s:%d has processed nothing for %.0f s, and others wait for it. Either one of its functions takes"
                 " so long, or its process was killed: then another one continues when its session expires.",
-                sender.name, slowest, STUCK_S,
-            )  # fmt: skip
+                sender.name,
+                slowest,
+                STUCK_S,
+            )
         reached[topic] = found
         return found
 

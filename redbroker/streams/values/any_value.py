@@ -94,7 +94,8 @@ def with_content_types(
 
 
 def _with_content_type(value: Any, data: bytes | None, headers: Headers) -> Headers:
-    is_text, is_marked = type(value) is str and data == value.encode(), TEXT_PLAIN in headers
+    is_text = type(value) is str and data == value.encode()
+    is_marked = TEXT_PLAIN in headers
     if is_marked and not is_text:
         return [each for each in headers if each != TEXT_PLAIN]
     if is_marked or not is_text or not NOT_TEXT.match(value) or isinstance(_json(value), dict):  # of json.dumps

@@ -285,9 +285,11 @@ def is_text(kind: Any) -> bool:
 def is_data(kind: type) -> bool:
     """Whether this is a class for data, and not, for example, a table of a database."""
     return (
-        dataclasses.is_dataclass(kind) or issubclass(kind, (BaseModel, Enum)) or hasattr(kind, "__struct_fields__")
+        dataclasses.is_dataclass(kind)
+        or issubclass(kind, (BaseModel, Enum))
+        or hasattr(kind, "__struct_fields__")
         or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
-    )  # fmt: skip
+    )
 
 
 def hints(named: Any, name: str | None = None) -> list[Any]:
@@ -311,7 +313,8 @@ def types_in(function: Any) -> Iterator[Any]:
     code = getattr(function, "__code__", None)
     if code is None:
         return
-    names, scope = list(names_in(code)), dict(getattr(function, "__globals__", {}))
+    names = list(names_in(code))
+    scope = dict(getattr(function, "__globals__", {}))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         try:
             scope[name] = cell.cell_contents

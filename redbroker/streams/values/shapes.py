@@ -72,7 +72,8 @@ def _shape_of(value: Any, name_of: Callable[[type], str]) -> Any:
     kind = type(value)
     if kind not in NESTED:
         return 0 if kind in PLAIN else name_of(kind) or 0
-    own, items = int(kind is tuple), value.values() if kind is dict else value
+    own = int(kind is tuple)
+    items = value.values() if kind is dict else value
     if PLAIN.issuperset(map(type, items)):
         return own
     if set(map(type, items)) == {tuple} and PLAIN.issuperset(map(type, chain.from_iterable(items))):

@@ -79,7 +79,8 @@ def _compare(serde: Serde, name: str, data: bytes, value: Any) -> None:
             elif type(old) is type(now) is list:
                 pairs += zip(old, now, strict=False)
     for within, field in lost:
-        before, within[field] = within[field], {"": [None]}
+        before = within[field]
+        within[field] = {"": [None]}
         try:  # an alias or a validator may read it: then nonsense there has an effect
             is_read = serde.decode(to_json(stored)) != value and serde.decode(data) == value
         except Exception:

@@ -69,8 +69,10 @@ def test_a_wrong_login_names_the_fix(teams: Teams, options: str, monkeypatch: py
     monkeypatch.setattr("redbroker.cli.login.TERMINAL", str(teams.folder / "missing"))
     names = {
         "login": f"--user alice --password-file {teams.file('right', 'alice-secret')}",
-        "ca": f"--ca-file {teams.servers.authority.ca}", "free": free_port(), **teams.servers.addresses,
-    }  # fmt: skip
+        "ca": f"--ca-file {teams.servers.authority.ca}",
+        "free": free_port(),
+        **teams.servers.addresses,
+    }
     error = Commands(("--bootstrap-server", *options.format(**names).split())).error("topic list")
     assert WRONG[options] in error and "canary" not in error
 
@@ -130,7 +132,8 @@ def test_a_server_without_reports_is_named(teams: Teams, monkeypatch: pytest.Mon
 
 def lose_responses(monkeypatch: pytest.MonkeyPatch, api: str, every: int) -> list[str]:
     """Lose the response to the first request of an API, and then to one of `every`."""
-    ask, asked = channel.Channel.ask, []
+    ask = channel.Channel.ask
+    asked = []
 
     async def unreliable(self: channel.Channel, name: str, /, *limit: float, **fields: Any) -> Any:
         response = await ask(self, name, *limit, **fields)
@@ -145,7 +148,8 @@ def lose_responses(monkeypatch: pytest.MonkeyPatch, api: str, every: int) -> lis
 
 
 def test_records_are_stored_once_if_responses_are_lost(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
-    alice, lines = teams.user("alice"), [f"key{number}:{number}" for number in range(200)]
+    alice = teams.user("alice")
+    lines = [f"key{number}:{number}" for number in range(200)]
     asked = lose_responses(monkeypatch, "produce", 2)
     file = teams.file("lines", "\n".join(lines))
     alice.out("produce a.once -k : --file", file)
@@ -195,7 +199,8 @@ def test_an_error_says_what_may_be_stored(teams: Teams, monkeypatch: pytest.Monk
 
 
 def test_quotas_slow_a_command_down(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask, rejected = channel.Channel.ask, set()
+    ask = channel.Channel.ask
+    rejected = set()
 
     async def limited(self: channel.Channel, name: str, /, *limit: float, **fields: Any) -> Any:
         """Returns the worker's own responses to a client above its quota, which would need a minute to get."""
@@ -219,7 +224,8 @@ async def test_another_worker_continues_if_one_hangs_or_is_killed(
     with WorkerProcess(valkey.url) as first, WorkerProcess(valkey.url) as second:
         addresses = ",".join(f"127.0.0.1:{each.wait_ready()}" for each in (first, second))
         async with ThroughPort.open(Settings(bootstrap_server=addresses), str) as port:
-            topic, producer = await port.ensure_topic("orders"), PortProducer(port)
+            topic = await port.ensure_topic("orders")
+            producer = PortProducer(port)
             await producer.send("orders", b"before", key=b"k", headers=())
             monkeypatch.setattr(brokers, "RESPONSE_S", 1.0)
             first.process.send_signal(signal.SIGSTOP)

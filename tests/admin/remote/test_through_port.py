@@ -35,7 +35,9 @@ def in_redis(teams: Teams, work: Any) -> Any:
 
 
 def test_a_week_of_a_team(teams: Teams) -> None:
-    alice, handled, broken = teams.user("alice"), [], {"bad"}
+    alice = teams.user("alice")
+    handled = []
+    broken = {"bad"}
 
     def serve(done: Any) -> None:
         """The service of the team."""
@@ -203,7 +205,8 @@ def test_lists_have_only_what_a_team_may_see(shop: Teams) -> None:
 
 
 def test_a_user_who_may_only_look_changes_nothing(shop: Teams) -> None:
-    admin, lines = shop.user("admin"), shop.file("lines", "x\n")
+    admin = shop.user("admin")
+    lines = shop.file("lines", "x\n")
     admin.out("user create carol --password-file", shop.file("carol", "carol-secret"))
     admin.out("acl add carol -o describe --topic b.* --group b.* --transactional-id b.* --cluster")
     admin.out("acl add carol -o read --topic b.dead")
@@ -329,7 +332,8 @@ def test_the_commands_of_the_manual_work(teams: Teams, tmp_path: Path) -> None:
 
 
 def test_notes_explain_what_has_another_effect_than_expected(teams: Teams) -> None:
-    admin, alice = teams.user("admin"), teams.user("alice")
+    admin = teams.user("admin")
+    alice = teams.user("alice")
     alice.out("topic create a.denied")
     assert "creates the group a.billing" in alice("group seek a.billing --to end -t a.denied -y").err
     assert "did you mean a.billing?" in alice("group seek a.biling --to end -t a.denied --dry-run").err
@@ -344,14 +348,16 @@ def test_notes_explain_what_has_another_effect_than_expected(teams: Teams) -> No
 def test_a_team_sees_only_its_own_memory(teams: Teams) -> None:
     for name in ("a.heavy", "b.heavy"):
         teams.redis.out(f"topic create {name}")
-    seen, whole = teams.user("alice").json("memory"), teams.user("admin").json("memory")
+    seen = teams.user("alice").json("memory")
+    whole = teams.user("admin").json("memory")
     assert seen["used_bytes"] is None and all(each["name"].startswith("a.") for each in seen["parts"])
     [own] = [each for each in seen["parts"] if each["name"] == "a.heavy"]
     assert own in whole["parts"] and sum(each["memory_bytes"] for each in whole["parts"]) == whole["used_bytes"]
 
 
 def test_a_team_uses_the_admin_client_for_its_own_names(shop: Teams) -> None:
-    url, zero = f"kafka+sasl_plaintext://{shop.servers.addresses['sasl_plaintext']}", TopicPartition("a.sdk", 0)
+    url = f"kafka+sasl_plaintext://{shop.servers.addresses['sasl_plaintext']}"
+    zero = TopicPartition("a.sdk", 0)
     with blocking.Admin(url, kafka_username="alice", kafka_password_file=shop.file("sdk", "alice-secret")) as admin:
         admin.create_topic("a.sdk", 1)
         admin.add_partitions("a.sdk", 2)

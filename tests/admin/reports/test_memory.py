@@ -31,7 +31,8 @@ def real(server: Server, *patterns: str) -> int:
 
 async def test_stores_count_with_windows_timers_and_references(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     app = RedBroker(valkey.unix_url, application_id="shop")
-    customers, orders = app.table("customers", partitions=1), app.table("orders", partitions=1)
+    customers = app.table("customers", partitions=1)
+    orders = app.table("orders", partitions=1)
     orders.join(customers, lambda order, customer: 1, on=lambda order: order["by"], name="named").to("named")
     app.stream("clicks", partitions=1).group_by_key().windowed_by(tumbling("1s", grace="1d")).count(store="seconds")
     async with app:
@@ -89,10 +90,14 @@ def test_the_parts_are_those_of_the_keys(valkey: Server) -> None:
     valkey.command("ZADD", "rb:{mails:0}:shares:other:held", 0, "x" * 900)
     parts, notes = parts_of(valkey.url)
     for key, patterns in {
-        ("records", "orders"): ["rb:{orders:*"], ("delayed", "mails"): ["rb:{mails:*:delayed*"],
-        ("results", "mails"): ["rb:{r:mails*"], ("results", "exports"): ["rb:{r:exports*"],
-        ("groups", "a}:b"): ["rb:{g:a}*"], ("transactions", None): ["rb:{x:*"], ("other", None): ["cache:*"],
-    }.items():  # fmt: skip
+        ("records", "orders"): ["rb:{orders:*"],
+        ("delayed", "mails"): ["rb:{mails:*:delayed*"],
+        ("results", "mails"): ["rb:{r:mails*"],
+        ("results", "exports"): ["rb:{r:exports*"],
+        ("groups", "a}:b"): ["rb:{g:a}*"],
+        ("transactions", None): ["rb:{x:*"],
+        ("other", None): ["cache:*"],
+    }.items():
         assert parts[key]["memory_bytes"] == real(valkey, *patterns), key
         assert parts[key]["estimated"] == (key[0] == "other")
     in_keys = sum(each["memory_bytes"] for (kind, _), each in parts.items() if kind not in ("redis", "unknown"))

@@ -13,7 +13,8 @@ from redbroker.client.types import ConsumerRecord, Sent
 
 
 async def test_a_context_has_attempt_origin_and_headers_and_sends() -> None:
-    app, seen = RedBroker("redis://nowhere.invalid:1"), []
+    app = RedBroker("redis://nowhere.invalid:1")
+    seen = []
     work = app.topic("work", key=str, value=int, partitions=1)
 
     @work.subscribe(group="g", retry=Retry(attempts=2, backoff_s=1))

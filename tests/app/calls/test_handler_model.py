@@ -67,17 +67,27 @@ def callables(note: Callable[[str], None]) -> dict[str, Any]:
             return plain(value)
 
     return {
-        "function": plain, "decorator": decorated(plain), "method": Plain().__call__, "object": Plain(),
+        "function": plain,
+        "decorator": decorated(plain),
+        "method": Plain().__call__,
+        "object": Plain(),
         "partial": functools.partial(with_lock, lock=threading.Event()),
-        "class": Number, "cache": functools.cache(plain),
-        "mock": mock.Mock(side_effect=plain), "staticmethod": staticmethod(plain),
-        "decorator of async": decorated(waits), "lambda of async": lambda value: waits(value),
+        "class": Number,
+        "cache": functools.cache(plain),
+        "mock": mock.Mock(side_effect=plain),
+        "staticmethod": staticmethod(plain),
+        "decorator of async": decorated(waits),
+        "lambda of async": lambda value: waits(value),
         "decorator of an async object": decorated(Waits().__call__),
         "asyncio.run": functools.wraps(waits)(lambda value: asyncio.run(waits(value))),
-        "async function": waits, "async partial": functools.partial(waits), "async method": Waits().__call__,
-        "async object": Waits(), "async partial of an object": functools.partial(Waits()),
-        "async mock": mock.AsyncMock(side_effect=waits), "async decorator": in_async_decorator(waits),
-    }  # fmt: skip
+        "async function": waits,
+        "async partial": functools.partial(waits),
+        "async method": Waits().__call__,
+        "async object": Waits(),
+        "async partial of an object": functools.partial(Waits()),
+        "async mock": mock.AsyncMock(side_effect=waits),
+        "async decorator": in_async_decorator(waits),
+    }
 
 
 def hooks(note: Callable[[str], None]) -> dict[str, Any]:
@@ -103,11 +113,16 @@ def hooks(note: Callable[[str], None]) -> dict[str, Any]:
             yield from plain(context)
 
     return {
-        "function": plain, "decorator": decorated(plain), "partial": functools.partial(plain, None, name="a session"),
-        "method": Plain().__call__, "object": Plain(), "contextmanager": contextlib.contextmanager(plain),
-        "async function": waits, "async decorator": decorated(waits),
+        "function": plain,
+        "decorator": decorated(plain),
+        "partial": functools.partial(plain, None, name="a session"),
+        "method": Plain().__call__,
+        "object": Plain(),
+        "contextmanager": contextlib.contextmanager(plain),
+        "async function": waits,
+        "async decorator": decorated(waits),
         "async contextmanager": contextlib.asynccontextmanager(waits),
-    }  # fmt: skip
+    }
 
 
 STEPS = ["begin", "5 in a session", "commit", "begin", "0 in a session", "ZeroDivisionError"]
@@ -116,7 +131,8 @@ STEPS = ["begin", "5 in a session", "commit", "begin", "0 in a session", "ZeroDi
 async def check_jobs(
     app: RedBroker, note: Callable[[str], None], seen: Callable[[], list[str]], **options: Any
 ) -> None:
-    queue, functions = app.queue("work", retry=ONCE), {}
+    queue = app.queue("work", retry=ONCE)
+    functions = {}
     for name, each in callables(note).items():
         declare = queue.function(name=name.replace(" ", "-"), result=True, **options)
         if options and name.startswith("async "):
@@ -135,7 +151,8 @@ async def check_jobs(
 
 @pytest.mark.parametrize("hook", ["function", pytest.param("async function", marks=pytest.mark.long)])
 async def test_each_kind_as_a_job(hook: str) -> None:
-    app, seen = RedBroker(), list[str]()
+    app = RedBroker()
+    seen = list[str]()
     app.around_job(hooks(seen.append)[hook])
     await check_jobs(app, seen.append, seen.copy)
 
@@ -145,7 +162,9 @@ IN_CHILD = list(hooks(print))
 
 @pytest.mark.parametrize("hook", [IN_CHILD[0], *(pytest.param(each, marks=pytest.mark.long) for each in IN_CHILD[1:])])
 async def test_each_kind_in_a_child(valkey: Server, tmp_path: Path, hook: str) -> None:
-    app, path, parent = RedBroker(valkey.url), tmp_path / "notes", os.getpid()
+    app = RedBroker(valkey.url)
+    path = tmp_path / "notes"
+    parent = os.getpid()
     path.touch()
 
     def note(text: str) -> None:
@@ -157,7 +176,8 @@ async def test_each_kind_in_a_child(valkey: Server, tmp_path: Path, hook: str) -
 
 
 async def test_a_child_gets_the_variables_of_async_hooks(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
-    app, lock = RedBroker(valkey.url), ContextVar[Any]("a lock")
+    app = RedBroker(valkey.url)
+    lock = ContextVar[Any]("a lock")
 
     @app.around_job
     async def hook(job: Job) -> Any:
@@ -197,7 +217,9 @@ async def test_each_kind_as_a_handler_in_each_kind_of_hook(kind: str) -> None:
 
 @pytest.mark.parametrize("options", [{}, {"parallel_by_key": 2}, {"exactly_once": True}, {"batch": 5}])
 async def test_hooks_surround_each_kind_of_subscription(options: dict[str, Any]) -> None:
-    app, seen, contexts = RedBroker(), list[str](), list[type]()
+    app = RedBroker()
+    seen = list[str]()
+    contexts = list[type]()
     work = callables(seen.append)["function"]
     app.around_job(lambda: (yield seen.append("not for handlers")))
     app.around_handler(lambda ctx: (yield contexts.append(type(ctx))))
@@ -214,7 +236,8 @@ async def test_hooks_surround_each_kind_of_subscription(options: dict[str, Any])
 @pytest.mark.parametrize("hook", ["function", "async function"])
 @pytest.mark.parametrize("error", ["CancelledError", "TimeoutError"])
 async def test_an_async_function_in_a_plain_decorator_is_stopped_within_its_hooks(hook: str, error: str) -> None:
-    app, seen = RedBroker(), list[str]()
+    app = RedBroker()
+    seen = list[str]()
     app.around_job(hooks(seen.append)[hook])
 
     @app.queue("work", retry=ONCE).function(result=True, timeout_s=5)
@@ -268,7 +291,8 @@ async def injected(value: int, user: str = Depends(str)) -> None: ...
 )
 def test_what_cannot_work_is_rejected_at_the_declaration(function: Any, text: str) -> None:
     app = RedBroker()
-    topic, typed = app.topic("numbers", value=int), app.queue("typed", value=int)
+    topic = app.topic("numbers", value=int)
+    typed = app.queue("typed", value=int)
     for declare in topic.subscribe(group="g"), typed.worker, app.queue("work").function(name="f"):
         with pytest.raises(TypeError, match=f"{text}.*Fix"):
             declare(function)

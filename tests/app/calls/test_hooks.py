@@ -15,7 +15,8 @@ from tests.support.waiting import until
 
 
 async def test_hooks_of_the_process_surround_all_jobs_and_can_send(valkey: Server) -> None:
-    app, seen = RedBroker(valkey.url), list[Any]()
+    app = RedBroker(valkey.url)
+    seen = list[Any]()
 
     @app.queue("work").function
     async def work(text: str) -> None:
@@ -47,7 +48,8 @@ async def test_hooks_of_the_process_surround_all_jobs_and_can_send(valkey: Serve
 
 
 async def test_if_a_hook_fails_the_app_does_not_start_and_earlier_ones_end() -> None:
-    app, seen = RedBroker(), list[str]()
+    app = RedBroker()
+    seen = list[str]()
 
     @app.around_process
     async def pool():
@@ -70,7 +72,9 @@ async def test_if_a_hook_fails_the_app_does_not_start_and_earlier_ones_end() -> 
 
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_hooks_of_jobs_see_the_error_and_cannot_hide_it(is_async: bool) -> None:
-    app, seen, threads = RedBroker(), list[str](), set[threading.Thread]()
+    app = RedBroker()
+    seen = list[str]()
+    threads = set[threading.Thread]()
 
     @app.around_job
     def plain(job: Job):
@@ -105,7 +109,8 @@ async def test_hooks_of_jobs_see_the_error_and_cannot_hide_it(is_async: bool) ->
 
 
 async def test_a_hook_that_fails_or_hangs_fails_the_attempt() -> None:
-    app, runs = RedBroker(), list[int]()
+    app = RedBroker()
+    runs = list[int]()
 
     @app.around_job
     async def hook(job: Job):
@@ -140,7 +145,9 @@ async def test_wrong_hooks_name_the_fix() -> None:
 
 
 async def test_a_hook_sees_the_time_limit_as_an_error() -> None:
-    app, seen, done = RedBroker(), list[str](), threading.Event()
+    app = RedBroker()
+    seen = list[str]()
+    done = threading.Event()
 
     @app.around_job
     async def alert():

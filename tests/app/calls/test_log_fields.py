@@ -75,15 +75,18 @@ async def test_lines_of_a_handler_and_of_its_retry_name_the_original_record(
         await t.advance(2)
         log.info("outside")
     assert written.lines() == [
-        "orders/0/0 billing 1 order 1", "orders/0/1 billing 1 order -1", "orders/0/1 billing 2 order -1",
+        "orders/0/0 billing 1 order 1",
+        "orders/0/1 billing 1 order -1",
+        "orders/0/1 billing 2 order -1",
         "-/-1/-1 - 0 outside",
-    ]  # fmt: skip
+    ]
     own = [each for each in caplog.records if each.name.startswith("redbroker") and hasattr(each, "attempt")]
     assert [(each.levelname, each.offset, each.attempt) for each in own] == [("INFO", 1, 1), ("ERROR", 1, 2)]
 
 
 async def test_jobs_that_run_at_once_have_their_own_fields(written: Written) -> None:
-    app, both = RedBroker(), threading.Barrier(2)
+    app = RedBroker()
+    both = threading.Barrier(2)
     mails = app.queue("mails", value=str, retry=Retry(attempts=2, backoff_s=1))
     failed = []
 
@@ -135,7 +138,8 @@ def test_a_format_with_another_missing_field_still_fails(written: Written) -> No
 
 
 async def test_json_and_structlog_have_the_fields_only_within_handlers(written: Written) -> None:
-    as_json, stdlib = structlog.processors.JSONRenderer(), structlog.stdlib
+    as_json = structlog.processors.JSONRenderer()
+    stdlib = structlog.stdlib
     processors = [stdlib.ExtraAdder(), stdlib.ProcessorFormatter.remove_processors_meta, as_json]
     written.setFormatter(stdlib.ProcessorFormatter(processors=processors))  # shows all attributes of a record
     native = structlog.wrap_logger(structlog.PrintLogger(written.stream), [add_log_fields, as_json])
@@ -151,7 +155,8 @@ async def test_json_and_structlog_have_the_fields_only_within_handlers(written: 
 
 
 async def test_a_task_that_continues_after_its_handler_names_no_record(written: Written) -> None:
-    tasks, handled = [], asyncio.Event()
+    tasks = []
+    handled = asyncio.Event()
 
     async def later() -> None:
         await handled.wait()

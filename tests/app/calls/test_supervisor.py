@@ -25,7 +25,9 @@ async def fails(error: BaseException) -> None:
 
 
 async def test_the_first_failure_stays_and_other_tasks_run_until_they_are_stopped_in_order() -> None:
-    supervisor, stopped, first = Supervisor(), list[str](), ValueError("first")
+    supervisor = Supervisor()
+    stopped = list[str]()
+    first = ValueError("first")
     names = [str(number) for number in range(20)]
     for name in names:
         supervisor.start(waits(name, stopped))
@@ -45,7 +47,8 @@ class Steps(Runner):
 
     def __init__(self, *steps: Coroutine[Any, Any, None]) -> None:
         super().__init__(self.member())
-        self.steps, self.events = steps, list[str]()
+        self.steps = steps
+        self.events = list[str]()
 
     @contextlib.asynccontextmanager
     async def member(self) -> AsyncIterator[None]:

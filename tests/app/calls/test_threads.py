@@ -17,7 +17,8 @@ NAME: contextvars.ContextVar[str] = contextvars.ContextVar("NAME")
 
 
 async def test_a_new_thread_starts_only_if_all_are_busy() -> None:
-    threads, seen = Threads(), set[int]()
+    threads = Threads()
+    seen = set[int]()
 
     def work() -> None:
         seen.add(threading.get_ident())
@@ -52,10 +53,12 @@ async def test_a_call_runs_in_the_callers_context_and_its_exception_is_raised() 
 
 
 async def test_a_call_does_not_find_what_a_failed_one_has_left_in_its_thread() -> None:
-    threads, session = Threads(), threading.local()
+    threads = Threads()
+    session = threading.local()
 
     def work(fails: bool) -> bool:
-        was_used, session.used = hasattr(session, "used"), True
+        was_used = hasattr(session, "used")
+        session.used = True
         if fails:
             raise ConnectionError("the database is away")
         return was_used
@@ -68,7 +71,8 @@ async def test_a_call_does_not_find_what_a_failed_one_has_left_in_its_thread() -
 
 
 async def test_a_cancelled_caller_stops_waiting_and_the_thread_is_used_again() -> None:
-    threads, free = Threads(), threading.Event()
+    threads = Threads()
+    free = threading.Event()
     waiting = asyncio.create_task(threads.run(free.wait, 30))
     await asyncio.sleep(0.05)
     waiting.cancel()

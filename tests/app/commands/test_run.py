@@ -46,7 +46,9 @@ logging.root.handlers[0].addFilter(lambda record: "Storage: " not in record.msg 
 
 class Service:
     def __init__(self, folder: Path, url: str) -> None:
-        self.folder, self.url, self.code = folder, url, folder / "shop.py"
+        self.folder = folder
+        self.url = url
+        self.code = folder / "shop.py"
         self.write(SHOP)
 
     def write(self, code: str) -> None:
@@ -58,9 +60,13 @@ class Service:
         variables = os.environ | {"REDBROKER_STORAGE_URL": self.url, "PYTHONPATH": str(ROOT)}
         with (self.folder / "log").open("w") as file:
             self.process = subprocess.Popen(
-                [sys.executable, "-P", *python, "run", *line.split()], cwd=self.folder, env=variables, stderr=file,
-                stdout=subprocess.PIPE, start_new_session=True,
-            )  # fmt: skip
+                [sys.executable, "-P", *python, "run", *line.split()],
+                cwd=self.folder,
+                env=variables,
+                stderr=file,
+                stdout=subprocess.PIPE,
+                start_new_session=True,
+            )
 
     @property
     def log(self) -> str:
@@ -112,15 +118,18 @@ def test_it_runs_some_queues_with_a_readable_log_and_only_the_libraries_of_the_s
     [
         ("shop:web", "has the type object, not RedBroker; fix: write shop:app"),
         ("shop:app --processes 0", "choose 1 to"),
-        *(pytest.param(*each, marks=pytest.mark.long) for each in [
-            ("shop.py", "is not MODULE:APP"),
-            ("shop:ap", "does not exist; fix: write shop:app"),
-            ("shops.main:app --processes 2", "there is no module shops.main"),
-            ("shop:app --queues mail", "only for: mails, reports"),
-            ("shop:app --http 8080", "expected HOST:PORT"),
-        ]),
+        *(
+            pytest.param(*each, marks=pytest.mark.long)
+            for each in [
+                ("shop.py", "is not MODULE:APP"),
+                ("shop:ap", "does not exist; fix: write shop:app"),
+                ("shops.main:app --processes 2", "there is no module shops.main"),
+                ("shop:app --queues mail", "only for: mails, reports"),
+                ("shop:app --http 8080", "expected HOST:PORT"),
+            ]
+        ),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_line_gets_a_sentence(service: Service, line: str, error: str) -> None:
     service.start(line)
     assert service.end() == 2 and error in service.log and "Traceback" not in service.log

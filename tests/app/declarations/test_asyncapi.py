@@ -98,7 +98,8 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def printed(service: Path) -> str:
-    words, env = [sys.executable, "-m", "redbroker", "asyncapi", "shop:app"], os.environ | {"PYTHONPATH": str(ROOT)}
+    words = [sys.executable, "-m", "redbroker", "asyncapi", "shop:app"]
+    env = os.environ | {"PYTHONPATH": str(ROOT)}
     return subprocess.check_output(words, cwd=service.parent, env=env, text=True, timeout=60)
 
 
@@ -111,10 +112,12 @@ def test_it_has_what_the_service_declares_and_no_password(printed: str) -> None:
     assert "default" in found["components"]["schemas"]["orders.Refunded"]["properties"]
     operations = found["operations"]
     assert operations["receive.orders.the_billing.Paid"] == {
-        "action": "receive", "channel": {"$ref": "#/channels/orders"}, "description": "Writes the invoice.",
+        "action": "receive",
+        "channel": {"$ref": "#/channels/orders"},
+        "description": "Writes the invoice.",
         "messages": [{"$ref": "#/channels/orders/messages/Paid"}],
         "bindings": {"kafka": {"groupId": {"type": "string", "enum": ["the billing"]}}},
-    }  # fmt: skip
+    }
     assert operations["receive.orders.audit"]["description"] == "Writes the invoice."
     assert operations["receive.images.images.resize"]["description"] == "Makes it small."
     assert operations.keys() >= {"receive.clicks.shop", "receive.mails.mails", "send.views", "send.dead", "send.trees"}
@@ -122,13 +125,15 @@ def test_it_has_what_the_service_declares_and_no_password(printed: str) -> None:
 
 
 def test_encoded_values_match_their_message_and_no_other(service: Path, printed: str) -> None:
-    found, names = json.loads(printed), runpy.run_path(str(service))
+    found = json.loads(printed)
+    names = runpy.run_path(str(service))
 
     def matches(topic: str, data: bytes) -> list[str]:
         return [
-            name for name, each in found["channels"][topic]["messages"].items()
+            name
+            for name, each in found["channels"][topic]["messages"].items()
             if Draft7Validator(found | each["payload"]).is_valid(json.loads(data))
-        ]  # fmt: skip
+        ]
 
     for topic, value in (*names["VALUES"].items(), ("orders", names["Paid"](1)), ("orders", names["Refunded"](1))):
         assert matches(topic, names["app"].topics[topic].encode(None, value)[1]) == [type(value).__name__]

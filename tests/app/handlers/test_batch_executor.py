@@ -23,7 +23,8 @@ async def committed(connection: Connection, partition: TopicPartition = FIRST) -
 
 
 async def test_a_batch_begins_when_it_is_full_or_its_oldest_record_has_waited() -> None:
-    app, calls = RedBroker("redis://localhost:1"), list[list[int]]()
+    app = RedBroker("redis://localhost:1")
+    calls = list[list[int]]()
     app.topic("orders", value=int, partitions=1).subscribe(group="g", batch=3, batch_wait="10s")(calls.append)
     async with app.test() as t:
         for number in range(4):
@@ -37,7 +38,9 @@ async def test_a_batch_begins_when_it_is_full_or_its_oldest_record_has_waited() 
 
 
 async def test_without_a_wait_a_batch_has_what_arrived_during_the_one_before(connection: Connection) -> None:
-    app, calls, free = RedBroker(connection), list[list[int]](), asyncio.Event()
+    app = RedBroker(connection)
+    calls = list[list[int]]()
+    free = asyncio.Event()
     orders = app.topic("orders", value=int, partitions=1)
 
     @orders.subscribe(group="g", batch=500)
@@ -57,7 +60,9 @@ async def test_without_a_wait_a_batch_has_what_arrived_during_the_one_before(con
 
 
 async def test_a_slow_batch_pauses_only_its_partition_and_is_reported(valkey: Server) -> None:
-    app, seen, free = RedBroker(valkey.url), {0: list[int](), 1: list[int]()}, asyncio.Event()
+    app = RedBroker(valkey.url)
+    seen = {0: list[int](), 1: list[int]()}
+    free = asyncio.Event()
     app.metrics(registry := CollectorRegistry())
     orders = app.topic("orders", value=int, partitions=2)
 
@@ -85,7 +90,8 @@ async def test_a_slow_batch_pauses_only_its_partition_and_is_reported(valkey: Se
 async def test_a_stop_commits_neither_waiting_records_nor_a_cancelled_batch(
     connection: Connection, finishes: bool, expected: int
 ) -> None:
-    app, calls = RedBroker(connection), list[list[int]]()
+    app = RedBroker(connection)
+    calls = list[list[int]]()
     await append(connection, await connection.engine.topics.create("orders", 1), b"0", b"1", b"2", b"3", b"4", b"5")
 
     @app.topic("orders", value=int).subscribe(group="g", batch=3, dlq="dead", drain_s=30 if finishes else 0.05)
@@ -112,7 +118,8 @@ async def test_records_that_wait_for_their_batch_are_not_committed(connection: C
 
 
 async def test_rebalances_lose_and_double_no_results(valkey: Server) -> None:
-    seen, sent = Counter[str](), 0
+    seen = Counter[str]()
+    sent = 0
 
     def member(name: str) -> RedBroker:
         app = RedBroker(valkey.url, heartbeat_interval_ms=50)

@@ -36,7 +36,8 @@ async def send_all(t: Any, count: int) -> None:
 
 
 async def test_only_the_named_records_are_retried(caplog: pytest.LogCaptureFixture) -> None:
-    app, calls = RedBroker(NOWHERE), []
+    app = RedBroker(NOWHERE)
+    calls = []
     caplog.set_level(logging.INFO)
 
     @numbers_of(app).subscribe(group="g", batch=4, batch_wait="1s", retry=TWICE, dlq="dead")
@@ -65,7 +66,8 @@ async def test_only_the_named_records_are_retried(caplog: pytest.LogCaptureFixtu
 
 
 async def test_an_exception_or_a_timeout_fails_all_records() -> None:
-    app, contexts = RedBroker(NOWHERE), list[BatchContext]()
+    app = RedBroker(NOWHERE)
+    contexts = list[BatchContext]()
 
     @numbers_of(app).subscribe(group="g", batch=3, batch_wait="1s", timeout_s=5, retry=TWICE, dlq="dead")
     async def handle(numbers: list[int], ctx: BatchContext) -> None:
@@ -89,7 +91,8 @@ async def test_an_exception_or_a_timeout_fails_all_records() -> None:
 
 @pytest.mark.parametrize("policy", ["skip", "dead-letter"])
 async def test_a_record_that_cannot_be_decoded_is_left_out(policy: str) -> None:
-    app, calls = RedBroker(NOWHERE), list[Any]()
+    app = RedBroker(NOWHERE)
+    calls = list[Any]()
     numbers_of(app).subscribe(group="g", batch=4, batch_wait="1s", dlq="dead", undecodable=policy)(calls.append)
     async with app.test() as t:
         for value in (b"1", b"{", None, b"2", *[b"{"] * 4):
@@ -152,7 +155,8 @@ async def test_each_result_has_the_key_and_the_fate_of_its_record(exactly_once: 
 @pytest.mark.parametrize("plain", [False, True])
 @pytest.mark.parametrize("in_blocks", [False, True])
 async def test_exactly_once_stores_no_send_of_a_failed_record(plain: bool, in_blocks: bool) -> None:
-    app, calls = RedBroker(NOWHERE), []
+    app = RedBroker(NOWHERE)
+    calls = []
     numbers = numbers_of(app)
 
     def end(numbers: list[int], ctx: BatchContext) -> None:
@@ -191,7 +195,8 @@ async def test_exactly_once_stores_no_send_of_a_failed_record(plain: bool, in_bl
 
 
 async def test_jobs_of_a_batch_have_their_own_ids_and_results() -> None:
-    app, ids = RedBroker(NOWHERE), list[str]()
+    app = RedBroker(NOWHERE)
+    ids = list[str]()
     jobs = app.queue("jobs", value=int)
     jobs.worker(lambda number: number * 2)
 
@@ -212,7 +217,8 @@ async def test_the_schemas_of_all_records_are_loaded() -> None:
         app.topic("orders", value=dict, value_schema=schema, partitions=1)
         return app
 
-    stored, calls = list[Any](), list[Any]()
+    stored = list[Any]()
+    calls = list[Any]()
     for number, field in enumerate(("a", "b")):
         async with (writer := app_with(field)).test():
             await writer.topics["orders"].register_schemas()
@@ -227,7 +233,8 @@ async def test_the_schemas_of_all_records_are_loaded() -> None:
 
 
 async def test_a_delayed_job_has_the_same_id_in_each_batch() -> None:
-    app, ids = RedBroker(NOWHERE), dict[int, set[str]]()
+    app = RedBroker(NOWHERE)
+    ids = dict[int, set[str]]()
     jobs = app.queue("jobs", value=int)
 
     @numbers_of(app).subscribe(group="g", batch=3, batch_wait="1s", retry=TWICE, dlq="dead", exactly_once=True)
@@ -304,7 +311,8 @@ app.run()
 @pytest.mark.system
 async def test_a_record_that_kills_its_process_is_the_only_dead_letter(valkey: Server, tmp_path: Path) -> None:
     """Other records fail at random meanwhile. Each has its results once, in whichever way they are sent."""
-    numbers, processes = [b"%d" % number for number in range(2_000)], list[subprocess.Popen[bytes]]()
+    numbers = [b"%d" % number for number in range(2_000)]
+    processes = list[subprocess.Popen[bytes]]()
     expected = Counter(numbers) - Counter([b"1450"])
 
     async def restart() -> None:

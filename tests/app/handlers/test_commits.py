@@ -51,7 +51,8 @@ async def test_a_record_that_makes_every_member_lose_its_partition_becomes_a_dea
     connection: Connection,
 ) -> None:
     """The test removes the member from the group while it handles the record, as if its event loop were blocked."""
-    app, seen = RedBroker(connection), []
+    app = RedBroker(connection)
+    seen = []
 
     @app.topic("work", key=str, value=str, partitions=1).subscribe(
         group="g", parallel_by_key=4, dlq="dead", delivery_limit=2
@@ -118,7 +119,8 @@ async def test_a_finished_record_is_not_counted_if_the_next_one_kills_the_member
     await connection.engine.offsets.commit(
         "g", [Commit(*partition, 0, metadata="open 0:1") for partition in partitions]
     )
-    app, seen = RedBroker(connection), []
+    app = RedBroker(connection)
+    seen = []
 
     @app.topic("work", value=str).subscribe(group="g", dlq="dead")
     async def handle(text: str, ctx: Context) -> None:
@@ -162,9 +164,14 @@ async def test_a_record_that_kills_its_process_becomes_a_dead_letter(valkey: Ser
     codes = []
     while not codes or (codes[-1] and len(codes) < 5):
         ended = await asyncio.to_thread(
-            subprocess.run, [*WARM, "-c", DIES, valkey.url], cwd=ROOT, env={**os.environ}, timeout=60,
-            capture_output=True, text=True,
-        )  # fmt: skip
+            subprocess.run,
+            [*WARM, "-c", DIES, valkey.url],
+            cwd=ROOT,
+            env={**os.environ},
+            timeout=60,
+            capture_output=True,
+            text=True,
+        )
         codes.append(ended.returncode)
     assert codes == [9, 9, 0], ended.stderr
     assert ended.stdout == "next\n"

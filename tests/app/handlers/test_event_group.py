@@ -65,11 +65,13 @@ def model(events: list[tuple[str, Any]], taken: set[str]) -> tuple[Any, ...]:
 @given(st.lists(EVENTS, max_size=20), st.sets(st.sampled_from(NAMES[:3]), min_size=1), st.booleans())
 @example([(name, fails) for fails in (0, 1, 2, "damaged") for name in NAMES], {"A", "B"}, True)
 def test_handlers_do_what_the_model_says(form: str, events: list[tuple[str, Any]], taken: set[str], once: bool) -> None:
-    kinds, calls = {name: CLASSES[form](name) for name in NAMES}, []
+    kinds = {name: CLASSES[form](name) for name in NAMES}
+    calls = []
     known = kinds["A"] | kinds["B"] | kinds["C"]
     schema = {"avro": avro(*NAMES[:3]), "any avro": Avro(), "json schema": JsonSchema({"type": "object"})}.get(form)
     topic = declared(known, key=int, value_schema=schema)
-    app, theirs = topic.app, avro(*reversed(NAMES)) if "avro" in form else schema
+    app = topic.app
+    theirs = avro(*reversed(NAMES)) if "avro" in form else schema
     newer = app.topic("newer", value=known | kinds["New"], value_schema=theirs)
     group = topic.group("g", retry=Retry(attempts=2, backoff_s=10), dlq="dead", to="results", exactly_once=once)
     app.topic("results", key=int, value=int)
@@ -99,7 +101,8 @@ def test_handlers_do_what_the_model_says(form: str, events: list[tuple[str, Any]
                 await app.send_bytes("events", data, key=b"%d" % at)
             await t.settle()
             await t.advance(30)
-            dead, [health] = [int(each.key) for each in await t.records("dead")], app.health()["subscriptions"]
+            dead = [int(each.key) for each in await t.records("dead")]
+            [health] = app.health()["subscriptions"]
             assert (calls, sorted(await t.sent("results")), dead, health["unhandled"]) == model(events, taken)
             metric = "redbroker_client_records_unhandled_total"
             assert registry.get_sample_value(metric, {"topic": "events", "group": "g"}) == health["unhandled"]
@@ -112,7 +115,8 @@ Event = TypeAliasType("Event", Paid | Refunded)
 
 @pytest.mark.parametrize("kind", [Event, Refunded, Annotated[Paid | Refunded, Field(discriminator="type")]])
 async def test_a_default_does_not_replace_a_missing_tag(kind: Any, caplog: pytest.LogCaptureFixture) -> None:
-    topic, got = declared(kind), list[Any]()
+    topic = declared(kind)
+    got = list[Any]()
     group = topic.group("g", dlq="dead")
     group.on(None)(group.on(Refunded)(lambda event: got.append(event)))
     wrong = b'{"id":1}', b'{"id":1,"type":[]}', b"[]", b"{", b'{"type":"refunded"}'
@@ -128,7 +132,8 @@ async def test_a_default_does_not_replace_a_missing_tag(kind: Any, caplog: pytes
 
 async def test_protobuf_messages_with_the_same_fields() -> None:
     small, large = (make_dataclass(name, [("value", int)]) for name in ("Int32Value", "Int64Value"))
-    topic, got = declared(small | large, value_schema=Protobuf()), []
+    topic = declared(small | large, value_schema=Protobuf())
+    got = []
     topic.group("g").on(large)(lambda event: got.append(event))
     kinds = wrappers_pb2.UInt64Value, wrappers_pb2.Int32Value, wrappers_pb2.Int64Value
     others = [topic.app.topic(each.__name__, value=dict, value_schema=Protobuf(each)) for each in kinds]
@@ -141,7 +146,8 @@ async def test_protobuf_messages_with_the_same_fields() -> None:
 
 
 async def test_an_avro_record_with_an_earlier_name() -> None:
-    topic, got = declared(Paid, value_schema=avro("Paid", aliases=["Settled"])), []
+    topic = declared(Paid, value_schema=avro("Paid", aliases=["Settled"]))
+    got = []
     topic.group("g").on(Paid)(lambda event: got.append(event))
     older = topic.app.topic("older", value=dict, value_schema=avro("Settled"))
     async with topic.app.test() as t:
@@ -152,7 +158,8 @@ async def test_an_avro_record_with_an_earlier_name() -> None:
 
 
 async def test_the_class_that_a_deserializer_returns_is_the_type() -> None:
-    topic, got = declared(int | str, value_deserializer=json.loads), []
+    topic = declared(int | str, value_deserializer=json.loads)
+    got = []
     topic.group("g").on(str)(lambda event: got.append(event))
     async with topic.app.test() as t:
         for data in (b"1", b"[]", b'"a"'):
@@ -169,7 +176,8 @@ async def test_what_could_go_wrong_in_silence_is_rejected() -> None:
     with pytest.raises(TypeError, match="Refunded is not the name"):
         declared(Event, value_schema=avro("Paid", "Other")).group("g")
     topic = declared(Event)
-    group, _ = topic.group("g"), topic.group("without-handlers")
+    group = topic.group("g")
+    _ = topic.group("without-handlers")
 
     @group.on(Paid)
     def paid(event: Paid) -> None: ...

@@ -18,7 +18,8 @@ from tests.support.waiting import until
 
 def service(url: str, topic: str = "orders", group: str = "billing") -> tuple[RedBroker, list[str]]:
     """An app whose handler succeeds at the second attempt, but not for the order `slow`."""
-    app, seen = RedBroker(url), list[str]()
+    app = RedBroker(url)
+    seen = list[str]()
 
     @app.topic(topic, value=str, partitions=1).subscribe(
         group=group, retry=Retry(attempts=2, backoff_s=0.01), drain_s=0

@@ -14,12 +14,14 @@ from redbroker.app.handlers.keyed_executor import KeyedExecutor, OffsetTracker
 from redbroker.base.types import TopicPartition
 from tests.support.waiting import until
 
-P0, P1 = TopicPartition("orders", 0), TopicPartition("orders", 1)
+P0 = TopicPartition("orders", 0)
+P1 = TopicPartition("orders", 1)
 
 
 @given(st.permutations(range(0, 40, 2)))
 def test_the_committable_offset_follows_the_last_record_without_a_gap(order: list[int]) -> None:
-    tracker, open_offsets = OffsetTracker(), set(order)
+    tracker = OffsetTracker()
+    open_offsets = set(order)
     for offset in sorted(order):
         tracker.begin(offset)
     for offset in order:
@@ -53,7 +55,8 @@ class BlockingHandler:
 
 async def test_keys_run_concurrently_and_each_key_in_order() -> None:
     seen: defaultdict[int, list[int]] = defaultdict(list)
-    running = most = 0
+    running = 0
+    most = 0
     chance = random.Random(1)
 
     async def handle(number: int) -> None:
@@ -117,7 +120,8 @@ async def test_records_up_to_sequential_to_run_one_at_a_time() -> None:
 
 
 async def test_a_partition_is_full_until_half_of_its_records_are_done() -> None:
-    handler, with_room = BlockingHandler(), list[TopicPartition]()
+    handler = BlockingHandler()
+    with_room = list[TopicPartition]()
     executor = KeyedExecutor(handler, parallel=1, most=4, on_room=with_room.append)
     for number in range(4):
         assert not executor.full
@@ -211,7 +215,8 @@ async def test_an_exception_stops_the_executor_and_its_record_is_not_committable
 
 
 async def test_oldest_s_is_the_running_time_of_the_oldest_handler() -> None:
-    handler, now_s = BlockingHandler(), 100.0
+    handler = BlockingHandler()
+    now_s = 100.0
     executor = KeyedExecutor(handler, parallel=2, most=10, now_s=lambda: now_s)
     assert executor.oldest_s == 0
     executor.submit(P0, 1, "a", 1)

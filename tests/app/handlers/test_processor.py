@@ -35,7 +35,9 @@ def copying(url: str, seen: list[bytes]) -> RedBroker:
 async def test_results_share_their_appends_and_are_stored_before_the_commit(
     valkey: Server, connection: Connection
 ) -> None:
-    appends, seen, is_full = [], [], True
+    appends = []
+    seen = []
+    is_full = True
 
     def watch(words: list[bytes]) -> list[bytes] | None:
         if seen and words[3:4] == [b"rb:{out:0}:log"]:
@@ -67,7 +69,8 @@ async def test_results_are_gathered_until_a_handler_waits_or_the_time_is_over(
     valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, exactly_once: bool, gather_s: float
 ) -> None:
     monkeypatch.setattr(runner if exactly_once else partition_queue, "GATHER_S", gather_s)
-    appends, read = [], asyncio.Event()
+    appends = []
+    read = asyncio.Event()
 
     def watch(words: list[bytes]) -> None:
         if words[3:4] == [b"rb:{out:0}:log"] and any(b"result" in each for each in words[4:]):

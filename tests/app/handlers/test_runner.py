@@ -90,7 +90,9 @@ async def test_a_group_that_begins_at_the_end_commits_that_and_skips_nothing_lat
 
 
 async def test_the_first_position_is_not_committed_again_after_a_revocation(connection: Connection) -> None:
-    app, seen, partition = RedBroker(connection), [], TopicPartition("work", 0)
+    app = RedBroker(connection)
+    seen = []
+    partition = TopicPartition("work", 0)
     work = app.topic("work", value=str, partitions=1)
     work.subscribe(group="g", auto_offset_reset="latest")(seen.append)
     async with app:
@@ -206,7 +208,8 @@ async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: S
 
 async def test_a_record_of_another_group_in_a_retry_topic_is_ignored(valkey: Server) -> None:
     """Earlier versions used one retry topic for `orders` with `eu.billing` and for `orders.eu` with `billing`."""
-    app, seen = RedBroker(valkey.url), []
+    app = RedBroker(valkey.url)
+    seen = []
     record = ConsumerRecord("orders", 0, 0, 0, None, b"")
     orders = app.topic("orders", value=str, partitions=1)
     orders.subscribe(group="eu.billing", retry=Retry(attempts=2))(seen.append)
@@ -219,7 +222,8 @@ async def test_a_record_of_another_group_in_a_retry_topic_is_ignored(valkey: Ser
 
 
 async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(connection: Connection) -> None:
-    app, seen = RedBroker(connection), []
+    app = RedBroker(connection)
+    seen = []
     work = app.topic("work", value=bytes, partitions=1)
     work.subscribe(group="g", dlq="dead", batch_bytes_max=10_000)(seen.append)
     async with app:
@@ -275,7 +279,8 @@ async def test_a_record_that_fails_while_redis_is_unreachable_is_retried_later(v
 async def test_no_exception_of_a_handler_stops_the_group(
     connection: Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app, seen = RedBroker(connection), []
+    app = RedBroker(connection)
+    seen = []
     ends = {
         "cancelled": asyncio.CancelledError(),
         "exit": SystemExit(1),
@@ -297,17 +302,20 @@ async def test_no_exception_of_a_handler_stops_the_group(
     assert (await committed(connection, "g"))[TopicPartition("work", 0)] == len(ends) + 1
     messages = [record.getMessage() for record in caplog.records]
     for line in (
-        "Group 'g': joined as member", "Group 'g': partitions assigned: work 0, work.g.retry-1 0.",
+        "Group 'g': joined as member",
+        "Group 'g': partitions assigned: work 0, work.g.retry-1 0.",
         "work:0:1: attempt 1 of 2 failed, the next one is in 0.0 s: RuntimeError: The handler raised SystemExit(1). (",
         "work:0:1 is now a dead letter (redbroker dlq show dead 0:1): RuntimeError: The handler raised SystemExit(1).",
-    ):  # fmt: skip
+    ):
         assert len([each for each in messages if each.startswith(line)]) == 1, line
     assert "Traceback" in caplog.text
 
 
 @pytest.mark.virtual_time
 async def test_a_slow_record_does_not_delay_other_partitions(valkey: Server) -> None:
-    app, seen, gate = RedBroker(valkey.url), set[int](), asyncio.Event()
+    app = RedBroker(valkey.url)
+    seen = set[int]()
+    gate = asyncio.Event()
 
     @app.topic("work", value=str, partitions=4).subscribe(group="g")
     async def handle(text: str, ctx: Context) -> None:
@@ -324,7 +332,9 @@ async def test_a_slow_record_does_not_delay_other_partitions(valkey: Server) -> 
 
 
 async def test_records_in_flight_are_limited(connection: Connection) -> None:
-    app, most, count = RedBroker(connection), 0, 0
+    app = RedBroker(connection)
+    most = 0
+    count = 0
 
     @app.topic("work", key=str, value=str, partitions=2).subscribe(group="g", parallel_by_key=8)
     async def handle(text: str) -> None:
@@ -344,7 +354,9 @@ async def test_records_in_flight_are_limited(connection: Connection) -> None:
 
 
 async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> None:
-    app, seen, free = RedBroker(valkey.url), [], asyncio.Event()
+    app = RedBroker(valkey.url)
+    seen = []
+    free = asyncio.Event()
 
     @app.topic("work", key=str, value=int, partitions=1).subscribe(group="g", parallel_by_key=4, stuck_after_s=0.3)
     async def handle(number: int) -> None:
@@ -376,7 +388,8 @@ async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> N
 @pytest.mark.system
 async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:
-        app, seen = RedBroker(server.url), []
+        app = RedBroker(server.url)
+        seen = []
 
         @app.topic("work", key=str, value=int, partitions=2).subscribe(group="g", parallel_by_key=4)
         async def handle(number: int) -> None:
@@ -400,10 +413,12 @@ async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
 
 
 async def test_lag_reaches_zero_behind_a_transaction(connection: Connection) -> None:
-    app, seen = RedBroker(connection), list[str]()
+    app = RedBroker(connection)
+    seen = list[str]()
     app.topic("orders", value=str, partitions=1).subscribe(group="g")(seen.append)
     async with app:
-        writer, topic = await begun(connection), app.connection.engine.topics.all()["orders"]
+        writer = await begun(connection)
+        topic = app.connection.engine.topics.all()["orders"]
         for text, commit in ((b"a", True), (b"wrong", False)):
             await writer.write(topic, 0, text)
             await writer.end(commit=commit)
@@ -412,7 +427,8 @@ async def test_lag_reaches_zero_behind_a_transaction(connection: Connection) -> 
 
 
 async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted(connection: Connection) -> None:
-    app, free = RedBroker(connection), asyncio.Event()
+    app = RedBroker(connection)
+    free = asyncio.Event()
 
     @app.topic("orders", value=str, partitions=1).subscribe(group="g", drain_s=0)
     async def handle(text: str) -> None:
@@ -420,7 +436,8 @@ async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted
             await free.wait()
 
     async with app:
-        writer, topic = await begun(connection), app.connection.engine.topics.all()["orders"]
+        writer = await begun(connection)
+        topic = app.connection.engine.topics.all()["orders"]
         await writer.write(topic, 0, b"a")
         await writer.write(topic, 0, b"b")
         await writer.end(commit=True)
@@ -429,7 +446,8 @@ async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted
 
 
 async def test_retries_from_a_clock_that_is_ahead_wait_only_for_their_pause() -> None:
-    app, seen = RedBroker(), []
+    app = RedBroker()
+    seen = []
     app.topic("orders", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2))(seen.append)
     async with app.test() as t:
         ahead_ms = t.clock.now_ms() + 800_000
@@ -445,7 +463,8 @@ async def test_retries_from_a_clock_that_is_ahead_wait_only_for_their_pause() ->
 async def test_a_retry_does_not_wait_for_a_clock_that_was_set_back(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app, attempts = RedBroker(connection), []
+    app = RedBroker(connection)
+    attempts = []
     orders = app.topic("orders", value=str, partitions=1)
 
     @orders.subscribe(group="g", retry=Retry(attempts=2, backoff_s=2))

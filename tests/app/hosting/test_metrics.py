@@ -18,7 +18,8 @@ from redbroker.engine.log.log import Append
 
 
 def service() -> tuple[RedBroker, CollectorRegistry]:
-    app, registry = RedBroker("redis://nowhere.invalid:1"), CollectorRegistry()
+    app = RedBroker("redis://nowhere.invalid:1")
+    registry = CollectorRegistry()
 
     @app.topic("orders", value=int, partitions=1).subscribe(
         group="billing", retry=Retry(attempts=2, backoff_s=1), dlq="dead", undecodable="skip"
@@ -36,7 +37,8 @@ def samples(registry: CollectorRegistry) -> dict[str, float]:
     found = {}
     for family in registry.collect():
         for sample in family.samples:
-            group, topic = sample.labels.get("group"), sample.labels.get("topic")
+            group = sample.labels.get("group")
+            topic = sample.labels.get("topic")
             found[sample.name.removeprefix("redbroker_client_") + (f" {topic}" if topic and not group else "")] = (
                 sample.value
             )
@@ -55,13 +57,25 @@ async def test_records_are_counted_by_result() -> None:
         found = samples(registry)
         assert found.pop("oldest_handler_seconds") == 0
         assert found == {
-            "up": 1, "healthy": 1, "records_handled_total": 3, "records_retried_total": 1, "records_dead_total": 1,
+            "up": 1,
+            "healthy": 1,
+            "records_handled_total": 3,
+            "records_retried_total": 1,
+            "records_dead_total": 1,
             "records_unhandled_total": 0,
-            "records_skipped_total": 1, "lag_records": 0, "lag_seconds": 0, "partitions": 2, "in_flight_records": 0,
-            "records_sent_total orders": 5, "records_sent_total orders.billing.retry-1": 1,
-            "records_sent_total dead": 1, "records_failed_total orders": 0, "records_failed_total dead": 0,
-            "records_failed_total orders.billing.retry-1": 0, "redis_losses_total": 0,
-        }  # fmt: skip
+            "records_skipped_total": 1,
+            "lag_records": 0,
+            "lag_seconds": 0,
+            "partitions": 2,
+            "in_flight_records": 0,
+            "records_sent_total orders": 5,
+            "records_sent_total orders.billing.retry-1": 1,
+            "records_sent_total dead": 1,
+            "records_failed_total orders": 0,
+            "records_failed_total dead": 0,
+            "records_failed_total orders.billing.retry-1": 0,
+            "redis_losses_total": 0,
+        }
         assert await asyncio.to_thread(samples, registry) == samples(registry)
 
 
@@ -102,7 +116,8 @@ async def test_metrics_are_registered_before_the_app_runs() -> None:
 
 
 async def test_a_queue_has_the_metrics_of_a_subscription() -> None:
-    app, registry = RedBroker(), CollectorRegistry()
+    app = RedBroker()
+    registry = CollectorRegistry()
     app.metrics(registry)
 
     @app.queue("emails", value=int, retry=Retry(attempts=1)).worker
@@ -118,8 +133,11 @@ async def test_a_queue_has_the_metrics_of_a_subscription() -> None:
             for name in ("records_handled_total", "records_dead_total", "in_flight_records", "lag_records")
         }
         assert values == {
-            "records_handled_total": 2, "records_dead_total": 1, "in_flight_records": 0, "lag_records": 0,
-        }  # fmt: skip
+            "records_handled_total": 2,
+            "records_dead_total": 1,
+            "in_flight_records": 0,
+            "lag_records": 0,
+        }
 
 
 async def test_a_deleted_topic_has_no_series() -> None:

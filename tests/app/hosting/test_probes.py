@@ -37,8 +37,10 @@ class Service:
     """An app whose handler waits for `go`, in the way that the record names."""
 
     def __init__(self, url: str, stuck_after_s: float = 300, **settings: Any) -> None:
-        self.app, self.port = RedBroker(url, **settings), free_port()
-        self.began, self.go = threading.Event(), threading.Event()
+        self.app = RedBroker(url, **settings)
+        self.port = free_port()
+        self.began = threading.Event()
+        self.go = threading.Event()
         self.orders = self.app.topic("orders", value=str, partitions=1)
 
         @self.orders.subscribe(group="billing", stuck_after_s=stuck_after_s)
@@ -190,7 +192,9 @@ def test_slow_and_wrong_clients_use_few_connections_and_delay_no_probe(
 def test_scrapes_share_a_response_and_a_failing_metric_stops_nothing(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    service, own, values = Service(valkey.url), Gauge("own", "Of the program."), [7]
+    service = Service(valkey.url)
+    own = Gauge("own", "Of the program.")
+    values = [7]
     own.set_function(values.pop)  # fails the second time
     REGISTRY.register(registered := AppMetrics(host_of(service.app)))
     request.addfinalizer(lambda: [REGISTRY.unregister(each) for each in (own, registered)])

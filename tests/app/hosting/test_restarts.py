@@ -30,7 +30,9 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
 async def test_it_continues_with_the_record_that_failed_and_is_unhealthy_until_then(
     connection: Connection, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
-    app, done, failed_s = RedBroker(connection, application_id="shop"), list[int](), list[float]()
+    app = RedBroker(connection, application_id="shop")
+    done = list[int]()
+    failed_s = list[float]()
 
     def handle(value: Any) -> None:
         for number in value if kind == "batch" else [value]:
@@ -42,7 +44,8 @@ async def test_it_continues_with_the_record_that_failed_and_is_unhealthy_until_t
     async def in_loop(value: Any) -> None:
         handle(value)
 
-    numbers, now_s = app.topic("numbers", value=int, partitions=1), asyncio.get_running_loop().time
+    numbers = app.topic("numbers", value=int, partitions=1)
+    now_s = asyncio.get_running_loop().time
     if kind == "stream":
         app.stream("numbers").map(handle).to("results")
     else:
@@ -69,7 +72,8 @@ async def test_a_group_that_begins_at_the_end_skips_nothing_after_a_failure(
 ) -> None:
     if not can_commit:
         monkeypatch.setattr(Consumer, "commit", mock.AsyncMock())  # nothing is stored
-    app, seen = RedBroker(connection), list[str]()
+    app = RedBroker(connection)
+    seen = list[str]()
     words = app.topic("words", value=str, partitions=2)
 
     @words.subscribe(group="g", auto_offset_reset="latest")
@@ -91,7 +95,8 @@ async def test_a_group_that_begins_at_the_end_skips_nothing_after_a_failure(
 
 @pytest.mark.virtual_time
 async def test_a_queue_starts_again(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    app, done = RedBroker(connection), list[int]()
+    app = RedBroker(connection)
+    done = list[int]()
 
     @app.queue("jobs").function
     async def work(number: int) -> None:
@@ -114,7 +119,8 @@ async def test_a_queue_starts_again(connection: Connection, monkeypatch: pytest.
 async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
     connection: Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app, began = RedBroker(connection), asyncio.Event()
+    app = RedBroker(connection)
+    began = asyncio.Event()
     words = app.topic("words", value=str, partitions=2)
 
     @words.subscribe(group="g")
@@ -138,7 +144,9 @@ async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
 async def test_threads_that_hang_end_the_restarts(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restarts, "LATE_MAX", 3)
     monkeypatch.setattr(restarts, "PAUSE_S", 0.001)
-    app, released, calls = RedBroker(connection), threading.Event(), list[str]()
+    app = RedBroker(connection)
+    released = threading.Event()
+    calls = list[str]()
     words = app.topic("words", value=str, partitions=1)
 
     @words.subscribe(group="g", timeout_s=0.01)

@@ -103,7 +103,8 @@ async def test_another_job_with_the_same_unique_text(jobs: Queue[str]) -> None:
 async def test_a_job_that_is_deleted_or_skipped(jobs: Queue[str], delay: float | None) -> None:
     engine = jobs.app.connection.engine
     topic = engine.topics.all()["jobs"]
-    share, limits = engine.shares.of(topic, 0, "jobs"), ShareLimits()
+    share = engine.shares.of(topic, 0, "jobs")
+    limits = ShareLimits()
 
     async def send() -> SentJob:
         sent = await jobs.send("a", delay=delay, result=True)
@@ -126,7 +127,8 @@ async def test_a_job_that_is_deleted_or_skipped(jobs: Queue[str], delay: float |
 
 async def test_the_wait_continues_after_a_restart_of_redis() -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:
-        app, other = RedBroker(server.url), RedBroker(server.url)
+        app = RedBroker(server.url)
+        other = RedBroker(server.url)
         jobs = app.queue("jobs", value=str, partitions=1)
         async with app, other:
             early, late = [await jobs.send("a", delay="1h", unique=each, result=True) for each in ("early", "late")]

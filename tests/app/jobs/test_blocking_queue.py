@@ -12,8 +12,10 @@ from tests.support.warm_python import WARM
 
 
 async def test_a_worker_without_async_sends_other_jobs() -> None:
-    app, seen = RedBroker(), list[str]()
-    emails, sums = app.queue("emails", value=str), app.queue("sums", value=int)
+    app = RedBroker()
+    seen = list[str]()
+    emails = app.queue("emails", value=str)
+    sums = app.queue("sums", value=int)
 
     @emails.worker
     def send(to: str) -> None:

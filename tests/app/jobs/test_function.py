@@ -25,7 +25,8 @@ def causes(letters: list[Any]) -> list[str]:
 
 
 async def test_each_function_gets_its_jobs() -> None:
-    app, seen = RedBroker(), list[Any]()
+    app = RedBroker()
+    seen = list[Any]()
     work = app.queue("work")
 
     @work.function
@@ -64,7 +65,8 @@ async def test_each_function_gets_its_jobs() -> None:
 
 
 async def test_each_function_has_its_own_retry_time_limit_priority_and_schedule() -> None:
-    app, seen = RedBroker(), list[str]()
+    app = RedBroker()
+    seen = list[str]()
     work = app.queue("work", retry=Retry(attempts=2), priorities=True)
 
     def failing(name: str, **options: Any) -> Any:
@@ -89,7 +91,8 @@ async def test_each_function_has_its_own_retry_time_limit_priority_and_schedule(
 
 
 async def test_functions_share_the_threads_of_their_queue() -> None:
-    app, threads = RedBroker(), set[threading.Thread]()
+    app = RedBroker()
+    threads = set[threading.Thread]()
     work = app.queue("work", concurrency=1)
     functions = [work.function(name=f"f{n}")(lambda: threads.add(threading.current_thread())) for n in range(20)]
     async with app.test() as t:
@@ -99,7 +102,8 @@ async def test_functions_share_the_threads_of_their_queue() -> None:
 
 
 async def test_only_the_chosen_queues_run() -> None:
-    app, seen = RedBroker(), list[str]()
+    app = RedBroker()
+    seen = list[str]()
     functions = [app.queue(name).function(name="f")(lambda text: seen.append(text)) for name in ("a", "b")]
     async with app.test(queues=["b"]) as t:
         await asyncio.gather(functions[0].send("a"), functions[1].send("b"))
@@ -112,7 +116,9 @@ async def test_only_the_chosen_queues_run() -> None:
 async def test_two_versions_work_side_by_side(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """A job that the old version cannot run loses no attempt there, although it has only one."""
     monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS", 20)
-    old, new, seen = RedBroker(valkey.url), RedBroker(valkey.url), list[Any]()
+    old = RedBroker(valkey.url)
+    new = RedBroker(valkey.url)
+    seen = list[Any]()
     old_queue, new_queue = (each.queue("work", retry=Retry(attempts=1)) for each in (old, new))
 
     @old_queue.function(name="delete")
@@ -188,7 +194,8 @@ app.run()
 
 @pytest.mark.system
 async def test_a_job_that_kills_its_process_has_only_the_attempts_of_its_function(valkey: Server) -> None:
-    app, killed = RedBroker(valkey.url), 0
+    app = RedBroker(valkey.url)
+    killed = 0
     function = app.queue("work").function(name="job", result=True)(lambda number: None)
     async with app.sending():
         jobs = [await function.send(number) for number in range(6)]
@@ -207,7 +214,9 @@ async def test_a_job_that_kills_its_process_has_only_the_attempts_of_its_functio
 
 def test_wrong_declarations_name_the_fix() -> None:
     app = RedBroker()
-    work, typed, plain = app.queue("work", concurrency=2), app.queue("typed", value=int), app.queue("plain")
+    work = app.queue("work", concurrency=2)
+    typed = app.queue("typed", value=int)
+    plain = app.queue("plain")
 
     def function(image: int) -> None: ...
 
@@ -258,8 +267,12 @@ async def main() -> None:
 def test_type_checkers_know_the_parameters(tmp_path: Path) -> None:
     lines = [line.partition("program.py:")[2] for line in mypy_report(TYPED, tmp_path).splitlines()[:-1]]
     assert [line.rpartition(" ")[2].replace("builtins.", "") for line in lines] == [
-        '"str"', '"bytes"', '"bytes"', "[arg-type]", "[call-arg]",
-    ], lines  # fmt: skip
+        '"str"',
+        '"bytes"',
+        '"bytes"',
+        "[arg-type]",
+        "[call-arg]",
+    ], lines
 
 
 @pytest.mark.virtual_time
@@ -289,7 +302,8 @@ async def test_a_schedule_runs_once_after_each_deploy_or_the_log_says_that_it_st
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def deploy(**declared: Any) -> tuple[int, str]:
-        app, runs = RedBroker(valkey.url), []
+        app = RedBroker(valkey.url)
+        runs = []
         queue = app.queue("work", priorities=True)
         queue.function(name="other")(lambda: None)
 

@@ -24,7 +24,8 @@ class LossyShare:
     """A share partition that loses the first `acknowledge`, or its reply if it is `stored`."""
 
     def __init__(self, share: SharePartition) -> None:
-        self.topic_partition, self._share = share.topic_partition, share
+        self.topic_partition = share.topic_partition
+        self._share = share
         self.calls: list[list[str]] = []
         self.stored = True
 
@@ -41,7 +42,8 @@ class Place:
     """A partition with two jobs, whose first acknowledgement gets no reply."""
 
     def __init__(self, app: RedBroker, share: SharePartition) -> None:
-        self.share, self.lossy = share, LossyShare(share)
+        self.share = share
+        self.lossy = LossyShare(share)
         self.partition = LockedPartition(
             self.lossy, "ann", LIMITS, host_of(app).declared.sender.clock, lambda name, task: None
         )  # type: ignore[arg-type]
@@ -80,7 +82,8 @@ async def test_a_job_that_is_locked_again_is_not_released_again(
         job.finish(ending, delay_ms)
         await until(lambda: len(place.lossy.calls) == 1)
         t.clock.advance(delay_ms / 1000)
-        job, other = await place.lock(0), await place.lock(1)
+        job = await place.lock(0)
+        other = await place.lock(1)
         assert job is not None, "it must run, because its lock is new"
         assert other is not None
         other.finish()

@@ -82,7 +82,8 @@ async def test_a_function_that_timed_out_never_runs_twice_at_once(valkey: Server
 
 
 async def test_another_process_cancels_a_running_job(valkey: Server, notes: Notes) -> None:
-    app, web = RedBroker(valkey.url), RedBroker(valkey.url)
+    app = RedBroker(valkey.url)
+    web = RedBroker(valkey.url)
 
     @app.queue("work").function(own_process=True, result=True)
     def export(job: Job) -> None:
@@ -185,7 +186,8 @@ async def test_a_crash_fails_only_its_job(valkey: Server) -> None:
 
 @pytest.mark.parametrize("how", ["blocking", "without await", "asyncio.run"])
 async def test_a_child_sends(valkey: Server, how: str) -> None:
-    app, seen = RedBroker(valkey.url), list[int]()
+    app = RedBroker(valkey.url)
+    seen = list[int]()
     queue = app.queue("work", retry=Retry(attempts=1))
 
     @queue.function
@@ -205,7 +207,9 @@ async def test_a_child_sends(valkey: Server, how: str) -> None:
 
 
 async def test_plain_hooks_run_in_the_child_and_its_start_has_no_time_limit(valkey: Server, notes: Notes) -> None:
-    app, parent, log = RedBroker(valkey.url), os.getpid(), logging.Logger("jobs")
+    app = RedBroker(valkey.url)
+    parent = os.getpid()
+    log = logging.Logger("jobs")
     log.addHandler(handler := logging.FileHandler(notes.path))
     handler.setFormatter(logging.Formatter("%(message)s of %(group)s, attempt %(attempt)d"))
 
@@ -237,13 +241,22 @@ async def test_plain_hooks_run_in_the_child_and_its_start_has_no_time_limit(valk
         async with app:
             await (await work.send()).result(timeout_s=30)
     assert notes.lines == [
-        "app begins process", "app begins async", "child begins process", "child begins plain",
-        "a line of work, attempt 1", "child ends plain", "app ends async", "child ends process", "app ends process",
-    ]  # fmt: skip
+        "app begins process",
+        "app begins async",
+        "child begins process",
+        "child begins plain",
+        "a line of work, attempt 1",
+        "child ends plain",
+        "app ends async",
+        "child ends process",
+        "app ends process",
+    ]
 
 
 async def test_in_a_test_it_runs_in_a_thread_and_can_be_cancelled() -> None:
-    app, seen, done = RedBroker(), list[int](), threading.Event()
+    app = RedBroker()
+    seen = list[int]()
+    done = threading.Event()
 
     @app.queue("work").function(own_process=True, result=True)
     def work() -> None:

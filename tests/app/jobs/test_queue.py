@@ -41,7 +41,8 @@ Seen = list[tuple[str, int]]
 
 def service(**options: Any) -> tuple[RedBroker, Queue[Email], Seen]:
     """An app whose worker fails for `bob`."""
-    app, seen = RedBroker(), Seen()
+    app = RedBroker()
+    seen = Seen()
     options = {"retry": Retry(attempts=3, backoff_s=10), "partitions": 2} | options
     emails = app.queue("emails", value=Email, **options)
 
@@ -92,7 +93,8 @@ async def test_a_failed_job_runs_again_at_its_time_and_then_becomes_a_dead_lette
 
 
 async def test_advance_finishes_the_jobs_that_can_run_now_and_runs_each_retry_at_its_time() -> None:
-    app, seen = RedBroker(), list[tuple[str, float]]()
+    app = RedBroker()
+    seen = list[tuple[str, float]]()
     jobs = app.queue("jobs", value=str, retry=Retry(attempts=3, backoff_s=1))
 
     @jobs.worker
@@ -120,7 +122,8 @@ async def test_a_job_that_is_not_retried_becomes_a_dead_letter_at_once() -> None
 
 
 async def test_a_worker_can_say_when_to_run_the_job_again() -> None:
-    app, seen = RedBroker(), list[int]()
+    app = RedBroker()
+    seen = list[int]()
 
     @app.queue("emails", value=str, retry=Retry(attempts=2, on=(OSError,))).worker
     async def send(to: str, job: Job) -> None:
@@ -190,7 +193,8 @@ async def test_a_job_is_cancelled_after_timeout_s() -> None:
 
 
 async def test_functions_that_are_not_async_run_in_threads() -> None:
-    app, together = RedBroker(), threading.Barrier(3, timeout=5)
+    app = RedBroker()
+    together = threading.Barrier(3, timeout=5)
 
     @app.queue("emails", value=str, partitions=1).worker(concurrency=3)
     def send(to: str) -> None:
@@ -204,7 +208,8 @@ async def test_functions_that_are_not_async_run_in_threads() -> None:
 
 async def test_a_job_does_not_inherit_context_variables() -> None:
 
-    user, seen = ContextVar("user", default=""), list[str]()
+    user = ContextVar("user", default="")
+    seen = list[str]()
     app = RedBroker()
 
     @app.queue("emails", value=str, partitions=1).worker(concurrency=1)
@@ -230,7 +235,8 @@ async def test_workers_with_kafka_clients_get_the_configs_of_the_queue_unless_th
 
 
 async def test_jobs_of_a_transaction_run_after_its_commit() -> None:
-    app, seen = RedBroker(), list[int]()
+    app = RedBroker()
+    seen = list[int]()
     jobs = app.queue("jobs", value=int)
 
     @jobs.worker
@@ -238,7 +244,8 @@ async def test_jobs_of_a_transaction_run_after_its_commit() -> None:
         seen.append(number)
 
     async with app.test() as t:
-        producer, topic = TransactionalProducer(t.engine), t.engine.topics.get("jobs")
+        producer = TransactionalProducer(t.engine)
+        topic = t.engine.topics.get("jobs")
         assert topic is not None
         for number, commit in ((1, False), (2, True)):
             await producer.begin()
@@ -369,7 +376,9 @@ async def test_a_waiting_job_can_be_cancelled() -> None:
 
 
 async def test_a_job_can_be_cancelled_unless_it_runs() -> None:
-    app, seen, ends = RedBroker(), list[tuple[str, int]](), asyncio.Event()
+    app = RedBroker()
+    seen = list[tuple[str, int]]()
+    ends = asyncio.Event()
     jobs = app.queue("jobs", value=str, retry=Retry(attempts=3, backoff_s=10))
 
     @jobs.worker(concurrency=1)
@@ -397,7 +406,8 @@ async def test_a_job_can_be_cancelled_unless_it_runs() -> None:
 
 
 async def test_the_id_of_a_job_is_the_same_for_sender_and_worker() -> None:
-    app, seen = RedBroker(), []
+    app = RedBroker()
+    seen = []
     emails = app.queue("emails", value=str)
 
     @emails.worker
@@ -501,7 +511,9 @@ async def test_the_sender_receives_the_result_or_the_error() -> None:
 
 async def test_jobs_with_a_high_priority_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "AHEAD_MAX", 0)  # else, the speed of the machine decides how many jobs a turn has
-    app, seen, free = RedBroker(), list[str](), asyncio.Event()
+    app = RedBroker()
+    seen = list[str]()
+    free = asyncio.Event()
     emails = app.queue("emails", value=str, partitions=1, priorities=True)
 
     @emails.worker(concurrency=1)

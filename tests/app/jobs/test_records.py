@@ -29,8 +29,12 @@ def locked(batches: list[StoredBatch], *ranges: tuple[int, int, int]) -> list[tu
 def test_only_locked_records_are_returned() -> None:
     batches = [stored(0, [0, 1, 2]), stored(3, [3]), stored(4, [4, 5, 6, 7])]
     assert locked(batches, (1, 4, 1), (6, 6, 2)) == [
-        (1, b"1", 1), (2, b"2", 1), (3, b"3", 1), (4, b"4", 1), (6, b"6", 2),
-    ]  # fmt: skip
+        (1, b"1", 1),
+        (2, b"2", 1),
+        (3, b"3", 1),
+        (4, b"4", 1),
+        (6, b"6", 2),
+    ]
 
 
 def test_offsets_without_a_record_are_skipped() -> None:

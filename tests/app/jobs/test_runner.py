@@ -63,7 +63,8 @@ class Service:
 
 
 async def test_processes_share_a_partition_and_each_job_runs_once(valkey: Server) -> None:
-    first, second = Service(valkey.url), Service(valkey.url)
+    first = Service(valkey.url)
+    second = Service(valkey.url)
     first.slow = second.slow = dict.fromkeys(range(500), 0.01)
     async with first.app, second.app:
         await until(lambda: first.health["partitions"] == second.health["partitions"] == 1)
@@ -147,7 +148,8 @@ async def test_a_compacted_topic_cannot_be_a_queue(valkey: Server) -> None:
 async def test_locks_are_renewed_and_jobs_retried_even_if_the_clock_is_set_back(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, second = Service(valkey.url, lock="1s"), Service(valkey.url, lock="1s")
+    first = Service(valkey.url, lock="1s")
+    second = Service(valkey.url, lock="1s")
     first.slow = {1: 2.5}
     first.failing = {2}
     async with first.app:
@@ -166,7 +168,8 @@ async def test_locks_are_renewed_and_jobs_retried_even_if_the_clock_is_set_back(
 async def test_a_job_whose_lock_ended_is_cancelled_and_runs_elsewhere(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
-    first, second = Service(valkey.url, lock="1s", concurrency=1), Service(valkey.url)
+    first = Service(valkey.url, lock="1s", concurrency=1)
+    second = Service(valkey.url)
     first.slow = {1: 60}
     async with first.app:
         await first.queue.send(1)
@@ -187,7 +190,8 @@ async def test_if_redis_was_unreachable_a_lost_lock_is_not_blamed_on_the_event_l
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with MovingAddress(valkey, valkey).listening() as address, stalls() as stalled_s:
-        first, second = Service(address.url, lock="1s", concurrency=1), Service(valkey.url, lock="1s")
+        first = Service(address.url, lock="1s", concurrency=1)
+        second = Service(valkey.url, lock="1s")
         first.slow = {1: 60}
         async with first.app:
             await first.queue.send(1)
@@ -208,7 +212,10 @@ async def test_a_function_that_ignores_its_cancellation_does_not_hold_up_the_end
     valkey: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "LAST_CALLS_S", 0.2)
-    app, began, free, before = RedBroker(valkey.url), asyncio.Event(), asyncio.Event(), asyncio.all_tasks()
+    app = RedBroker(valkey.url)
+    began = asyncio.Event()
+    free = asyncio.Event()
+    before = asyncio.all_tasks()
 
     @app.queue("numbers", value=int).worker(drain_s=0)
     async def stubborn(number: int) -> None:
@@ -239,7 +246,8 @@ async def test_without_redis_a_delayed_job_fails_after_delivery_timeout_ms() -> 
 
 @pytest.mark.virtual_time
 async def test_jobs_that_wait_for_too_long_are_returned(valkey: Server) -> None:
-    first, second = Service(valkey.url, concurrency=1, drain_s=0), Service(valkey.url, concurrency=100)
+    first = Service(valkey.url, concurrency=1, drain_s=0)
+    second = Service(valkey.url, concurrency=100)
     first.slow = {1_000: 60}
     async with first.app:
         deliveries = [first.queue.send(number) for number in range(1_100)]
@@ -284,7 +292,8 @@ async def test_after_a_pause_of_redis_finished_jobs_do_not_run_again(caplog: pyt
 
 
 async def test_a_consumer_group_cannot_have_the_name_of_a_queue(valkey: Server) -> None:
-    other, service = RedBroker(valkey.url), Service(valkey.url)
+    other = RedBroker(valkey.url)
+    service = Service(valkey.url)
     other.topic("orders").subscribe(group="numbers")(print)
     async with other:
         await until(lambda: other.health()["subscriptions"][0]["partitions"])
@@ -302,7 +311,8 @@ async def test_delayed_and_scheduled_jobs_run_once_over_several_processes(valkey
     async with AsyncExitStack() as stack:
         for each in services:
             await stack.enter_async_context(each.app)
-        first, last = services[0].queue, services[-1].queue
+        first = services[0].queue
+        last = services[-1].queue
         began_s = time.monotonic()
         sent = await asyncio.gather(*(last.send(number, delay=0.5 + number / 100) for number in range(50)))
         assert len({each.id for each in sent}) == 50
@@ -331,7 +341,8 @@ async def test_schedules_continue_when_redis_has_lost_its_data(valkey: Server) -
 
 
 async def test_the_result_of_a_job_arrives_in_another_process(valkey: Server) -> None:
-    worker, sender = RedBroker(valkey.url), RedBroker(valkey.url)
+    worker = RedBroker(valkey.url)
+    sender = RedBroker(valkey.url)
 
     @worker.queue("sums", value=list[int]).worker
     async def add(numbers: list[int]) -> dict[str, int]:
@@ -416,7 +427,8 @@ def lock_ends(valkey: Server) -> dict[int, float]:
 @pytest.mark.usefixtures("new_python")
 async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Server) -> None:
     """No job is lost, and none runs twice but after its lock has ended."""
-    jobs, lock_s = 400, 2.0
+    jobs = 400
+    lock_s = 2.0
     async with RedBroker(valkey.url) as sender:
         await sender.connection.engine.topics.create("numbers", 1, {"retention.ms": "-1"})
         for number in range(jobs):
@@ -496,7 +508,8 @@ async def test_after_sigterm_running_jobs_finish_and_the_others_are_returned_unc
 @pytest.mark.system
 async def test_only_the_job_that_kills_its_process_becomes_a_dead_letter(valkey: Server) -> None:
     others = [*range(1000, 1020)]  # each takes half a second, so some die with the process
-    ended, died = list[int](), 0
+    ended = list[int]()
+    died = 0
     async with RedBroker(valkey.url) as sender:
         engine = sender.connection.engine
         await engine.topics.create("numbers", 1, {"retention.ms": "-1"})
@@ -525,7 +538,8 @@ async def test_only_the_job_that_kills_its_process_becomes_a_dead_letter(valkey:
 
 @pytest.mark.virtual_time
 async def test_a_pause_lets_running_jobs_finish_and_begins_no_other(valkey: Server) -> None:
-    service, operator = Service(valkey.url, concurrency=2), RedBroker(valkey.url)
+    service = Service(valkey.url, concurrency=2)
+    operator = RedBroker(valkey.url)
     service.slow = dict.fromkeys(range(40), 0.001) | dict.fromkeys(range(40, 60), 3)
     async with service.app, operator.sending():
         cluster = OverRedis(operator.connection.engine)
@@ -560,7 +574,8 @@ async def test_a_few_quick_jobs_do_not_make_a_process_lock_many(
 ) -> None:
     """Each locked job would lose an attempt if the process died."""
     monkeypatch.setattr(runner, "SOON_S", 10.0)
-    sender, service = RedBroker(valkey.url), Service(valkey.url, concurrency=2, drain_s=0)
+    sender = RedBroker(valkey.url)
+    service = Service(valkey.url, concurrency=2, drain_s=0)
     numbers = sender.queue("numbers", value=int, partitions=1, lock="1m")
     async with sender:
         await asyncio.gather(*[numbers.send(number) for number in range(1_000)])

@@ -37,7 +37,8 @@ class Service:
     def __init__(self, url: str | None = None, **options: Any) -> None:
         self.app = RedBroker(url)
         self.queue = self.app.queue("work", **({"retry": Retry(attempts=2, backoff_s=60), "drain_s": 0} | options))
-        self.go, self.seen = threading.Event(), list[str]()
+        self.go = threading.Event()
+        self.seen = list[str]()
 
         @self.queue.function(result=True)
         async def export(job: Job, pages: int) -> Report:
@@ -61,7 +62,8 @@ class Service:
                     job.raise_if_cancelled()
             return "done"
 
-        self.export, self.plain = export, plain
+        self.export = export
+        self.plain = plain
 
 
 @pytest.fixture
@@ -83,7 +85,8 @@ async def reaches(app: RedBroker, id: str, state: str, progress: Any = ...) -> J
 async def test_another_process_sees_each_state(valkey: Server, web: RedBroker) -> None:
     service = Service(valkey.url)
     async with service.app.sending():
-        now, later = await service.export.send(3), await service.export.options(delay="1h").send(3)
+        now = await service.export.send(3)
+        later = await service.export.options(delay="1h").send(3)
         failing = await service.export.send(-1)
     assert re.fullmatch("[0-9a-f]{16}", now.id)
     assert await web.job(now.id).status() == JobStatus(now.id, "work", "export", "waiting")
@@ -114,7 +117,8 @@ async def test_a_job_is_kept_as_long_as_its_sender_says() -> None:
     service = Service()
     service.go.set()
     async with service.app.test() as t:
-        hour, day = await service.export.send(1), await service.export.options(result="1d").send(-1)
+        hour = await service.export.send(1)
+        day = await service.export.options(result="1d").send(-1)
         late = await service.export.options(delay="90d").send(1)
         await t.advance(3700)
         assert await hour.status() is None
@@ -181,7 +185,8 @@ async def test_running_jobs_are_stopped(valkey: Server, web: RedBroker) -> None:
 
 
 async def test_a_job_that_waits_for_its_next_attempt_or_fails_just_then_is_cancelled() -> None:
-    app, runs = RedBroker(), list[bool]()
+    app = RedBroker()
+    runs = list[bool]()
 
     @app.queue("work").function(result=True)
     async def failing(job: Job, cancels: bool) -> None:
@@ -241,7 +246,9 @@ async def test_an_exception_that_cannot_be_changed_keeps_its_class() -> None:
 
 
 async def test_progress_is_stored_rarely_and_checked(monkeypatch: pytest.MonkeyPatch) -> None:
-    app, notes, note = RedBroker(), list[Any](), Results.note
+    app = RedBroker()
+    notes = list[Any]()
+    note = Results.note
     monkeypatch.setattr(Results, "note", lambda *args, **fields: notes.append(fields) or note(*args, **fields))
 
     @app.queue("work").function(result=True)
@@ -253,14 +260,16 @@ async def test_progress_is_stored_rarely_and_checked(monkeypatch: pytest.MonkeyP
             job.report_progress(number)
 
     async with app.test():
-        began_s, sent = time.monotonic(), await count.send()
+        began_s = time.monotonic()
+        sent = await count.send()
         await sent.result()
         assert (await sent.status()).progress == 20_000
     assert len(notes) <= 3 + (time.monotonic() - began_s) * 10
 
 
 async def test_a_dead_letter_that_is_sent_again_keeps_its_id() -> None:
-    app, broken = RedBroker(), [True]
+    app = RedBroker()
+    broken = [True]
     numbers = app.queue("numbers", value=int, retry=Retry(attempts=1))
 
     @numbers.worker
@@ -271,7 +280,8 @@ async def test_a_dead_letter_that_is_sent_again_keeps_its_id() -> None:
         sent = await numbers.send(1, result=True)
         await t.settle()
         assert (await app.job(sent.id).status()).state == "failed"
-        [letter], broken[:] = await t.records("numbers.dlq"), []
+        [letter] = await t.records("numbers.dlq")
+        broken[:] = []
         await t.send("numbers", 1, headers=letter.headers)
         status = await app.job(sent.id).status()
         assert (status.state, status.function, status.result) == ("succeeded", "", None)
@@ -279,7 +289,8 @@ async def test_a_dead_letter_that_is_sent_again_keeps_its_id() -> None:
 
 
 async def test_jobs_of_a_transaction_are_found_and_cancelled() -> None:
-    service, ids = Service(), list[str]()
+    service = Service()
+    ids = list[str]()
 
     @service.app.topic("orders", value=int).subscribe(group="g", exactly_once=True)
     async def handle(number: int) -> None:
@@ -296,7 +307,8 @@ async def test_jobs_of_a_transaction_are_found_and_cancelled() -> None:
 async def test_a_job_that_has_ended_without_a_result_has_failed(valkey: Server, web: RedBroker) -> None:
     service = Service(valkey.url)
     async with service.app.sending():
-        trimmed, lost = await service.export.send(1), await service.export.send(2)
+        trimmed = await service.export.send(1)
+        lost = await service.export.send(2)
     await web.connection.engine.topics.reload()
     await web.connection.engine.log.trim([(web.connection.engine.topics.all()["work"], 0, 1)])
     assert "it was deleted" in (await reaches(web, trimmed.id, "failed")).error

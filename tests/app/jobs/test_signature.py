@@ -124,10 +124,8 @@ def test_parameters_that_no_job_can_have() -> None:
 def test_jobs_of_other_versions_and_other_languages() -> None:
     def function(box: Box) -> None: ...
 
-    signature, foreign = (
-        Signature(function, "größe"),
-        b'{"arguments": {"box": {"width": 1, "new": 2}}, "function": "f"}',
-    )
+    signature = Signature(function, "größe")
+    foreign = b'{"arguments": {"box": {"width": 1, "new": 2}}, "function": "f"}'
     assert (function_of(foreign), signature.decode(foreign)) == ("f", {"box": Box(1)})
     assert function_of(b'{"function":"gr\\u00f6\\u00dfe"}') == function_of(signature.encode((Box(1),), {})) == "größe"
     with pytest.raises(UnknownCall, match="do not fit größe: dry_run: there is no such name"):
@@ -163,8 +161,14 @@ CHANGES = {  # the parameters and a call, before and after; what new code gets o
     "reorder": ("a: int, b: str", "1, 'x'", "b: str, a: int", "'x', 1", {"a": 1, "b": "x"}, {"a": 1, "b": "x"}),
     "add": ("a: int", "1", "a: int, b: int = 2", "1", {"a": 1, "b": 2}, {"a": 1}),
     "add and pass": ("a: int", "1", "a: int, b: int = 2", "1, 3", {"a": 1, "b": 2}, None),
-    "add in between": ("a: int, c: int = 0", "1, 5", "a: int, b: Box = None, c: int = 0", "1, c=5",
-                       {"a": 1, "b": None, "c": 5}, {"a": 1, "c": 5}),
+    "add in between": (
+        "a: int, c: int = 0",
+        "1, 5",
+        "a: int, b: Box = None, c: int = 0",
+        "1, c=5",
+        {"a": 1, "b": None, "c": 5},
+        {"a": 1, "c": 5},
+    ),
     "remove": ("a: int, b: int", "1, 2", "a: int, b: int = 0", "1", {"a": 1, "b": 2}, None),
     "remove the first": ("a: int, b: int", "1, 2", "b: int, a: int = 0", "2", {"a": 1, "b": 2}, None),
     "remove at last": ("a: int, b: int = 0", "1", "a: int", "1", {"a": 1}, {"a": 1, "b": 0}),
@@ -177,13 +181,14 @@ CHANGES = {  # the parameters and a call, before and after; what new code gets o
     "to a class": ("a: int", "1", "a: int | Box", "Box(1)", {"a": 1}, None),
     "to a struct": ("a: int", "1", "a: int | Point", "Point(1)", {"a": 1}, None),
     "text to enum": ("a: str", "'x'", "b: Size = None, a: str = ''", "Size.SMALL", {"a": "x", "b": None}, None),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("form", ["({})", "(job: Job, {})", "({}, /)", "({}, *more: int)", "({}) decorated"])
 def test_each_allowed_change_works_in_both_directions(form: str) -> None:
     def version(parameters: str, call: str) -> tuple[Callable[[bytes], Any], bytes]:
-        names, (head, decorated, _) = dict(globals()), form.format(parameters).partition(" decorated")
+        names = dict(globals())
+        head, decorated, _ = form.format(parameters).partition(" decorated")
         exec(f"def f{head}: return {{k: v for k, v in locals().items() if len(k) == 1}}", names)
         function = functools.wraps(names["f"])(lambda *a, **k: names["f"](*a, **k)) if decorated else names["f"]
         signature = Signature(function, "f")
@@ -199,6 +204,7 @@ def test_each_allowed_change_works_in_both_directions(form: str) -> None:
 
     for name, (before, old_call, after, new_call, in_new, in_old) in CHANGES.items():
         if "/" not in form or "=" not in new_call:
-            (old, old_job), (new, new_job) = version(before, old_call), version(after, new_call)
+            old, old_job = version(before, old_call)
+            new, new_job = version(after, new_call)
             assert (new(old_job), old(new_job)) == (in_new, in_old), name
             assert new(new_job) is not None, name

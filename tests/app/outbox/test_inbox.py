@@ -20,8 +20,11 @@ from tests.support.waiting import until
 
 @pytest.mark.parametrize("through_outbox", [True, False])
 async def test_retries_and_dead_letters_are_the_same_event(engine: sa.Engine, through_outbox: bool) -> None:
-    app, answers = RedBroker(), {"single": [], "batch": [], "copies": []}
-    orders, outbox, inbox = app.topic("orders", partitions=1), app.outbox(engine), app.inbox(engine)
+    app = RedBroker()
+    answers = {"single": [], "batch": [], "copies": []}
+    orders = app.topic("orders", partitions=1)
+    outbox = app.outbox(engine)
+    inbox = app.inbox(engine)
 
     def ask(name: str, of: Any) -> None:
         with engine.begin() as db:
@@ -51,8 +54,11 @@ async def test_retries_and_dead_letters_are_the_same_event(engine: sa.Engine, th
 
 @pytest.mark.parametrize("driver", ["asyncpg"])
 async def test_a_job_is_new_until_its_transaction_commits(url: sa.URL, engine: sa.Engine) -> None:
-    app, answers, database = RedBroker(), [], create_async_engine(url)
-    outbox, inbox = app.outbox(database), app.inbox(database)
+    app = RedBroker()
+    answers = []
+    database = create_async_engine(url)
+    outbox = app.outbox(database)
+    inbox = app.inbox(database)
 
     @app.queue("work").function
     async def work(job: Job) -> None:
@@ -85,8 +91,10 @@ async def test_only_old_rows_are_deleted(valkey: Server, engine: sa.Engine) -> N
 @pytest.mark.parametrize("was_dead", [False, True])
 @pytest.mark.parametrize("in_batch", [False, True])
 async def test_an_event_with_the_headers_of_another_is_new(engine: sa.Engine, was_dead: bool, in_batch: bool) -> None:
-    app, new = RedBroker(), []
-    outbox, inbox = app.outbox(engine), app.inbox(engine)
+    app = RedBroker()
+    new = []
+    outbox = app.outbox(engine)
+    inbox = app.inbox(engine)
     orders, items = (app.topic(name, value=str, partitions=1) for name in ("orders", "items"))
 
     async def handle(value: str, ctx: Context) -> None:

@@ -21,8 +21,10 @@ from tests.support.servers import free_port
 
 
 async def test_headers_and_the_trace_arrive(engine: sa.Engine) -> None:
-    app, tracer = RedBroker(), TracerProvider().get_tracer("test")
-    orders, outbox = app.topic("orders", key=str, value=dict), app.outbox(engine)
+    app = RedBroker()
+    tracer = TracerProvider().get_tracer("test")
+    orders = app.topic("orders", key=str, value=dict)
+    outbox = app.outbox(engine)
     with tracer.start_as_current_span("buy") as span, engine.begin() as db:
         id = outbox.add(db, orders, None, key="ann", headers={"raw": b"\0\xff", "none": None})
     with tracer.start_as_current_span("start"):
@@ -35,8 +37,10 @@ async def test_headers_and_the_trace_arrive(engine: sa.Engine) -> None:
 
 
 async def test_jobs_keep_their_options(engine: sa.Engine) -> None:
-    app, done = RedBroker(), []
-    mails, outbox = app.queue("mails", value=str, priorities=True), app.outbox(engine)
+    app = RedBroker()
+    done = []
+    mails = app.queue("mails", value=str, priorities=True)
+    outbox = app.outbox(engine)
 
     @app.queue("work").function
     async def double(to: int) -> int:
@@ -68,7 +72,8 @@ async def test_an_event_keeps_the_schema_of_the_version_that_added_it(engine: sa
 
 async def test_a_test_needs_tables_only_for_events_and_raises_rejections(engine: sa.Engine) -> None:
     app = RedBroker()
-    users, outbox = app.topic("users", configs={"cleanup.policy": "compact"}), app.outbox(engine)
+    users = app.topic("users", configs={"cleanup.policy": "compact"})
+    outbox = app.outbox(engine)
     METADATA.drop_all(engine)
     async with app.test() as t:
         METADATA.create_all(engine)
@@ -84,7 +89,8 @@ def test_the_changes_of_a_session_are_written_before_the_event(engine: sa.Engine
     class Order(Base):
         __table__ = METADATA.tables["orders"]
 
-    app, tables = RedBroker(), []
+    app = RedBroker()
+    tables = []
     sa.event.listen(engine, "before_cursor_execute", lambda *call: tables.append(call[2].split()[2]))
     with Session(engine) as db, db.begin():
         db.add(Order(number=1))
@@ -95,7 +101,8 @@ def test_the_changes_of_a_session_are_written_before_the_event(engine: sa.Engine
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 def test_mistakes_are_refused(engine: sa.Engine) -> None:
     app = RedBroker()
-    orders, outbox = app.topic("orders", value=int), app.outbox(engine)
+    orders = app.topic("orders", value=int)
+    outbox = app.outbox(engine)
     without = engine.execution_options(isolation_level="AUTOCOMMIT")
     with (
         engine.begin() as db,
@@ -129,8 +136,10 @@ def test_a_database_of_the_same_name_on_another_server_is_refused(engine: sa.Eng
 @pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
 @pytest.mark.parametrize("in_session", [True, False])
 async def test_a_forgotten_await_prevents_the_commit(url: sa.URL, engine: sa.Engine, in_session: bool) -> None:
-    app, database = RedBroker(), create_async_engine(url)
-    orders, outbox = app.topic("orders"), app.outbox(database)
+    app = RedBroker()
+    database = create_async_engine(url)
+    orders = app.topic("orders")
+    outbox = app.outbox(database)
     begin = async_sessionmaker(database).begin if in_session else database.begin
     with pytest.raises(RuntimeError, match="await"):
         async with begin() as db:

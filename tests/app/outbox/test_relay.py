@@ -29,10 +29,14 @@ from tests.support.waiting import until
 
 STEPS = "added", "committed", "read", "sending", "sent", "deleted", "recorded", "handled"
 DEFAULT_STEPS = {
-    ("sqlalchemy", "asyncpg"): "sent", ("sqlalchemy", "psycopg"): "", ("sqlalchemy", "psycopg2"): "",
-    ("sqlalchemy", "pysqlite"): "", ("sqlalchemy", "aiosqlite"): "", ("django", "psycopg"): "sending",
+    ("sqlalchemy", "asyncpg"): "sent",
+    ("sqlalchemy", "psycopg"): "",
+    ("sqlalchemy", "psycopg2"): "",
+    ("sqlalchemy", "pysqlite"): "",
+    ("sqlalchemy", "aiosqlite"): "",
+    ("django", "psycopg"): "sending",
     ("django", "pysqlite"): "",
-}  # fmt: skip
+}
 KILLS = [
     pytest.param(*way, step, marks=() if step == default else pytest.mark.long)
     for way, default in DEFAULT_STEPS.items()
@@ -96,7 +100,9 @@ class Shop:
     """An app that collects what its outbox sends."""
 
     def __init__(self, storage: str, engine: sa.Engine, **settings: Any) -> None:
-        self.app, self.engine, self.seen = RedBroker(storage, **settings), engine, list[str]()
+        self.app = RedBroker(storage, **settings)
+        self.engine = engine
+        self.seen = list[str]()
         self.orders = self.app.topic("orders", key=str, value=str, partitions=1, configs={"max.message.bytes": 2_000})
         self.outbox = self.app.outbox(engine, lock="1h")
 
@@ -133,7 +139,8 @@ async def test_a_row_is_sent_that_commits_after_later_ones(valkey: Server, engin
 async def test_a_rejected_row_stays_and_delays_only_its_key(
     valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    shop, registry = Shop(valkey.url, engine), CollectorRegistry()
+    shop = Shop(valkey.url, engine)
+    registry = CollectorRegistry()
     shop.app.metrics(registry)
     later = [f"a{number}" for number in range(2, relay.ROWS_MAX + 2)]
     shop.add("a0", "a1".ljust(3_000), *later, "b0")
@@ -148,7 +155,8 @@ async def test_a_rejected_row_stays_and_delays_only_its_key(
 
 
 async def test_one_process_sends_and_hands_over_at_its_stop(valkey: Server, engine: sa.Engine) -> None:
-    first, second = Shop(valkey.url, engine), Shop(valkey.url, engine)
+    first = Shop(valkey.url, engine)
+    second = Shop(valkey.url, engine)
     async with contextlib.AsyncExitStack() as stack:
         async with first.app:
             await until(lambda: first["state"] == "sending")

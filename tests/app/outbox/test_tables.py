@@ -54,7 +54,8 @@ def test_a_django_project_migrates_and_tests(url: sa.URL, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 def test_alembic_writes_the_migration(url: sa.URL) -> None:
-    app, engine = RedBroker(), sa.create_engine(url, poolclass=sa.NullPool)
+    app = RedBroker()
+    engine = sa.create_engine(url, poolclass=sa.NullPool)
     with engine.begin() as db:
         context = MigrationContext.configure(db)
         code = render_python_code(produce_migrations(context, METADATA).upgrade_ops)

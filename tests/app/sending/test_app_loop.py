@@ -37,7 +37,8 @@ def _close_apps() -> Iterator[None]:
 
 async def test_any_event_loop_can_send(valkey: Server) -> None:
     app = RedBroker(valkey.url)
-    orders, mails = app.topic("orders", value=str, partitions=1), app.queue("mails", value=str)
+    orders = app.topic("orders", value=str, partitions=1)
+    mails = app.queue("mails", value=str)
 
     async def elsewhere() -> None:
         await orders.send("tea")
@@ -107,8 +108,11 @@ print(errors)
 
 
 def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
-    app, ended = RedBroker(valkey.url), threading.Event()
-    orders, sent, errors = app.topic("orders", value=int, partitions=2), list[int](), list[BaseException]()
+    app = RedBroker(valkey.url)
+    ended = threading.Event()
+    orders = app.topic("orders", value=int, partitions=2)
+    sent = list[int]()
+    errors = list[BaseException]()
 
     def send(number: int) -> None:
         try:
@@ -224,7 +228,8 @@ thread.join(10)
 
 
 def test_an_app_runs_in_a_thread(valkey: Server) -> None:
-    app, ran = RedBroker(valkey.url), threading.Event()
+    app = RedBroker(valkey.url)
+    ran = threading.Event()
     mails = app.queue("mails", value=str)
 
     @mails.worker

@@ -32,9 +32,13 @@ def raised() -> Iterator[list[str]]:
                 found.append(event["exception"]["values"][-1]["type"] if "exception" in event else "none")
 
     client = sentry_sdk.Client(
-        dsn="http://key@127.0.0.1/1", transport=InMemory, default_integrations=False, release="1", server_name="test",
+        dsn="http://key@127.0.0.1/1",
+        transport=InMemory,
+        default_integrations=False,
+        release="1",
+        server_name="test",
         integrations=[LoggingIntegration(event_level=logging.ERROR), DedupeIntegration()],
-    )  # fmt: skip
+    )
     sentry_sdk.get_global_scope().set_client(client)
     yield found
     sentry_sdk.get_global_scope().set_client(None)

@@ -115,7 +115,9 @@ async def test_an_error_of_a_send_that_was_not_awaited_fails_the_handler() -> No
 
 
 async def test_a_task_that_outlives_its_handler_cannot_send_in_its_transaction() -> None:
-    app, errors, ended = RedBroker(), list[str](), asyncio.Event()
+    app = RedBroker()
+    errors = list[str]()
+    ended = asyncio.Event()
     invoices = app.topic("invoices", value=str)
 
     async def later() -> None:
@@ -141,7 +143,9 @@ async def test_a_task_that_outlives_its_handler_cannot_send_in_its_transaction()
 @pytest.mark.parametrize("exactly_once", [False, True])
 async def test_background_tasks_that_send_for_ever_do_not_hold_the_handler(exactly_once: bool) -> None:
     """With several of them, there is always one that sends."""
-    app, tasks, cases = RedBroker(), list[asyncio.Task[None]](), list[str]()
+    app = RedBroker()
+    tasks = list[asyncio.Task[None]]()
+    cases = list[str]()
     ticks = app.topic("ticks", value=int)
 
     async def tick() -> None:
@@ -165,7 +169,9 @@ async def test_background_tasks_that_send_for_ever_do_not_hold_the_handler(exact
 
 
 async def test_a_send_that_a_background_task_forgets_to_await_gets_a_warning() -> None:
-    app, ended, tasks = RedBroker(), asyncio.Event(), list[asyncio.Task[None]]()
+    app = RedBroker()
+    ended = asyncio.Event()
+    tasks = list[asyncio.Task[None]]()
 
     async def later() -> None:
         await ended.wait()
@@ -183,7 +189,8 @@ async def test_a_send_that_a_background_task_forgets_to_await_gets_a_warning() -
 
 
 async def test_jobs_join_the_transaction_also_those_for_later() -> None:
-    app, ran = RedBroker(), list[tuple[str, int]]()
+    app = RedBroker()
+    ran = list[tuple[str, int]]()
     mails = app.queue("mails", value=str)
 
     @mails.worker
@@ -224,7 +231,9 @@ async def test_a_job_for_later_is_stored_once_if_the_commit_is_repeated(
 ) -> None:
     """The process dies after the job is stored, and before the transaction is committed. The next attempt may fail."""
     monkeypatch.setattr(runner, "LAST_COMMIT_MS", 100)
-    app, ids, committing = RedBroker(valkey.url, session_timeout_ms=6_000), list[str](), asyncio.Event()
+    app = RedBroker(valkey.url, session_timeout_ms=6_000)
+    ids = list[str]()
+    committing = asyncio.Event()
     mails = app.queue("mails", value=str, partitions=20)
 
     @app.topic("orders", value=str, partitions=1).subscribe(
@@ -257,7 +266,8 @@ async def test_a_job_for_later_is_stored_once_if_the_commit_is_repeated(
 
 @pytest.mark.parametrize("exactly_once", [False, True])
 async def test_a_child_process_cannot_send_in_the_transaction(valkey: Server, exactly_once: bool) -> None:
-    app, read = RedBroker(valkey.url), list[str]()
+    app = RedBroker(valkey.url)
+    read = list[str]()
     invoices = app.topic("invoices", value=str)
 
     def in_child() -> str:
@@ -288,7 +298,8 @@ async def test_a_child_process_cannot_send_in_the_transaction(valkey: Server, ex
 
 
 async def test_a_thread_without_the_context_sends_at_once() -> None:
-    app, sent = RedBroker(), list[Sent]()
+    app = RedBroker()
+    sent = list[Sent]()
     log = app.topic("log", value=str)
 
     @app.topic("orders", value=str).subscribe(group="g", exactly_once=True, dlq="dead")

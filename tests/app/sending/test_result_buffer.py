@@ -67,7 +67,9 @@ async def test_a_result_that_its_topic_rejects_is_a_failure_of_the_handler() -> 
 
 
 async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Server) -> None:
-    app, free, handled = RedBroker(valkey.url, buffer_bytes=2_000), asyncio.Event(), list[int]()
+    app = RedBroker(valkey.url, buffer_bytes=2_000)
+    free = asyncio.Event()
+    handled = list[int]()
 
     @app.topic("orders", key=int, value=int, partitions=1).subscribe(
         group="g", to="results", exactly_once=True, parallel_by_key=8, max_poll_records=1
@@ -90,7 +92,8 @@ async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Ser
 
 @pytest.mark.virtual_time
 async def test_a_slow_handler_delays_only_its_own_partition(valkey: Server) -> None:
-    app, free = RedBroker(valkey.url), asyncio.Event()
+    app = RedBroker(valkey.url)
+    free = asyncio.Event()
 
     @app.topic("orders", value=int, partitions=2).subscribe(group="g", to="results", exactly_once=True)
     async def handle(number: int) -> int:
@@ -108,11 +111,13 @@ async def test_a_slow_handler_delays_only_its_own_partition(valkey: Server) -> N
 
 @pytest.mark.virtual_time
 async def test_a_slow_commit_is_not_repeated(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    app, responds = RedBroker(valkey.url), asyncio.Event()
+    app = RedBroker(valkey.url)
+    responds = asyncio.Event()
     app.topic("results", value=int, partitions=1)
     app.topic("orders", value=int, partitions=1).subscribe(group="g", to="results", exactly_once=True)(lambda n: n)
     async with app, reader(app.connection, "results") as consumer:
-        transactions, buffer = app.connection.engine.transactions, instance_of(app).handlers[0].buffer
+        transactions = app.connection.engine.transactions
+        buffer = instance_of(app).handlers[0].buffer
         end = transactions.end
 
         async def end_late(*args: Any, **settings: Any) -> Any:
@@ -133,7 +138,8 @@ async def test_a_slow_commit_is_not_repeated(valkey: Server, monkeypatch: pytest
 
 async def test_a_new_topic_with_the_name_of_a_deleted_one_is_read_from_its_start(valkey: Server) -> None:
     """The first record is handled while its topic is deleted. Its offset would skip a record of the new topic."""
-    app, free = RedBroker(valkey.url), asyncio.Event()
+    app = RedBroker(valkey.url)
+    free = asyncio.Event()
     orders = app.topic("orders", value=int, partitions=1)
 
     @orders.subscribe(group="g", to="results", exactly_once=True)
@@ -154,8 +160,10 @@ async def test_a_new_topic_with_the_name_of_a_deleted_one_is_read_from_its_start
 
 async def test_handlers_continue_after_redis_has_lost_its_data() -> None:
     with Server() as server:
-        app, handled = RedBroker(server.url, session_timeout_ms=3_000, heartbeat_interval_ms=500), set[int]()
-        orders, mails = app.topic("orders", value=int, partitions=1), app.queue("mails", value=int)
+        app = RedBroker(server.url, session_timeout_ms=3_000, heartbeat_interval_ms=500)
+        handled = set[int]()
+        orders = app.topic("orders", value=int, partitions=1)
+        mails = app.queue("mails", value=int)
 
         @orders.subscribe(group="g", exactly_once=True)
         async def handle(number: int) -> None:
@@ -219,7 +227,8 @@ app.run()
 
 @pytest.mark.system
 async def test_every_record_has_one_result_despite_poison_and_killed_processes(valkey: Server) -> None:
-    count, processes = 400, list[subprocess.Popen[bytes]]()
+    count = 400
+    processes = list[subprocess.Popen[bytes]]()
     async with Connection(valkey.unix_url) as connection:
         topic = await connection.engine.topics.create("orders", 4)
         numbers = [b"%d" % number for number in range(count)]

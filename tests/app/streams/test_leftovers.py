@@ -47,7 +47,8 @@ async def test_what_gets_a_name_keeps_its_state_also_for_queries(valkey: Server)
 
 
 async def test_waiting_records_are_never_left_behind(valkey: Server) -> None:
-    asked, shipped = list[str](), list[str]()
+    asked = list[str]()
+    shipped = list[str]()
 
     def version(*, is_slow: bool = False, has_refunds: bool = False, has_topic: bool = True) -> RedBroker:
         app = shop(valkey)

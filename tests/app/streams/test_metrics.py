@@ -11,7 +11,8 @@ from tests.support.apps import instance_of
 
 
 async def test_streams_are_measured() -> None:
-    app, registry = RedBroker(application_id="shop"), CollectorRegistry()
+    app = RedBroker(application_id="shop")
+    registry = CollectorRegistry()
     app.metrics(registry)
     orders = app.stream("orders", partitions=1, timestamp=lambda order: order["ms"])
     orders.filter(lambda order: order["cents"]).group_by_key().count(store="totals").to("totals")

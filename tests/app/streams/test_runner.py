@@ -62,7 +62,8 @@ async def test_tasks_are_closed_for_the_version_that_has_started_last(
     monkeypatch: pytest.MonkeyPatch, is_earlier: bool
 ) -> None:
     """An earlier one stores the description of the app without the fields that it does not know."""
-    closed, close = [], Task.close
+    closed = []
+    close = Task.close
 
     async def closes(task: Task, *, for_earlier_version: bool = False) -> None:
         closed.append(for_earlier_version)
@@ -84,7 +85,10 @@ async def test_tasks_are_closed_for_the_version_that_has_started_last(
 
 @pytest.mark.virtual_time
 async def test_tasks_that_wait_long_for_another_ask_rarely_and_continue_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    app, go, counts, asked = RedBroker(application_id="app"), asyncio.Event(), list[int](), list[str]()
+    app = RedBroker(application_id="app")
+    go = asyncio.Event()
+    counts = list[int]()
+    asked = list[str]()
     find = Upstream._find
 
     async def finds(upstream: Upstream, topic: str, reached: Any) -> Any:

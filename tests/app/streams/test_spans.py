@@ -19,7 +19,8 @@ from redbroker.client import tracing
 @pytest.fixture
 def exporter(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
     """A process can set its provider only once, so this replaces it."""
-    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider = TracerProvider()
+    exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
     monkeypatch.setattr(tracing, "tracer", lambda api: provider.get_tracer("redbroker"))
@@ -39,13 +40,15 @@ async def results_of(app: RedBroker, *records: tuple[int, Any]) -> list[Any]:
 
 
 async def test_each_result_continues_its_own_trace_through_an_internal_topic(exporter: InMemorySpanExporter) -> None:
-    app, current = RedBroker(application_id="shop"), []
+    app = RedBroker(application_id="shop")
+    current = []
     numbers = app.stream("numbers", partitions=1).peek(lambda number: current.append(trace.get_current_span()))
     numbers.select_key(lambda number: "all").repartition().to("results")
     broken = [("traceparent", b"\xff")]
     results = await results_of(app, *enumerate([in_trace(1), in_trace(2), in_trace(3, flags="00"), [], broken]))
 
-    spans, firsts = exporter.get_finished_spans(), []
+    spans = exporter.get_finished_spans()
+    firsts = []
     for number in (1, 2):
         first, second = (each for each in spans if each.context.trace_id == number)
         assert (first.name, first.parent.span_id) == ("process numbers", 1)

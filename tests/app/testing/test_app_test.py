@@ -89,7 +89,8 @@ async def test_a_record_becomes_a_dead_letter_after_its_last_attempt() -> None:
 
 
 async def test_a_dead_letter_that_is_handled_or_resent_has_all_attempts_again() -> None:
-    app, seen = service(), []
+    app = service()
+    seen = []
 
     @app.topic("dead", key=bytes, value=bytes).subscribe(group="undertaker", retry=Retry(attempts=2, backoff_s=10))
     async def bury(order: bytes, ctx: Context) -> None:
@@ -136,7 +137,8 @@ async def test_a_value_that_cannot_be_decoded_stops_the_app_without_a_dead_lette
 
 
 async def test_plain_functions_and_several_groups() -> None:
-    app, seen = RedBroker("redis://nowhere.invalid:1"), []
+    app = RedBroker("redis://nowhere.invalid:1")
+    seen = []
     numbers = app.topic("numbers", value=int)
 
     @numbers.subscribe(group="one")
@@ -153,7 +155,8 @@ async def test_plain_functions_and_several_groups() -> None:
 
 
 async def test_advance_runs_each_retry_and_time_limit_at_its_own_time() -> None:
-    app, tries = RedBroker("redis://nowhere.invalid:1"), list[int]()
+    app = RedBroker("redis://nowhere.invalid:1")
+    tries = list[int]()
     lines = app.topic("lines", value=str, partitions=1)
 
     @lines.subscribe(group="g", timeout_s=30, retry=Retry(attempts=4, backoff_s=100), dlq="dead")
@@ -193,7 +196,8 @@ async def test_an_app_with_a_shared_connection_does_not_use_it_in_a_test() -> No
 
 async def test_settings_of_the_app_apply_in_a_test() -> None:
     storage = {"replicas": 2, "min_insync_replicas": 3}  # ignored: the engine in memory has no replicas
-    app, seen = RedBroker("redis://nowhere:1", auto_create_topics=False, num_partitions=7, **storage), []
+    app = RedBroker("redis://nowhere:1", auto_create_topics=False, num_partitions=7, **storage)
+    seen = []
     configs = {"min.insync.replicas": "2", "remote.storage.enable": True}  # nor does it need a bucket
     lines = app.topic("lines", value=str, configs=configs)
     lines.subscribe(group="g", auto_offset_reset="latest")(seen.append)
@@ -232,7 +236,8 @@ async def test_a_topic_that_is_not_declared_takes_json_and_dates() -> None:
 
 
 async def test_send_waits_for_a_chain_of_handlers() -> None:
-    app, seen = RedBroker("redis://nowhere.invalid:1"), []
+    app = RedBroker("redis://nowhere.invalid:1")
+    seen = []
     for stage in range(5, 0, -1):
         topic = app.topic(f"stage-{stage}", value=int, partitions=2)
         topic.subscribe(group="g", to=f"stage-{stage + 1}")(lambda number: number + 1)
@@ -248,7 +253,8 @@ async def test_send_waits_for_a_chain_of_handlers() -> None:
 
 
 async def test_the_clock_starts_when_the_test_says() -> None:
-    app, start = RedBroker(), datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
+    app = RedBroker()
+    start = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
     app.topic("lines", value=str, partitions=1)
     async with app.test(start=start) as t:
         await t.send("lines", "now")
@@ -287,7 +293,8 @@ async def test_advance_does_not_stop_each_minute_to_delete_finished_jobs() -> No
 
 
 async def test_a_scheduled_job_sends_a_unique_one_at_the_last_moment_of_advance() -> None:
-    app, ran = RedBroker(), []
+    app = RedBroker()
+    ran = []
     jobs = app.queue("jobs", value=int)
     jobs.every("*/15 * * * *", 0, unique="schedule")
 
@@ -303,7 +310,8 @@ async def test_a_scheduled_job_sends_a_unique_one_at_the_last_moment_of_advance(
 
 
 async def test_queues_without_jobs_need_few_scripts_and_no_test_sees_an_earlier_one() -> None:
-    app, done = RedBroker("embedded:"), list[int]()
+    app = RedBroker("embedded:")
+    done = list[int]()
     queues = [app.queue(f"queue.{number}", priorities=number == 0) for number in range(8)]
     functions = [each.function(name="work")(lambda row: done.append(row)) for each in queues]
     for _ in range(2):
@@ -321,7 +329,8 @@ async def test_queues_without_jobs_need_few_scripts_and_no_test_sees_an_earlier_
 
 
 async def test_each_test_has_the_schedules_of_its_own_clock_and_its_hooks_run_once() -> None:
-    app, runs = RedBroker("embedded:"), list[str]()
+    app = RedBroker("embedded:")
+    runs = list[str]()
     app.queue("nightly").function(name="clean", every="0 3 * * *")(lambda: runs.append("clean"))
     lines = app.topic("lines", value=str)
 
@@ -339,7 +348,9 @@ async def test_each_test_has_the_schedules_of_its_own_clock_and_its_hooks_run_on
 
 def two_services() -> tuple[RedBroker, RedBroker, list[int]]:
     """An order goes to billing, and its invoice back, as a delayed job."""
-    shop, billing, mailed = RedBroker("embedded:"), RedBroker("redis://127.0.0.1:1"), list[int]()
+    shop = RedBroker("embedded:")
+    billing = RedBroker("redis://127.0.0.1:1")
+    mailed = list[int]()
     schema = Avro({"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]})
     shop.topic("orders", value=Order, value_schema=schema)
     billing.topic("invoices", value=Invoice)
@@ -381,7 +392,9 @@ def test_two_apps_share_a_test_without_async() -> None:
 
 
 async def test_a_job_runs_if_the_clock_moves_during_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    app, acquire, calls = RedBroker(), SharePartition.acquire, mock.Mock(side_effect=[ValueError, None])
+    app = RedBroker()
+    acquire = SharePartition.acquire
+    calls = mock.Mock(side_effect=[ValueError, None])
     moved = asyncio.Event()
     app.queue("work", value=int, partitions=1).worker(lambda value: calls())
 
@@ -402,7 +415,8 @@ async def test_a_job_runs_if_the_clock_moves_during_a_read(monkeypatch: pytest.M
 
 async def test_a_machine_that_stalls_skips_no_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app_test, "STEP_S", 0)
-    app, times = RedBroker(), list[int]()
+    app = RedBroker()
+    times = list[int]()
 
     @app.queue("work", value=int, retry=Retry(attempts=3)).worker
     async def fail(value: int) -> None:

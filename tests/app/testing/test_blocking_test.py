@@ -12,7 +12,9 @@ from redbroker import RedBroker, Retry
 
 
 def test_jobs_wait_for_the_test_and_plain_functions_run_in_its_thread() -> None:
-    app, ran, threads = RedBroker(), [], set()
+    app = RedBroker()
+    ran = []
+    threads = set()
     jobs = app.queue("jobs", priorities=True)
 
     @app.around_process
@@ -33,7 +35,9 @@ def test_jobs_wait_for_the_test_and_plain_functions_run_in_its_thread() -> None:
         ran.append(number)
 
     with app.test() as t:
-        first, second, _ = plain.blocking.send(1), plain.blocking.send(2), not_plain.blocking.send(3)
+        first = plain.blocking.send(1)
+        second = plain.blocking.send(2)
+        _ = not_plain.blocking.send(3)
         time.sleep(0.1)  # jobs would have begun
         assert (ran, first.status().state, t.jobs(plain)) == ([], "waiting", [{"number": 1}, {"number": 2}])
         assert second.cancel()
@@ -63,7 +67,8 @@ def test_handlers_retries_and_what_stops_the_app() -> None:
 
 
 def test_an_app_that_cannot_start_raises_and_leaves_no_thread() -> None:
-    app, before = RedBroker(), set(threading.enumerate())
+    app = RedBroker()
+    before = set(threading.enumerate())
 
     @app.around_process
     def hook() -> Iterator[None]:

@@ -80,10 +80,18 @@ async def test_topics_of_an_earlier_version_are_completed_but_what_was_set_on_th
         topics = app.connection.engine.topics
         kept = {name: topic.retention_ms for name, topic in topics.all().items()}
         assert kept == {
-            "jobs": -1, "jobs.high": -1, "jobs.low": 5000, "jobs.dlq": 30 * DAY_MS,
-            "orders": 7 * DAY_MS, "orders.billing.retry-1": -1, "orders.billing.retry-7": -1, "orders.dlq": 6000,
-            "clicks": 7 * DAY_MS, "clicks.dlq": 30 * DAY_MS, "shop-repartition-1": -1,
-        }  # fmt: skip
+            "jobs": -1,
+            "jobs.high": -1,
+            "jobs.low": 5000,
+            "jobs.dlq": 30 * DAY_MS,
+            "orders": 7 * DAY_MS,
+            "orders.billing.retry-1": -1,
+            "orders.billing.retry-7": -1,
+            "orders.dlq": 6000,
+            "clicks": 7 * DAY_MS,
+            "clicks.dlq": 30 * DAY_MS,
+            "shop-repartition-1": -1,
+        }
         assert {topics.all()[name].configs["retention.bytes"] for name in (*WORK, *DEAD_LETTERS)} == {"-1"}
     assert "Topic orders.billing.retry-1 now has retention.ms=-1." in caplog.text
     assert "Topic jobs now has" not in caplog.text, "for this topic, nothing has changed"

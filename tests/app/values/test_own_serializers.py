@@ -16,7 +16,8 @@ class Point:
     """JSON cannot encode it. The bytes of Point(64, …) begin with @, which has a meaning in the state of streams."""
 
     def __init__(self, x: int, y: int) -> None:
-        self.x, self.y = x, y
+        self.x = x
+        self.y = y
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Point) and vars(self) == vars(other)

@@ -39,7 +39,8 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[HttpRegistry]:
 async def test_only_the_partition_waits_and_health_says_why(
     valkey: Server, registry: HttpRegistry, schema: Any, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app, seen = RedBroker(valkey.url, schema_registry_url=registry.url), []
+    app = RedBroker(valkey.url, schema_registry_url=registry.url)
+    seen = []
     orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=2)
     orders.subscribe(group="billing", dlq="dead", stuck_after_s=1e-6, drain_s=0.01)(seen.append)
     id = 50 if schema is None else registry.client.register_schema("orders-value", schema)
@@ -57,8 +58,10 @@ async def test_only_the_partition_waits_and_health_says_why(
 async def test_a_handler_that_waits_to_send_is_not_stuck_but_one_that_hangs_is(
     valkey: Server, registry: HttpRegistry
 ) -> None:
-    app, registry.fault = RedBroker(valkey.url, schema_registry_url=registry.url), "close"
-    orders, ids = app.topic("orders", value=Order, value_schema=Avro(ORDER)), app.topic("ids", value=int)
+    app = RedBroker(valkey.url, schema_registry_url=registry.url)
+    registry.fault = "close"
+    orders = app.topic("orders", value=Order, value_schema=Avro(ORDER))
+    ids = app.topic("ids", value=int)
 
     @ids.subscribe(group="sends", stuck_after_s=1e-6, drain_s=0.01)
     async def send(id: int) -> None:
@@ -79,7 +82,8 @@ async def test_a_handler_that_waits_to_send_is_not_stuck_but_one_that_hangs_is(
 
 
 async def test_streams_keep_the_order_of_times_that_are_in_values(valkey: Server, registry: HttpRegistry) -> None:
-    app, seen = RedBroker(valkey.url, schema_registry_url=registry.url, application_id="shop"), []
+    app = RedBroker(valkey.url, schema_registry_url=registry.url, application_id="shop")
+    seen = []
     for name in ("even", "odd"):
         app.topic(name, key=str, value=Order, value_schema=Avro(ORDER), partitions=1)
     even, odd = (app.stream(name, timestamp=lambda order: 1_700_000_000_000 + order.id) for name in ("even", "odd"))
@@ -102,7 +106,8 @@ async def test_a_registry_that_lags_or_refuses_causes_no_dead_letter(
     valkey: Server, registry: HttpRegistry, monkeypatch: pytest.MonkeyPatch, way: str, code: int
 ) -> None:
     monkeypatch.setattr(topic_schema, "LAG_S", 600 if code == 40403 else 0)
-    app, seen = RedBroker(valkey.url, schema_registry_url=registry.url, application_id="shop"), []
+    app = RedBroker(valkey.url, schema_registry_url=registry.url, application_id="shop")
+    seen = []
     orders = app.topic("orders", key=str, value=Order, value_schema=Avro(ORDER), partitions=1)
     if way == "stream":
         app.stream("orders").peek(lambda order: seen.append(order))

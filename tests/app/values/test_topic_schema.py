@@ -100,7 +100,8 @@ async def test_old_and_new_schemas_are_side_by_side_and_others_are_undecodable()
 
     app = RedBroker()
     schema = Avro(record(id="long", currency=("string", "EUR")))
-    orders, seen = app.topic("orders", value=Current, value_schema=schema, partitions=1), []
+    orders = app.topic("orders", value=Current, value_schema=schema, partitions=1)
+    seen = []
     orders.subscribe(group="billing", dlq="dead")(seen.append)
     async with app.test() as t:
         client = t.schema_registry
@@ -144,11 +145,13 @@ async def test_records_wait_while_the_registry_fails(
     valkey: Server, registry: HttpRegistry, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    app, seen = app_of(valkey, registry), []
+    app = app_of(valkey, registry)
+    seen = []
     orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=2)
     orders.subscribe(group="billing", dlq="dead", timeout_s=5, parallel_by_key=8)(seen.append)
     app.topic("lines", value=str)
-    lines, data = collect(app, "lines"), avro_bytes(registry.client, {"id": 1, "cents": 5})
+    lines = collect(app, "lines")
+    data = avro_bytes(registry.client, {"id": 1, "cents": 5})
     registry.fault = "hang"
     async with app:
         for number in range(20):
@@ -171,10 +174,12 @@ async def test_records_wait_while_the_registry_fails(
 async def test_a_batch_waits_for_its_schemas_and_leaves_out_what_cannot_be_decoded(
     valkey: Server, registry: HttpRegistry
 ) -> None:
-    app, batches = app_of(valkey, registry), []
+    app = app_of(valkey, registry)
+    batches = []
     orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=1)
     app.topic("dead")
-    dead, unknown = collect(app, "dead"), b"\0\0\0\3\xe7\2"
+    dead = collect(app, "dead")
+    unknown = b"\0\0\0\3\xe7\2"
 
     @orders.subscribe(group="bulk", batch=3, batch_wait="1m", dlq="dead")
     async def insert(some: list[Order]) -> None:
@@ -229,7 +234,9 @@ async def test_a_handler_that_sends_waits_beyond_its_limits(valkey: Server, regi
     options: Any = {"to": "orders", "dlq": "dead", "timeout_s": 0.5, "exactly_once": way == "exactly_once"}
     app.topic("ids", value=int, partitions=1).subscribe(group="a", **options)(handler)
     app.topic("dead")
-    seen, dead, registry.fault = collect(app, "orders"), collect(app, "dead"), "hang"
+    seen = collect(app, "orders")
+    dead = collect(app, "dead")
+    registry.fault = "hang"
     async with app:
         await app.send("ids", 1)
         await until(lambda: registry.failed >= 3 or dead)  # two timeouts of 0.3 s
@@ -263,7 +270,8 @@ async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server
         first.cancel()
         await second
 
-    seen, registry.fault = collect(app, "orders"), "hang"
+    seen = collect(app, "orders")
+    registry.fault = "hang"
     async with app:
         await app.send("ids", 1)
         await until(lambda: registry.failed >= 4 or instance_of(app).failure)
@@ -280,7 +288,8 @@ async def test_a_deserializer_that_exits_fails_only_its_record(error: BaseExcept
             raise error
         return int(data)
 
-    app, seen = RedBroker(), []
+    app = RedBroker()
+    seen = []
     app.topic("ids", value=int, value_deserializer=read, partitions=1).subscribe(group="a", dlq="dead")(seen.append)
     async with app.test() as t:
         for id in range(3):
@@ -297,7 +306,8 @@ async def test_other_sends_fail_with_the_reason(
         registry.fault = "close"
         with pytest.raises(DeliveryError, match=rf"registry {registry.name} .* for orders was not sent \(max_block_ms"):
             await orders.send(Order(1, 5))
-        registry.fault, before = INCOMPATIBLE, registry.failed
+        registry.fault = INCOMPATIBLE
+        before = registry.failed
         for _ in range(3):
             with pytest.raises(SerializationError, match=r"of orders \(subject orders-value\): .* incompatible .* Fix"):
                 await orders.register_schemas()
@@ -351,7 +361,8 @@ async def test_streams_wait_for_the_registry_and_their_state_needs_none(valkey: 
         app.stream("ids", value=int, on_failure="skip", partitions=1).map(lambda id: Order(id, 0)).to("copies")
         return app
 
-    app, registry.fault = shop(), "close"
+    app = shop()
+    registry.fault = "close"
     copies = collect(app, "copies")
     async with app:
         await app.send_bytes("orders", avro_bytes(registry.client, {"id": 1, "cents": 5}), key=b"ann")
@@ -360,13 +371,15 @@ async def test_streams_wait_for_the_registry_and_their_state_needs_none(valkey: 
         registry.fault = None
         await until(lambda: copies == [Order(7, 0)])
         await until(lambda: app.query("latest").get("ann"))
-    app, registry.fault = shop(), "close"
+    app = shop()
+    registry.fault = "close"
     async with app.sending():
         assert await app.query("latest").get("ann") == Order(1, 5)
 
 
 async def test_a_rejected_schema_stops_streams_and_skips_no_record(valkey: Server, registry: HttpRegistry) -> None:
-    app, registry.fault = app_of(valkey, registry, application_id="shop"), INCOMPATIBLE
+    app = app_of(valkey, registry, application_id="shop")
+    registry.fault = INCOMPATIBLE
     app.topic("orders", value=Order, value_schema=Avro(ORDER))
     app.stream("ids", value=int, on_failure="skip", partitions=1).map(lambda id: Order(id, 0)).to("orders")
     async with app:

@@ -90,21 +90,56 @@ def result_of(declared: Any, handler: Callable[..., Any], kind: str) -> str:
 
 CASES = {
     "raises": [
-        (Order, Invoice), (Order, InvoiceModel), (Order, InvoiceStruct), (InvoiceModel, Order), (InvoiceStruct, Price),
+        (Order, Invoice),
+        (Order, InvoiceModel),
+        (Order, InvoiceStruct),
+        (InvoiceModel, Order),
+        (InvoiceStruct, Price),
     ],
     "logged": [
-        (Order, dict), (dict, Order), (bytes, str), (str, bytes), (Order, OrderDict), (Order, Price), (Open, Price),
-        (Order, Invoice | None), (list[Order], list[Invoice]), (Order, list[Order]), (Order | Invoice, Order),
-        (InvoiceModel, InvoiceStruct), (float, int), (dict[str, int], Mapping[str, str]), (Order, "Invoice | None"),
+        (Order, dict),
+        (dict, Order),
+        (bytes, str),
+        (str, bytes),
+        (Order, OrderDict),
+        (Order, Price),
+        (Open, Price),
+        (Order, Invoice | None),
+        (list[Order], list[Invoice]),
+        (Order, list[Order]),
+        (Order | Invoice, Order),
+        (InvoiceModel, InvoiceStruct),
+        (float, int),
+        (dict[str, int], Mapping[str, str]),
+        (Order, "Invoice | None"),
     ],
     "silent": [
-        (Order, Order), (Order, Base), (Order, Order | None), (Order, Order | Invoice), (Order, Any), (Order, object),
-        (Order, HasId), (Order, T), (Order, "OnlyForTypeCheckers"), (Order, Annotated[Order, "a note"]), (Any, Order),
-        (dict, OrderDict), (OrderDict, dict[str, Any]), (dict, Mapping[str, int]), (list, list[Order]), (int, float),
-        (list[Order], Sequence[Base]), (str, Literal["a"]), (str, NewType("Name", str)), (Order | None, Order),
-        (Sequence[int], list[int]), (Page[int], Page[Any]), (InvoiceModel, BaseModel), (InvoiceStruct, msgspec.Struct),
+        (Order, Order),
+        (Order, Base),
+        (Order, Order | None),
+        (Order, Order | Invoice),
+        (Order, Any),
+        (Order, object),
+        (Order, HasId),
+        (Order, T),
+        (Order, "OnlyForTypeCheckers"),
+        (Order, Annotated[Order, "a note"]),
+        (Any, Order),
+        (dict, OrderDict),
+        (OrderDict, dict[str, Any]),
+        (dict, Mapping[str, int]),
+        (list, list[Order]),
+        (int, float),
+        (list[Order], Sequence[Base]),
+        (str, Literal["a"]),
+        (str, NewType("Name", str)),
+        (Order | None, Order),
+        (Sequence[int], list[int]),
+        (Page[int], Page[Any]),
+        (InvoiceModel, BaseModel),
+        (InvoiceStruct, msgspec.Struct),
     ],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", ["topic", "queue"])
@@ -132,7 +167,8 @@ def test_a_decorator_may_convert_the_value() -> None:
 
 
 async def test_a_careless_annotation_is_logged_once_and_its_handler_runs(caplog: pytest.LogCaptureFixture) -> None:
-    app, seen = RedBroker("redis://localhost:1"), list[Any]()
+    app = RedBroker("redis://localhost:1")
+    seen = list[Any]()
     jobs = app.queue("jobs", value=bytes)
 
     @app.topic("orders", value=Order).subscribe(group="g")

@@ -9,7 +9,8 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import produce
 from tests.support.worker import DirectWorker, only
 
-Data, Part = produce.API.request.struct("topic_data"), produce.API.request.struct("topic_data.partition_data")
+Data = produce.API.request.struct("topic_data")
+Part = produce.API.request.struct("topic_data.partition_data")
 
 
 async def put(worker: DirectWorker, batch: bytes, partition: int = 0, topic: str = "orders") -> int:

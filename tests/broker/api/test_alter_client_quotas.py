@@ -30,8 +30,9 @@ async def alter(worker: DirectWorker, *entries: Any, version: int = 1, validate_
 async def test_quotas_are_set_and_removed(worker: DirectWorker, version: int) -> None:
     both = {"client-id": None, "user": "alice"}
     assert await alter(worker, entry(ALICE, SET, (CONSUMER_BYTES, 5.0, False)), entry(both, SET), version=version) == [
-        "NONE", "NONE",
-    ]  # fmt: skip
+        "NONE",
+        "NONE",
+    ]
     stored = unpack_quotas(worker.engine.security.quotas)
     assert stored == {
         QuotaEntity("alice"): {PRODUCER_BYTES: 1000.0, CONSUMER_BYTES: 5.0},
@@ -48,8 +49,10 @@ async def test_responses_have_names_and_quotas_in_the_order_of_kafka(worker: Dir
     altered = (await worker.send(API, 1, entries=[good, bad])).entries
     [described] = (await worker.send(describe_client_quotas.API, 1, components=[])).entries
     assert [[part.entity_type for part in each.entity] for each in (described, *altered)] == [
-        ["client-id", "user"], ["client-id", "user"], ["client-id", "user", "ip", "host"],
-    ]  # fmt: skip
+        ["client-id", "user"],
+        ["client-id", "user"],
+        ["client-id", "user", "ip", "host"],
+    ]
     assert [each.key for each in described.values] == keys
 
 
@@ -62,11 +65,15 @@ async def test_an_entity_with_an_error_is_not_changed_and_the_others_are(worker:
 @pytest.mark.parametrize(
     "invalid",
     [
-        entry({}, SET), entry({"user": ""}, SET), entry({"host": "x"}, SET), entry({"ip": "127.0.0.1"}, SET),
-        entry({"ip": "127.0.0.1", "user": "x"}, (CONNECTIONS, 1.0, False)), entry(ALICE, (PRODUCER_BYTES, 0.0, False)),
+        entry({}, SET),
+        entry({"user": ""}, SET),
+        entry({"host": "x"}, SET),
+        entry({"ip": "127.0.0.1"}, SET),
+        entry({"ip": "127.0.0.1", "user": "x"}, (CONNECTIONS, 1.0, False)),
+        entry(ALICE, (PRODUCER_BYTES, 0.0, False)),
         entry(ALICE, SET, SET),
     ],
-)  # fmt: skip
+)
 async def test_invalid_entries(worker: DirectWorker, invalid: Any) -> None:
     assert await alter(worker, invalid) == ["INVALID_REQUEST"]
     assert not unpack_quotas(worker.engine.security.quotas)

@@ -15,7 +15,10 @@ from tests.support.worker import DirectWorker, only
 
 RESOURCE = API.request.struct("resources")
 ENTRY = API.request.struct("resources.configs")
-TOPIC, BROKER, LOGGER, GROUP = 2, 4, 8, 32
+TOPIC = 2
+BROKER = 4
+LOGGER = 8
+GROUP = 32
 
 
 def a_resource(kind: int, name: str, **configs: str | None) -> Any:
@@ -52,7 +55,8 @@ async def test_the_configs_of_a_group_are_replaced(worker: DirectWorker) -> None
 
 async def test_configs_that_only_a_later_version_knows_stay(worker: DirectWorker) -> None:
     """A client could not read them, so it cannot want to remove them."""
-    topic, keys = await worker.topic("orders", retention_ms="1"), MetaKeys(worker.engine.settings.key_prefix)
+    topic = await worker.topic("orders", retention_ms="1")
+    keys = MetaKeys(worker.engine.settings.key_prefix)
     stored = orjson.dumps({"id": topic.id.hex, "partitions": 2, "created_ms": 5, "configs": {"later": "x"}})
     await worker.engine.storage.call(keys.topics, "HSET", keys.topics, "orders", stored)
     await worker.engine.storage.call(keys.versions, "HSET", keys.versions, "topics", 10**14)
@@ -80,8 +84,13 @@ async def test_an_invalid_resource_does_not_affect_the_others(worker: DirectWork
         a_resource(77, "x"),
     )
     assert outcome == [
-        "INVALID_CONFIG", "UNKNOWN_TOPIC_OR_PARTITION", "NONE", "INVALID_REQUEST", "INVALID_REQUEST", "INVALID_REQUEST",
-    ]  # fmt: skip
+        "INVALID_CONFIG",
+        "UNKNOWN_TOPIC_OR_PARTITION",
+        "NONE",
+        "INVALID_REQUEST",
+        "INVALID_REQUEST",
+        "INVALID_REQUEST",
+    ]
     assert (configs(worker), configs(worker, "users")) == ({"retention.ms": "1"}, {"retention.ms": "2"})
 
 
@@ -96,7 +105,8 @@ async def test_duplicate_and_null_configs_are_rejected(worker: DirectWorker) -> 
 
 async def test_validate_only_changes_nothing(worker: DirectWorker) -> None:
     await worker.topic("orders")
-    good, bad = a_resource(TOPIC, "orders", retention_ms="5"), a_resource(BROKER, "", log_retention_ms="x")
+    good = a_resource(TOPIC, "orders", retention_ms="5")
+    bad = a_resource(BROKER, "", log_retention_ms="x")
     assert await alter(worker, good, bad, validate_only=True) == ["NONE", "INVALID_REQUEST"]
     assert await alter(worker, a_resource(BROKER, "", log_retention_ms="5"), validate_only=True) == ["NONE"]
     assert configs(worker) == {} and not worker.engine.topics.configs.broker

@@ -12,7 +12,8 @@ from redbroker.security.users import find, users_of
 from tests.support.logins import set_password
 from tests.support.worker import DirectWorker
 
-Deletion, Upsertion = API.request.struct("deletions"), API.request.struct("upsertions")
+Deletion = API.request.struct("deletions")
+Upsertion = API.request.struct("upsertions")
 SHA_256, SHA_512 = Mechanism
 
 
@@ -52,12 +53,21 @@ async def test_errors_are_those_of_kafka(worker: DirectWorker) -> None:
         worker,
         [Deletion("eve", SHA_256), Deletion("alice", SHA_256), Deletion("alice", SHA_512), Deletion("zoe", 3)],
         [
-            upsertion("alice"), upsertion("twice", SHA_256), upsertion("twice", SHA_512), upsertion(""),
-            upsertion("few", iterations=4095), upsertion("many", iterations=16385), upsertion("unknown", 0),
-            upsertion("nul\0"), upsertion("x" * 5_000), upsertion("short", salted_password=b"pencil"),
-            upsertion("unsalted", salt=b""), upsertion("negative", -1), upsertion("salty", salt=bytes(100_000)),
+            upsertion("alice"),
+            upsertion("twice", SHA_256),
+            upsertion("twice", SHA_512),
+            upsertion(""),
+            upsertion("few", iterations=4095),
+            upsertion("many", iterations=16385),
+            upsertion("unknown", 0),
+            upsertion("nul\0"),
+            upsertion("x" * 5_000),
+            upsertion("short", salted_password=b"pencil"),
+            upsertion("unsalted", salt=b""),
+            upsertion("negative", -1),
+            upsertion("salty", salt=bytes(100_000)),
         ],
-    )  # fmt: skip
+    )
     unacceptable = dict.fromkeys(
         ["", "few", "many", "nul\0", "x" * 5_000, "short", "unsalted", "salty"], ErrorCode.UNACCEPTABLE_CREDENTIAL
     )

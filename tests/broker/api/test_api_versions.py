@@ -113,10 +113,15 @@ async def test_valid_software_names_are_accepted(name: str) -> None:
 @pytest.mark.parametrize(
     ("cluster_id", "node_id", "code"),
     [
-        ("raw", 7, 0), ("raw", 8, 129), ("another", 7, 129), ("", 7, 129), ("raw", -5, 129), ("raw", -1, 42),
+        ("raw", 7, 0),
+        ("raw", 8, 129),
+        ("another", 7, 129),
+        ("", 7, 129),
+        ("raw", -5, 129),
+        ("raw", -1, 42),
         (None, 7, 42),
     ],
-)  # fmt: skip
+)
 async def test_a_client_that_expects_another_cluster_or_node_must_bootstrap_again(
     cluster_id: str | None, node_id: int, code: int
 ) -> None:

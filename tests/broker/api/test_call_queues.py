@@ -59,14 +59,16 @@ async def test_each_call_needs_its_rights(shop: Team, right: Right, name: str, a
 
 
 async def test_the_id_of_a_job_of_another_team_is_like_an_unknown_one(worker: DirectWorker, shop: Team) -> None:
-    bank, unknown = await Team.of(worker, "bank"), "f" * 16
+    bank = await Team.of(worker, "bank")
+    unknown = "f" * 16
     await shop.call("register")
     before = (await shop.call("read"))[1:]
 
     async def seen(id: str) -> list[Any]:
         found = [await bank.call("read", id=id, queue="")]
         for call in ("cancel", "note", "add", "register", "begin", "end", "cancel"):
-            result, job = await bank.call(call, id=id), await bank.call("read", id=id, queue="")
+            result = await bank.call(call, id=id)
+            job = await bank.call("read", id=id, queue="")
             found.append([result == id or result, job and job[1:-1]])  # without times
         return found
 
@@ -79,7 +81,8 @@ async def test_the_id_of_a_job_of_another_team_is_like_an_unknown_one(worker: Di
 async def test_a_job_with_the_id_of_another_one_does_not_change_that(
     worker: DirectWorker, shop: Team, change: str
 ) -> None:
-    bank, batch = await Team.of(worker, "bank"), a_job(("job-id", ID.encode()), ("job-result", b""))
+    bank = await Team.of(worker, "bank")
+    batch = a_job(("job-id", ID.encode()), ("job-result", b""))
     await shop.call("register", due_ms=5)
     before = (await shop.call("read"))[1:]
     await worker.engine.log.append([Append.of(bank.topic, 0, batch)], acks=1, timeout_ms=1_000)
@@ -111,17 +114,27 @@ async def test_wrong_batches_are_not_stored(shop: Team) -> None:
 
 async def test_wrong_arguments_are_rejected(shop: Team) -> None:
     wrong: list[tuple[str, dict[str, Any]]] = [
-        ("add", {"id": "short"}), ("add", {"id": ID + "\n"}), ("add", {"unique": "x" * 1_001}),
-        ("add", {"due_ms": 10**15}), ("add", {"delay_ms": -1}), ("add", {"colour": 1}), ("read", {"id": "f" * 64}),
-        ("schedule", {"text": "UTC 1ms"}), ("schedule", {"text": "Moon 0 3 * * *"}),
-        ("schedule", {"text": "UTC 0 3 * * *\n"}), ("end", {"level": "bank.jobs"}), ("note", {"error": "x" * 1_001}),
+        ("add", {"id": "short"}),
+        ("add", {"id": ID + "\n"}),
+        ("add", {"unique": "x" * 1_001}),
+        ("add", {"due_ms": 10**15}),
+        ("add", {"delay_ms": -1}),
+        ("add", {"colour": 1}),
+        ("read", {"id": "f" * 64}),
+        ("schedule", {"text": "UTC 1ms"}),
+        ("schedule", {"text": "Moon 0 3 * * *"}),
+        ("schedule", {"text": "UTC 0 3 * * *\n"}),
+        ("end", {"level": "bank.jobs"}),
+        ("note", {"error": "x" * 1_001}),
         ("acknowledge", {"endings": [["accept", 0, 1, 0], ["accept", 1, 2, 0]]}),
-        ("acknowledge", {"endings": [["accept", 2, 1, 0]]}), ("acknowledge", {"endings": [["drop", 0, 0, 0]]}),
+        ("acknowledge", {"endings": [["accept", 2, 1, 0]]}),
+        ("acknowledge", {"endings": [["drop", 0, 0, 0]]}),
         ("acknowledge", {"endings": [["accept", at, at, 0] for at in range(501)]}),
-        ("report", {"texts": {"a": bytes(1_201)}}), ("report", {"part": "running", "texts": {"a": b"[]"}}),
+        ("report", {"texts": {"a": bytes(1_201)}}),
+        ("report", {"part": "running", "texts": {"a": b"[]"}}),
         ("report", {"part": "functions", "texts": {"a": b'[["f",0,0,0,0,0,0]]'}}),
         ("report", {"part": "functions", "texts": {"a": b'[["f",0,0,"1",0,0,0]]'}}),
-    ]  # fmt: skip
+    ]
     for call, arguments in wrong:
         assert await shop.call(call, **arguments) is ErrorCode.INVALID_REQUEST, arguments
     assert await shop.call("add", number=1) is ErrorCode.UNKNOWN_TOPIC_ID
@@ -203,7 +216,8 @@ async def test_the_time_of_a_call_counts_for_the_quota(shop: Team, monkeypatch: 
 
 
 async def test_a_service_on_redis_does_not_change_the_job_of_another_queue(worker: DirectWorker, shop: Team) -> None:
-    bank, store = await Team.of(worker, "bank"), RedisStore(worker.engine, "bank.jobs")
+    bank = await Team.of(worker, "bank")
+    store = RedisStore(worker.engine, "bank.jobs")
     await shop.call("register", data=b"secret")
     assert await shop.call("cancel")
     before = (await shop.call("read"))[1:]
@@ -241,7 +255,8 @@ async def test_operators_read_a_limited_amount_of_reports(shop: Team, caplog: py
 
 
 async def test_a_unique_text_does_not_lead_to_the_job_of_another_queue(worker: DirectWorker, shop: Team) -> None:
-    bank, store = await Team.of(worker, "bank"), RedisStore(worker.engine, "bank.jobs")
+    bank = await Team.of(worker, "bank")
+    store = RedisStore(worker.engine, "bank.jobs")
     await shop.call("end")
     await bank.call("add", unique="x")
     holder = await store.add(bank.topic, 0, "f" * 16, a_batch(), 0, 0, "x", True)
@@ -280,7 +295,9 @@ async def test_a_report_loads_only_the_jobs_that_it_shows_and_counts_them_for_th
     shop: Team, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     team = Team(shop.worker, "shop", await shop.worker.topic("shop.wide", partitions=3))
-    ids, load, counts = [f"{number:016}" for number in range(30)], team.engine.delayed.next, []
+    ids = [f"{number:016}" for number in range(30)]
+    load = team.engine.delayed.next
+    counts = []
     await team.call("create")
     for at, id in enumerate(ids):
         await team.call("add", id=id, number=at % 3, delay_ms=60_000 * (at + 1), data=a_batch(b"x" * 10_000))
@@ -351,9 +368,11 @@ async def test_a_change_does_not_begin_after_its_time(shop: Team, monkeypatch: p
 async def test_values_are_counted_before_they_are_parsed(shop: Team) -> None:
     text = '\\"[{,\\' * 100
     for call, largest in (
-        ("send_due", {"sent": [text] * 500}), ("report", {"texts": {f"{at}{text}": b"oh" for at in range(1_000)}}),
-        ("acknowledge", {"endings": [["accept", at, at, 0] for at in range(500)]}), ("register", {"unique": text}),
-    ):  # fmt: skip
+        ("send_due", {"sent": [text] * 500}),
+        ("report", {"texts": {f"{at}{text}": b"oh" for at in range(1_000)}}),
+        ("acknowledge", {"endings": [["accept", at, at, 0] for at in range(500)]}),
+        ("register", {"unique": text}),
+    ):
         assert not isinstance(await shop.call(call, **largest), ErrorCode), call
     calls = [Call("", "read", arguments=orjson.dumps({text: [each] * 100})) for each in ([], "", 0)]
     results = (await shop.worker.send(call_queues.API, 0, calls=calls)).results
@@ -379,7 +398,8 @@ async def test_a_priority_needs_the_right_on_the_group_of_its_queue(worker: Dire
 async def test_a_change_spares_a_state_that_another_team_has_stored_after_it_was_read(
     worker: DirectWorker, shop: Team, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bank, batch = await Team.of(worker, "bank"), a_job(("job-id", ID.encode()), ("job-result", b""))
+    bank = await Team.of(worker, "bank")
+    batch = a_job(("job-id", ID.encode()), ("job-result", b""))
     await worker.engine.log.append([Append.of(bank.topic, 0, batch)], acks=1, timeout_ms=1_000)
     await bank.call("add", data=batch, delay_ms=60_000)
     await shop.call("register", due_ms=5)

@@ -223,6 +223,7 @@ async def test_describe_returns_members_epochs_and_both_assignments(worker: Dire
     assert (one.client_id, one.client_host, one.member_type) == ("test", "/127.0.0.1", 1)
     assert (one.subscribed_topic_names, one.subscribed_topic_regex) == (["orders"], "cl.*")
     assert (two.instance_id, two.subscribed_topic_regex) == (None, None)
-    [has], [shall] = one.assignment.topic_partitions, one.target_assignment.topic_partitions
+    [has] = one.assignment.topic_partitions
+    [shall] = one.target_assignment.topic_partitions
     assert (has.topic_id, has.topic_name, has.partitions) == (topic.id, "orders", [0, 1])
     assert shall.partitions == [0]

@@ -67,10 +67,20 @@ async def test_an_invalid_topic_does_not_affect_the_others(worker: DirectWorker)
         new("..", 1),
     )
     assert codes(results) == [
-        "NONE", "INVALID_TOPIC_EXCEPTION", "INVALID_PARTITIONS", "INVALID_PARTITIONS", "INVALID_REPLICATION_FACTOR",
-        "INVALID_REPLICATION_FACTOR", "INVALID_CONFIG", "INVALID_CONFIG", "INVALID_CONFIG", "POLICY_VIOLATION",
-        "INVALID_TOPIC_EXCEPTION", "INVALID_TOPIC_EXCEPTION", "INVALID_TOPIC_EXCEPTION",
-    ]  # fmt: skip
+        "NONE",
+        "INVALID_TOPIC_EXCEPTION",
+        "INVALID_PARTITIONS",
+        "INVALID_PARTITIONS",
+        "INVALID_REPLICATION_FACTOR",
+        "INVALID_REPLICATION_FACTOR",
+        "INVALID_CONFIG",
+        "INVALID_CONFIG",
+        "INVALID_CONFIG",
+        "POLICY_VIOLATION",
+        "INVALID_TOPIC_EXCEPTION",
+        "INVALID_TOPIC_EXCEPTION",
+        "INVALID_TOPIC_EXCEPTION",
+    ]
     assert all(result.error_message for result in results[1:])
     assert set(worker.engine.topics.all()) == {"good"}
 

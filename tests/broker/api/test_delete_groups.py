@@ -34,7 +34,8 @@ async def test_each_group_has_its_own_error(worker: DirectWorker, version: int) 
 
 async def test_a_share_group_with_the_same_name_begins_again(worker: DirectWorker) -> None:
     topic = await worker.topic("jobs", 2)
-    groups, shares = worker.engine.groups, worker.engine.shares
+    groups = worker.engine.groups
+    shares = worker.engine.shares
     await groups.share_heartbeat("g", ShareHeartbeat("a", 0, topics=("jobs",)))
     for number in range(2):
         await shares.of(topic, number, "g").move(0)

@@ -28,7 +28,8 @@ async def test_topics_are_deleted_by_name(worker: DirectWorker, version: int) ->
 
 
 async def test_topics_are_deleted_by_id_and_by_name(worker: DirectWorker) -> None:
-    orders, users = await worker.topic("orders"), await worker.topic("users")
+    orders = await worker.topic("orders")
+    users = await worker.topic("users")
     results = await delete(worker, WANTED(topic_id=orders.id), WANTED(name="users"))
     assert codes(results) == ["NONE", "NONE"]
     assert [(result.name, result.topic_id) for result in results] == [("orders", orders.id), ("users", users.id)]

@@ -11,12 +11,20 @@ from redbroker.broker.api import create_acls, delete_acls, describe_acls
 from redbroker.security.acls import AclBinding
 from tests.support.worker import DirectWorker
 
-Creation, Filter = create_acls.API.request.struct("creations"), delete_acls.API.request.struct("filters")
+Creation = create_acls.API.request.struct("creations")
+Filter = delete_acls.API.request.struct("filters")
 
-ANY, MATCH, LITERAL, PREFIXED = 1, 2, 3, 4
-TOPIC, CLUSTER = 2, 4
-ALL, READ, DESCRIBE = 2, 3, 8
-DENY, ALLOW = 2, 3
+ANY = 1
+MATCH = 2
+LITERAL = 3
+PREFIXED = 4
+TOPIC = 2
+CLUSTER = 4
+ALL = 2
+READ = 3
+DESCRIBE = 8
+DENY = 2
+ALLOW = 3
 ORDERS = (TOPIC, "orders", LITERAL, "User:a", "*", READ, ALLOW)
 PREFIX = (TOPIC, "or", PREFIXED, "User:b", "*", ALL, DENY)
 EVERY = (TOPIC, "*", LITERAL, "User:*", "*", DESCRIBE, ALLOW)
@@ -80,11 +88,15 @@ async def test_a_filter_selects_acls(secured: DirectWorker, version: int) -> Non
 async def test_an_invalid_acl_does_not_affect_the_others(secured: DirectWorker) -> None:
     new = (TOPIC, "new", LITERAL, "User:a", "*", READ, ALLOW)
     wrong = [
-        (TOPIC, "", LITERAL, "User:a", "*", READ, ALLOW), (CLUSTER, "x", LITERAL, "User:a", "*", READ, ALLOW),
-        (99, "x", LITERAL, "User:a", "*", READ, ALLOW), (TOPIC, "x", 99, "User:a", "*", READ, ALLOW),
-        (TOPIC, "x", LITERAL, "a", "*", READ, ALLOW), (TOPIC, "x", LITERAL, "User:a", "*", 99, ALLOW),
-        (TOPIC, "x", LITERAL, "User:a", "*", READ, 99), (TOPIC, "x", LITERAL, "User:a", "", READ, ALLOW),
-    ]  # fmt: skip
+        (TOPIC, "", LITERAL, "User:a", "*", READ, ALLOW),
+        (CLUSTER, "x", LITERAL, "User:a", "*", READ, ALLOW),
+        (99, "x", LITERAL, "User:a", "*", READ, ALLOW),
+        (TOPIC, "x", 99, "User:a", "*", READ, ALLOW),
+        (TOPIC, "x", LITERAL, "a", "*", READ, ALLOW),
+        (TOPIC, "x", LITERAL, "User:a", "*", 99, ALLOW),
+        (TOPIC, "x", LITERAL, "User:a", "*", READ, 99),
+        (TOPIC, "x", LITERAL, "User:a", "", READ, ALLOW),
+    ]
     response = await secured.send(create_acls.API, 3, creations=[Creation(*each) for each in (new, *wrong, ORDERS)])
     assert [each.error_code for each in response.results] == [0, *[ErrorCode.INVALID_REQUEST] * len(wrong), 0]
     assert all(each.error_message for each in response.results[1:-1])
@@ -92,15 +104,17 @@ async def test_an_invalid_acl_does_not_affect_the_others(secured: DirectWorker) 
 
 
 async def test_each_filter_has_its_own_result(secured: DirectWorker) -> None:
-    match, same = (
-        Filter(TOPIC, "orders", MATCH, None, None, ANY, ANY),
-        Filter(TOPIC, "orders", ANY, None, None, ANY, ANY),
-    )
-    unknown, nothing = Filter(99, None, ANY, None, None, ANY, ANY), Filter(TOPIC, "no", ANY, None, None, ANY, ANY)
+    match = Filter(TOPIC, "orders", MATCH, None, None, ANY, ANY)
+    same = Filter(TOPIC, "orders", ANY, None, None, ANY, ANY)
+    unknown = Filter(99, None, ANY, None, None, ANY, ANY)
+    nothing = Filter(TOPIC, "no", ANY, None, None, ANY, ANY)
     response = await secured.send(delete_acls.API, 3, filters=[match, same, unknown, nothing])
     assert [(each.error_code, len(each.matching_acls)) for each in response.filter_results] == [
-        (0, 3), (0, 1), (ErrorCode.INVALID_REQUEST, 0), (0, 0),
-    ]  # fmt: skip
+        (0, 3),
+        (0, 1),
+        (ErrorCode.INVALID_REQUEST, 0),
+        (0, 0),
+    ]
     assert await described(secured, ANY, None, ANY, None, None, ANY, ANY) == {OTHER}
 
 
@@ -131,7 +145,8 @@ async def test_a_new_acl_needs_no_loop_over_the_others(secured: DirectWorker) ->
 
 async def test_a_reload_that_the_authorizer_has_missed_counts_with_the_next(secured: DirectWorker) -> None:
     security = secured.engine.security
-    functions, security.on_change = security.on_change, []
+    functions = security.on_change
+    security.on_change = []
     await secured.send(delete_acls.API, 3, filters=[Filter(*ORDERS)])
     security.on_change = functions
     await secured.send(delete_acls.API, 3, filters=[Filter(*OTHER)])

@@ -12,9 +12,12 @@ from redbroker.security.quotas import CONNECTIONS, PRODUCER_BYTES, QuotaEntity, 
 from tests.support.worker import DirectWorker
 
 Component = API.request.struct("components")
-ALICE, EACH_USER = QuotaEntity("alice"), QuotaEntity("")
-ALICE_ETL, ALICE_EACH = QuotaEntity("alice", "etl"), QuotaEntity("alice", "")
-ETL, ADDRESS = QuotaEntity(None, "etl"), QuotaEntity(ip="127.0.0.1")
+ALICE = QuotaEntity("alice")
+EACH_USER = QuotaEntity("")
+ALICE_ETL = QuotaEntity("alice", "etl")
+ALICE_EACH = QuotaEntity("alice", "")
+ETL = QuotaEntity(None, "etl")
+ADDRESS = QuotaEntity(ip="127.0.0.1")
 ALL = {ALICE, EACH_USER, ALICE_ETL, ALICE_EACH, ETL, ADDRESS}
 
 

@@ -8,7 +8,8 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_cluster import API
 from tests.support.worker import DirectWorker, only
 
-BROKERS, CONTROLLERS = 1, 2
+BROKERS = 1
+CONTROLLERS = 2
 
 
 @pytest.mark.parametrize("version", range(API.low, API.high + 1))

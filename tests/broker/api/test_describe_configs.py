@@ -13,7 +13,11 @@ from tests.support.errors import error_of
 from tests.support.worker import DirectWorker, only
 
 RESOURCE = API.request.struct("resources")
-TOPIC, BROKER, LOGGER, METRICS, GROUP = 2, 4, 8, 16, 32
+TOPIC = 2
+BROKER = 4
+LOGGER = 8
+METRICS = 16
+GROUP = 32
 
 
 async def describe(
@@ -49,8 +53,10 @@ async def test_types_documentation_and_synonyms_are_returned_on_request(worker: 
     await worker.engine.topics.configs.change_broker({"log.retention.ms": "777"})
     full = by_name(await describe(worker, TOPIC, "orders", include_synonyms=True))
     assert [(each.name, each.value, each.source) for each in full["retention.ms"].synonyms] == [
-        ("retention.ms", "5000", 1), ("log.retention.ms", "777", 3), ("log.retention.hours", "168", 5),
-    ]  # fmt: skip
+        ("retention.ms", "5000", 1),
+        ("log.retention.ms", "777", 3),
+        ("log.retention.hours", "168", 5),
+    ]
 
 
 async def test_keys_select_configs_and_an_empty_list_means_all(worker: DirectWorker) -> None:
@@ -80,11 +86,13 @@ async def test_a_group_has_configs_even_if_it_does_not_exist(worker: DirectWorke
     await worker.engine.topics.configs.change_group("billing", {"consumer.session.timeout.ms": "50000"})
     configs = by_name(await describe(worker, GROUP, "billing", include_synonyms=True))
     assert set(configs) == set(GROUP_CONFIGS)
-    own, interval = configs["consumer.session.timeout.ms"], configs["consumer.heartbeat.interval.ms"]
+    own = configs["consumer.session.timeout.ms"]
+    interval = configs["consumer.heartbeat.interval.ms"]
     assert (own.value, own.config_source, own.read_only) == ("50000", 8, False)
     assert [(each.name, each.value, each.source) for each in own.synonyms] == [
-        ("consumer.session.timeout.ms", "50000", 8), ("group.consumer.session.timeout.ms", "45000", 5),
-    ]  # fmt: skip
+        ("consumer.session.timeout.ms", "50000", 8),
+        ("group.consumer.session.timeout.ms", "45000", 5),
+    ]
     assert (interval.value, interval.config_source) == ("5000", 5)
     other = by_name(await describe(worker, GROUP, "other", ["consumer.session.timeout.ms"]))
     assert {name: each.value for name, each in other.items()} == {"consumer.session.timeout.ms": "45000"}
@@ -105,7 +113,8 @@ async def test_a_dynamic_broker_config_applies_to_brokers_and_topics(worker: Dir
 
 
 async def test_the_cluster_always_has_a_default_for_min_insync_replicas(worker: DirectWorker) -> None:
-    name, default = "min.insync.replicas", [("1", 3), ("1", 5)]
+    name = "min.insync.replicas"
+    default = [("1", 3), ("1", 5)]
     await worker.topic("orders")
     await worker.topic("own", min_insync_replicas="1")
     for kind, resource, sources in (

@@ -45,8 +45,10 @@ async def test_each_group_has_its_own_error_and_duplicates_are_returned_once(wor
     await joined(worker)
     result = (await worker.send(API, 6, groups=["group", "", "group", "a\0b"])).groups
     assert [(each.group_id, each.error_code) for each in result] == [
-        ("group", 0), ("", ErrorCode.INVALID_GROUP_ID), ("a\0b", ErrorCode.INVALID_GROUP_ID),
-    ]  # fmt: skip
+        ("group", 0),
+        ("", ErrorCode.INVALID_GROUP_ID),
+        ("a\0b", ErrorCode.INVALID_GROUP_ID),
+    ]
 
 
 async def test_thousands_of_groups_are_described_in_one_response(worker: DirectWorker) -> None:

@@ -30,7 +30,8 @@ def page(response: Any) -> list[tuple[str, list[int]]]:
 async def test_a_topic_has_its_id_and_the_leaders_of_its_partitions(worker: DirectWorker) -> None:
     made = await worker.topic("orders", 2)
     response = await describe(worker, "orders")
-    topic, here = only(response, "topics"), worker.broker.node_id
+    topic = only(response, "topics")
+    here = worker.broker.node_id
     assert (topic.topic_id, topic.is_internal, response.next_cursor) == (made.id, False, None)
     for partition in topic.partitions:
         assert (partition.leader_id, partition.replica_nodes, partition.isr_nodes) == (here, [here], [here])
@@ -53,7 +54,8 @@ async def test_pages_contain_each_partition_once(worker: DirectWorker) -> None:
     for name in ("a", "b", "c"):
         await worker.topic(name, 3)
     seen: list[tuple[str, int]] = []
-    cursor, pages = None, 0
+    cursor = None
+    pages = 0
     while pages == 0 or cursor:
         response = await describe(worker, limit=2, cursor=cursor)
         seen += [(name, each) for name, indexes in page(response) for each in indexes]

@@ -22,8 +22,11 @@ async def test_all_users_and_named_ones(worker: DirectWorker) -> None:
             for each in response.results
         ]
 
-    alice, bob = ("alice", 0, [(1, 4096), (2, 4096)]), ("bob", 0, [(2, 4096)])
+    alice = ("alice", 0, [(1, 4096), (2, 4096)])
+    bob = ("bob", 0, [(2, 4096)])
     assert await found(None) == await found([]) == [alice, bob]
     assert await found(["bob", "eve", "alice", "alice"]) == [
-        bob, ("eve", ErrorCode.RESOURCE_NOT_FOUND, []), ("alice", ErrorCode.DUPLICATE_RESOURCE, []),
-    ]  # fmt: skip
+        bob,
+        ("eve", ErrorCode.RESOURCE_NOT_FOUND, []),
+        ("alice", ErrorCode.DUPLICATE_RESOURCE, []),
+    ]

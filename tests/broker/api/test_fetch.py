@@ -25,7 +25,8 @@ from tests.support.signs import still_waits
 from tests.support.truncation import save_log, truncate_log
 from tests.support.worker import DirectWorker, a_batch, only, records_of
 
-Wanted, Part = API.request.struct("topics"), API.request.struct("topics.partitions")
+Wanted = API.request.struct("topics")
+Part = API.request.struct("topics.partitions")
 Forgotten = API.request.struct("forgotten_topics_data")
 VERSIONS = range(API.low, API.high + 1)
 
@@ -236,8 +237,9 @@ async def test_an_error_is_returned_at_once(worker: DirectWorker) -> None:
     with anyio.fail_after(5):
         response = await fetch(worker, part(0), part(1), max_wait_ms=20_000)
     assert [each.error_code for each in only(response, "responses").partitions] == [
-        ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
-    ]  # fmt: skip
+        ErrorCode.NONE,
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    ]
 
 
 @pytest.mark.virtual_time
@@ -246,7 +248,8 @@ async def test_the_error_of_an_unreachable_master_is_returned_at_the_end_of_the_
 ) -> None:
     """If the error was returned at once, the client would retry at once."""
     await worker.topic(partitions=2)
-    read, epoch_end = worker.engine.log.read, worker.engine.log.epoch_end
+    read = worker.engine.log.read
+    epoch_end = worker.engine.log.epoch_end
 
     async def unanswered(reads: Any, **how: Any) -> list[Any]:
         results = await read(reads, **how)
@@ -366,7 +369,8 @@ async def test_the_response_contains_the_end_of_a_last_fetched_epoch_that_lost_r
 async def test_a_client_without_leader_epoch_notices_that_records_were_lost_while_it_waited(
     worker: DirectWorker,
 ) -> None:
-    storage, first = worker.engine.storage, TopicPartition("orders", 0)
+    storage = worker.engine.storage
+    first = TopicPartition("orders", 0)
     topic = await worker.topic()
     await put(worker, a_batch(b"a", b"b"))
     await save_log(storage, first)
@@ -397,7 +401,8 @@ async def test_an_unknown_topic_has_its_own_error_by_name_and_by_id(worker: Dire
 async def test_redis_is_asked_once_for_all_partitions_of_unknown_topics(
     worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reload, reloads = worker.engine.topics.reload, []
+    reload = worker.engine.topics.reload
+    reloads = []
 
     async def counted() -> None:
         reloads.append(1)

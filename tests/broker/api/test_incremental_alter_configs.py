@@ -12,7 +12,10 @@ from tests.support.worker import DirectWorker
 
 RESOURCE = API.request.struct("resources")
 ENTRY = API.request.struct("resources.configs")
-TOPIC, BROKER, LOGGER, GROUP = 2, 4, 8, 32
+TOPIC = 2
+BROKER = 4
+LOGGER = 8
+GROUP = 32
 SET, DELETE, APPEND, SUBTRACT = range(4)
 
 

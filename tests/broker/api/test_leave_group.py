@@ -54,9 +54,16 @@ async def test_an_operator_removes_members_of_the_consumer_protocol(worker: Dire
     await worker.topic("orders", 2)
     for member, instance in (("a", "pod-1"), ("b", None)):
         response = await worker.send(
-            HEARTBEAT, 1, group_id="group", member_id=member, instance_id=instance, member_epoch=0,
-            rebalance_timeout_ms=60_000, subscribed_topic_names=["orders"], topic_partitions=[],
-        )  # fmt: skip
+            HEARTBEAT,
+            1,
+            group_id="group",
+            member_id=member,
+            instance_id=instance,
+            member_epoch=0,
+            rebalance_timeout_ms=60_000,
+            subscribed_topic_names=["orders"],
+            topic_partitions=[],
+        )
         assert response.error_code == ErrorCode.NONE
     away = await worker.send(HEARTBEAT, 1, group_id="group", member_id="a", instance_id="pod-1", member_epoch=-2)
     assert away.error_code == ErrorCode.NONE

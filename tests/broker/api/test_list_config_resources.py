@@ -6,7 +6,11 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.list_config_resources import API
 from tests.support.worker import DirectWorker
 
-TOPIC, BROKER, LOGGER, METRICS, GROUP = 2, 4, 8, 16, 32
+TOPIC = 2
+BROKER = 4
+LOGGER = 8
+METRICS = 16
+GROUP = 32
 
 
 async def listed(worker: DirectWorker, *types: int, version: int = 1) -> list[tuple[int, str]]:

@@ -56,7 +56,8 @@ async def test_filters_ignore_case(worker: DirectWorker, states: list[str], type
 
 async def test_clients_see_each_name_once_while_workers_come_and_go(workers: list[DirectWorker]) -> None:
     async def counts(*known: DirectWorker) -> tuple[int, int]:
-        groups = ids = 0
+        groups = 0
+        ids = 0
         for worker in known:
             await worker.engine.workers.refresh()
             groups += len((await worker.send(API, 5)).groups)

@@ -15,7 +15,8 @@ from tests.support.tiered import TIERED, copy, tiered_engine
 from tests.support.tiered import put as put_many
 from tests.support.worker import DirectWorker, a_batch, only
 
-Topic, Partition = API.request.struct("topics"), API.request.struct("topics.partitions")
+Topic = API.request.struct("topics")
+Partition = API.request.struct("topics.partitions")
 START_MS = 1_700_000_000_000
 
 

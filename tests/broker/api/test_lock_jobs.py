@@ -35,7 +35,8 @@ async def test_a_batch_is_sent_once_and_its_locks_outlive_the_connection(shop: T
 
 
 async def test_wrong_requests_lock_nothing(worker: DirectWorker, shop: Team) -> None:
-    bank, own = await Team.of(worker, "bank"), [Partition(shop.topic.id, 0)]
+    bank = await Team.of(worker, "bank")
+    own = [Partition(shop.topic.id, 0)]
     assert (await bank.lock(queue="shop.jobs", partitions=own)).error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
     assert (await bank.lock(partitions=own)).error_code == ErrorCode.UNKNOWN_TOPIC_ID
     for wrong in ({"lock_ms": 0}, {"lock_ms": 2**62}, {"attempts_max": 26}, {"member_id": ""}, {"partitions": own * 2}):
@@ -89,11 +90,13 @@ async def test_an_acknowledgement_of_very_many_ranges_ends_early(worker: DirectW
 
 @pytest.mark.parametrize("max_bytes", [1, 25_000])
 async def test_all_partitions_share_the_bytes_of_a_request(shop: Team, max_bytes: int) -> None:
-    team, batch = Team(shop.worker, "shop", await shop.worker.topic("shop.wide", partitions=5)), a_batch(bytes(10_000))
+    team = Team(shop.worker, "shop", await shop.worker.topic("shop.wide", partitions=5))
+    batch = a_batch(bytes(10_000))
     await team.call("create")
     for number in [*range(5)] * 4:
         await team.engine.log.append([Append.of(team.topic, number, batch)], acks=1, timeout_ms=1_000)
-    partitions, sizes = [Partition(team.topic.id, number) for number in range(5)], []
+    partitions = [Partition(team.topic.id, number) for number in range(5)]
+    sizes = []
     await team.lock(partitions=partitions)  # the worker keeps the other jobs
     for _ in range(19):
         response = await team.lock(partitions=partitions, max_records=100, max_bytes=max_bytes)
@@ -102,7 +105,8 @@ async def test_all_partitions_share_the_bytes_of_a_request(shop: Team, max_bytes
 
 
 async def test_after_a_pause_for_the_quota_the_sdk_asks_for_jobs_at_once(shop: Team) -> None:
-    asked, partitions = [], [(shop.topic, 0)]
+    asked = []
+    partitions = [(shop.topic, 0)]
 
     async def ask(_, max_records=0, **fields):
         asked.append(max_records)

@@ -202,7 +202,8 @@ async def test_kept_topics_are_always_those_that_would_be_encoded_now(
     """After each change, a worker that has encoded the topics before returns the same bytes as a new one."""
     monkeypatch.setattr("redbroker.broker.state.leader_epochs.MAX_AGE_S", 0.0)
     engine, other = (worker.engine for worker in workers)
-    topics, storage = engine.topics, engine.storage
+    topics = engine.topics
+    storage = engine.storage
     for name in ("a", "b", "c"):
         await topics.create(name, 3)
 

@@ -14,7 +14,8 @@ from redbroker.broker.api.offset_commit import API
 from tests.support.memberships import Membership, all_joined, joined
 from tests.support.worker import DirectWorker
 
-Topic, Partition = API.request.struct("topics"), API.request.struct("topics.partitions")
+Topic = API.request.struct("topics")
+Partition = API.request.struct("topics.partitions")
 
 
 async def commit(

@@ -13,7 +13,8 @@ from redbroker.engine.groups.offsets import Commit
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 
-Topic, Partition = API.request.struct("topics"), API.request.struct("topics.partitions")
+Topic = API.request.struct("topics")
+Partition = API.request.struct("topics.partitions")
 
 READS_ORDERS = struct.pack(">hih6si", 0, 1, 6, b"orders", -1)
 """A subscription to the topic `orders`, in version 0 and without user data."""

@@ -13,7 +13,8 @@ from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 
 OldTopic = API.request.struct("topics")
-Group, Topic = API.request.struct("groups"), API.request.struct("groups.topics")
+Group = API.request.struct("groups")
+Topic = API.request.struct("groups.topics")
 
 
 async def committed(worker: DirectWorker, group: str = "group") -> None:

@@ -11,7 +11,8 @@ from redbroker.broker.api.offset_for_leader_epoch import API
 from tests.broker.api.calls import put
 from tests.support.worker import DirectWorker, a_batch, only
 
-Topic, Partition = API.request.struct("topics"), API.request.struct("topics.partitions")
+Topic = API.request.struct("topics")
+Partition = API.request.struct("topics.partitions")
 
 
 async def ask(

@@ -29,7 +29,8 @@ from tests.support.storages import impatient
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, a_batch, only
 
-Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")
+Data = API.request.struct("topic_data")
+Part = API.request.struct("topic_data.partition_data")
 
 
 async def put(
@@ -122,8 +123,11 @@ async def test_an_invalid_batch_does_not_affect_the_others(worker: DirectWorker)
     broken[-1] ^= 1
     results = await put(worker, a_batch(b"a"), bytes(broken), a_batch(b"c"), a_batch(b"no such partition"))
     assert [each.error_code for each in results] == [
-        ErrorCode.NONE, ErrorCode.CORRUPT_MESSAGE, ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
-    ]  # fmt: skip
+        ErrorCode.NONE,
+        ErrorCode.CORRUPT_MESSAGE,
+        ErrorCode.NONE,
+        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+    ]
     assert [each.base_offset for each in results] == [0, -1, 0, -1]
     assert [len(await stored(worker, topic, index)) for index in range(3)] == [1, 0, 1]
 
@@ -180,7 +184,9 @@ async def test_requests_of_one_connection_keep_their_order_if_one_has_an_unknown
 ) -> None:
     await workers[0].topic("orders")
     await workers[1].engine.topics.reload()
-    topics, released, found = workers[1].engine.topics, anyio.Event(), {}
+    topics = workers[1].engine.topics
+    released = anyio.Event()
+    found = {}
 
     monkeypatch.setattr(topics, "reload", released.wait)
 
@@ -349,7 +355,8 @@ async def test_threads_decompress_records(
     apart: bool,
 ) -> None:
     """A few KiB may contain 128 MiB of records. Decompressing them would block the event loop."""
-    main, converted = [], produce.converted
+    main = []
+    converted = produce.converted
 
     def watched(entry: Append, now_ms: int) -> Append:
         main.append(threading.current_thread() is threading.main_thread())
@@ -398,7 +405,8 @@ async def test_requests_sent_without_waiting_keep_their_order_and_are_stored_onc
     batches = [a_batch(b"v%d" % number, producer_id=7, producer_epoch=0, base_sequence=number) for number in range(22)]
     results = await asyncio.gather(*(put_one(worker, batch) for batch in batches[:20]))
     assert [each.base_offset for each in results] == list(range(20))
-    again, gap = await put_one(worker, batches[15]), await put_one(worker, batches[21])
+    again = await put_one(worker, batches[15])
+    gap = await put_one(worker, batches[21])
     assert (again.error_code, again.base_offset) == (ErrorCode.NONE, 15)
     assert (gap.error_code, gap.base_offset) == (ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)
     assert len(await stored(worker, topic)) == 20
@@ -413,7 +421,8 @@ async def test_if_redis_is_nearly_full_producers_are_throttled_and_then_rejected
     topic = await worker.topic(retention_ms="-1")  # otherwise old records would be deleted because memory is short
     pressure = worker.engine.pressure
     [address] = worker.engine.storage.slots()
-    pressure.shares, pressure.levels = {address: 0.85 + level * 0.05}, {address: level}
+    pressure.shares = {address: 0.85 + level * 0.05}
+    pressure.levels = {address: level}
     if level:
         pressure.short.set()
     data = Data(name="orders", partition_data=[Part(0, a_batch())])

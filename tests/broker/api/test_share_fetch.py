@@ -23,10 +23,15 @@ from tests.support.servers import Server
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, records_of
 
-FETCH, ACKNOWLEDGE = share_fetch.API, share_acknowledge.API
-Wanted, Partition = FETCH.request.struct("topics"), FETCH.request.struct("topics.partitions")
+FETCH = share_fetch.API
+ACKNOWLEDGE = share_acknowledge.API
+Wanted = FETCH.request.struct("topics")
+Partition = FETCH.request.struct("topics.partitions")
 Batch = FETCH.request.struct("topics.partitions.acknowledgement_batches")
-ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
+ACCEPT = 1
+RELEASE = 2
+REJECT = 3
+RENEW = 4
 STRICT = 1
 
 
@@ -56,16 +61,24 @@ class Member:
     """A member of the group `g`, with a session at the worker."""
 
     def __init__(self, worker: DirectWorker, topic: Topic, name: str = "ann") -> None:
-        self.worker, self.topic, self.name, self.epoch = worker, topic, name, 0
+        self.worker = worker
+        self.topic = topic
+        self.name = name
+        self.epoch = 0
 
     async def fetch(self, *said: tuple[int, int, Sequence[int]], partition: int = 0, **fields: Any) -> Any:
         """Send a ShareFetch with acknowledgements. Returns the response."""
         batches = [Batch(first, last, kinds) for first, last, kinds in said]
         wanted = [Wanted(self.topic.id, [Partition(partition, batches)])] if said or not self.epoch else []
         defaults = {
-            "group_id": "g", "member_id": self.name, "share_session_epoch": self.epoch, "max_records": 100,
-            "max_bytes": 1 << 20, "share_acquire_mode": STRICT, "topics": wanted,
-        }  # fmt: skip
+            "group_id": "g",
+            "member_id": self.name,
+            "share_session_epoch": self.epoch,
+            "max_records": 100,
+            "max_bytes": 1 << 20,
+            "share_acquire_mode": STRICT,
+            "topics": wanted,
+        }
         self.epoch += 1
         return await self.worker.send(FETCH, 2, **(defaults | fields))
 
@@ -84,9 +97,11 @@ class Member:
         """Send a ShareAcknowledge. Returns the error of the partition, or of the response."""
         batches = [Batch(first, last, kinds) for first, last, kinds in said]
         defaults = {
-            "group_id": "g", "member_id": self.name, "share_session_epoch": self.epoch,
+            "group_id": "g",
+            "member_id": self.name,
+            "share_session_epoch": self.epoch,
             "topics": [Wanted(self.topic.id, [Partition(0, batches)])],
-        }  # fmt: skip
+        }
         self.epoch += 1
         response = await self.worker.send(ACKNOWLEDGE, 2, **(defaults | fields))
         if response.error_code:
@@ -96,7 +111,8 @@ class Member:
 
 async def test_members_acquire_different_records_of_a_batch(worker: DirectWorker, topic: Topic) -> None:
     await put(topic, worker, *(b"%d" % number for number in range(10)))
-    ann, ben = Member(worker, topic), Member(worker, topic, "ben")
+    ann = Member(worker, topic)
+    ben = Member(worker, topic, "ben")
     response = await ann.fetch(max_records=4)
     [partition] = response.responses[0].partitions
     assert response.acquisition_lock_timeout_ms == 30_000
@@ -159,7 +175,8 @@ async def test_a_group_without_members_cannot_begin(worker: DirectWorker, topic:
 
 async def test_a_renewed_lock_begins_again(worker: DirectWorker, topic: Topic) -> None:
     await put(topic, worker, b"0", b"1")
-    ann, ben = Member(worker, topic), Member(worker, topic, "ben")
+    ann = Member(worker, topic)
+    ben = Member(worker, topic, "ben")
     configs = worker.engine.topics.configs
     assert await ann.acquire() == [(0, 1, 1)]
     await configs.change_group("g", {"share.record.lock.duration.ms": "1000"})
@@ -221,7 +238,8 @@ async def test_the_epoch_of_a_session_is_checked(worker: DirectWorker, topic: To
 @pytest.mark.parametrize("how", ["last request", "disconnect"])
 async def test_the_end_of_a_session_releases_its_records(worker: DirectWorker, topic: Topic, how: str) -> None:
     await put(topic, worker, b"0", b"1")
-    ann, ben = Member(worker, topic), Member(worker, topic, "ben")
+    ann = Member(worker, topic)
+    ben = Member(worker, topic, "ben")
     assert await ann.acquire() == [(0, 1, 1)]
     if how == "last request":
         assert not (await ann.fetch((0, 0, [ACCEPT]), share_session_epoch=-1)).error_code
@@ -236,7 +254,8 @@ async def test_partitions_take_turns(worker: DirectWorker, topic: Topic) -> None
     for partition in (0, 1):
         for _ in range(3):
             await put(topic, worker, b"x", partition=partition)
-    ann, seen = Member(worker, topic), []
+    ann = Member(worker, topic)
+    seen = []
     both = [Wanted(topic.id, [Partition(0, []), Partition(1, [])])]
     for _ in range(4):
         response = await ann.fetch(topics=both, max_records=1)
@@ -286,9 +305,13 @@ async def test_the_records_have_their_offsets(worker: DirectWorker, topic: Topic
     ],
 )
 async def test_errors_that_consumers_do_not_expect_are_replaced(
-    worker: DirectWorker, topic: Topic, monkeypatch: pytest.MonkeyPatch,
-    error: ErrorCode, returned: ErrorCode, waits: bool,
-) -> None:  # fmt: skip
+    worker: DirectWorker,
+    topic: Topic,
+    monkeypatch: pytest.MonkeyPatch,
+    error: ErrorCode,
+    returned: ErrorCode,
+    waits: bool,
+) -> None:
     """While Redis is unreachable, a request waits, and a member does not repeat it all the time."""
     calls = 0
 

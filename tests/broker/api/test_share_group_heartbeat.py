@@ -89,8 +89,11 @@ async def test_describe_returns_members_and_assignments(worker: DirectWorker) ->
     assert (has.topic_id, has.topic_name, has.partitions) == (topic.id, "jobs", [0, 1])
     [listed] = (await worker.send(LIST, 5, types_filter=["share"])).groups
     assert (listed.group_id, listed.protocol_type, listed.group_state, listed.group_type) == (
-        "g", "share", "Stable", "share",
-    )  # fmt: skip
+        "g",
+        "share",
+        "Stable",
+        "share",
+    )
 
 
 async def test_only_share_groups_are_described(worker: DirectWorker) -> None:
@@ -106,10 +109,12 @@ async def test_only_share_groups_are_described(worker: DirectWorker) -> None:
 @pytest.mark.parametrize(
     "fields",
     [
-        {"member_id": "a\0b"}, {"group_id": "\0"}, {"rack_id": "r" * 5_000},
+        {"member_id": "a\0b"},
+        {"group_id": "\0"},
+        {"rack_id": "r" * 5_000},
         {"subscribed_topic_names": ["t" * 300_000]},
     ],
-)  # fmt: skip
+)
 async def test_invalid_fields_are_rejected_with_a_message(worker: DirectWorker, fields: dict[str, Any]) -> None:
     """The other cases are in `tests/clients/share_groups`."""
     response = await beat(worker, "a", 0, "jobs", **fields)

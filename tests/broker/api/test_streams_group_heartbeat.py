@@ -18,7 +18,8 @@ from tests.support.streams_groups import Changelog, Subtopology, Topology, joini
 from tests.support.worker import DirectWorker
 
 COUNT = Subtopology("0", ["clicks"], state_changelog_topics=[Changelog("counts-changelog")])
-Offset, Tag = API.request.struct("task_offsets"), API.request.struct("client_tags")
+Offset = API.request.struct("task_offsets")
+Tag = API.request.struct("client_tags")
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +58,8 @@ async def test_internal_topics_need_the_right_to_create_them(workers: list[Direc
         def allows(self, session: Any, right: Right, name: str) -> bool:
             return right not in (Right.CREATE_TOPIC, Right.CREATE_CLUSTER)
 
-    worker, usual = workers[0], workers[0].broker.authorizer
+    worker = workers[0]
+    usual = workers[0].broker.authorizer
     worker.broker.authorizer = NoCreation()
     joined = await worker.send(API, 1, **joining(COUNT))
     assert "counts-changelog could not be created" in joined.status[0].status_detail

@@ -15,7 +15,8 @@ from tests.support.worker import DirectWorker
 
 async def two_that_joined(workers: list[DirectWorker]) -> tuple[Membership, Membership]:
     """Return the leader and another member of a group that waits for its assignment."""
-    leader, follower = await joined(workers[0]), Membership(workers[1], "group")
+    leader = await joined(workers[0])
+    follower = Membership(workers[1], "group")
     joining = asyncio.create_task(follower.join())
     await leader.receives(ErrorCode.REBALANCE_IN_PROGRESS)
     await asyncio.gather(leader.join(), joining)
@@ -25,7 +26,8 @@ async def two_that_joined(workers: list[DirectWorker]) -> tuple[Membership, Memb
 @pytest.mark.parametrize("version", range(6))
 async def test_a_member_can_request_its_assignment_again(workers: list[DirectWorker], version: int) -> None:
     member = await joined(workers[0])
-    member.worker, member.join_response = workers[1], None
+    member.worker = workers[1]
+    member.join_response = None
     response = await member.sync(version=version)
     assert response.assignment == member.id.encode()
     assert (response.protocol_type, response.protocol_name) == (("consumer", "range") if version == 5 else (None, None))

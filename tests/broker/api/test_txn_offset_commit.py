@@ -21,10 +21,16 @@ async def test_an_unknown_partition_keeps_its_error(worker: DirectWorker, versio
     await worker.topic("orders", 1)
     producer = TransactionalProducer(worker.engine)
     await producer.begin()
-    topic, partition = API.request.struct("topics"), API.request.struct("topics.partitions")
+    topic = API.request.struct("topics")
+    partition = API.request.struct("topics.partitions")
     response = await worker.send(
-        API, version, transactional_id="shop", group_id="billing", producer_id=producer.producer.id,
-        producer_epoch=producer.producer.epoch, topics=[topic("orders", partitions=[partition(0, 5), partition(9, 5)])],
-    )  # fmt: skip
+        API,
+        version,
+        transactional_id="shop",
+        group_id="billing",
+        producer_id=producer.producer.id,
+        producer_epoch=producer.producer.epoch,
+        topics=[topic("orders", partitions=[partition(0, 5), partition(9, 5)])],
+    )
     found = [each.error_code for each in only(response, "topics").partitions]
     assert found == [expected, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION]

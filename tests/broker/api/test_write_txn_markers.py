@@ -17,14 +17,16 @@ UNKNOWN = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 async def ask(worker: DirectWorker, producer_id: int, epoch: int, *partitions: int) -> list[int]:
     """Abort in some partitions, and in an unknown topic. Return the errors."""
-    marker, topic = API.request.struct("markers"), API.request.struct("markers.topics")
+    marker = API.request.struct("markers")
+    topic = API.request.struct("markers.topics")
     topics = [topic("orders", list(partitions)), topic("nothing", [0])]
     response = await worker.send(API, 1, markers=[marker(producer_id, epoch, transaction_result=False, topics=topics)])
     return list(error_codes(response))
 
 
 async def test_a_transaction_is_ended_only_in_the_named_partitions(worker: DirectWorker) -> None:
-    topic, writer = await worker.topic("orders", 2), TransactionalProducer(worker.engine)
+    topic = await worker.topic("orders", 2)
+    writer = TransactionalProducer(worker.engine)
     await writer.begin()
     await writer.begin()
     for partition in range(2):

@@ -17,12 +17,14 @@ FRAME_BYTES_MAX = 1 << 24
 def feed(reader: FrameReader, data: bytes, pieces: list[int]) -> list[bytes]:
     """Receive `pieces[i]` bytes at a time like an event loop, or fewer if the buffer is smaller."""
     frames: list[bytes] = []
-    pos = step = 0
+    pos = 0
+    step = 0
     while pos < len(data) and not reader.broken:
         buffer = reader.buffer()
         nbytes = min(len(buffer), pieces[step % len(pieces)], len(data) - pos)
         buffer[:nbytes] = data[pos : pos + nbytes]
-        pos, step = pos + nbytes, step + 1
+        pos = pos + nbytes
+        step = step + 1
         frames += map(bytes, reader.received(nbytes))
     return frames
 
@@ -52,7 +54,8 @@ def test_connections_can_share_one_scratch_buffer() -> None:
     while any(streams):
         number = chance.randrange(5)
         nbytes = min(chance.randint(1, 40), len(streams[number]))
-        piece, streams[number] = streams[number][:nbytes], streams[number][nbytes:]
+        piece = streams[number][:nbytes]
+        streams[number] = streams[number][nbytes:]
         got[number] += feed(readers[number], piece, [nbytes])
     assert got == sent
 

@@ -89,7 +89,9 @@ class Fake:
     """A connection without a socket."""
 
     def __init__(self, principal: str, host: str = "10.0.0.7") -> None:
-        self.session, self.reason, self.idle = Session(host, principal), "", 0.0
+        self.session = Session(host, principal)
+        self.reason = ""
+        self.idle = 0.0
 
     def idle_s(self, now_s: float) -> float:
         """As the test says."""
@@ -102,7 +104,8 @@ class Fake:
 
 async def test_a_client_that_was_closed_during_its_login_gets_no_place() -> None:
     places = Places(Settings(connections_max=1), SimpleNamespace(broker={}), Metrics(), 10_000)
-    slow, next_one = Fake("User:alice"), Fake("User:bob")
+    slow = Fake("User:alice")
+    next_one = Fake("User:bob")
     places.enter(slow)
     assert places.room("10.0.0.8") == 1
     assert slow.reason == "no_login"
@@ -123,7 +126,8 @@ async def test_a_machine_with_many_addresses_ends_no_login_of_others() -> None:
 
 def connecting(most: int) -> Callable[[str], Fake | None]:
     """Return a function that connects a user to a worker, and returns None if it is rejected."""
-    settings, configs = Settings(connections_max=most, super_users=("User:admin",)), SimpleNamespace(broker={})
+    settings = Settings(connections_max=most, super_users=("User:admin",))
+    configs = SimpleNamespace(broker={})
     places = Places(settings, configs, Metrics(), 10_000)
 
     def connect(user: str) -> Fake | None:

@@ -115,7 +115,8 @@ async def test_each_connection_needs_the_client_certificate(
     context.load_cert_chain(authority.issue("alice").both)
 
     def continued() -> list[bool | None]:
-        session, found = None, []
+        session = None
+        found = []
         for _ in range(2):
             with (
                 socket.create_connection(("127.0.0.1", server.port)) as connected,
@@ -224,7 +225,9 @@ def test_mistakes_are_explained(authority: Authority, own: Certificate, tmp_path
     from cryptography.hazmat.primitives import serialization as pem
 
     key = pem.load_pem_private_key(own.key.read_bytes(), None)
-    encrypted, other, swapped = tmp_path / "encrypted", authority.issue("other", "a"), tmp_path / "swapped"
+    encrypted = tmp_path / "encrypted"
+    other = authority.issue("other", "a")
+    swapped = tmp_path / "swapped"
     encrypted.write_bytes(
         key.private_bytes(pem.Encoding.PEM, pem.PrivateFormat.PKCS8, pem.BestAvailableEncryption(b"secret"))
     )
@@ -285,7 +288,8 @@ class SlowHandshake:
 
 async def test_a_handshake_waits_only_if_others_have_just_used_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """By the clock of this test, each step takes 50 s."""
-    shaking, client = handshakes.Handshakes(Metrics(), Audit(), lambda host: 10), SlowHandshake()
+    shaking = handshakes.Handshakes(Metrics(), Audit(), lambda host: 10)
+    client = SlowHandshake()
     idle_s = 0
     monkeypatch.setattr(handshakes, "perf_counter", lambda: idle_s + 50 * client.steps)
     shaking.begin(client)

@@ -26,7 +26,8 @@ from tests.support.logins import PASSWORD, set_password
 from tests.support.raw import trusting
 from tests.support.servers import Server as Valkey
 
-LOCAL, REMOTE = "kafka=plaintext://127.0.0.1:0", "kafka=plaintext://0.0.0.0:0"
+LOCAL = "kafka=plaintext://127.0.0.1:0"
+REMOTE = "kafka=plaintext://0.0.0.0:0"
 LOGIN = "kafka=sasl_plaintext://127.0.0.1:0"
 CERTIFICATES = "kafka=ssl://0.0.0.0:0,client_auth=required"
 
@@ -128,10 +129,13 @@ async def test_kafka_passwords_need_tls_or_the_setting(valkey: Valkey) -> None:
 
 async def test_certificates_have_the_principal_of_the_kafka_port(authority: Authority, valkey: Valkey) -> None:
     settings = {
-        "http_tls": True, "http_client_subjects": "CN=carol,OU=clients,O=RedBroker", "listeners": [LOGIN],
-        "tls_cert_file": authority.issue("worker", "127.0.0.1").both, "tls_client_ca_file": authority.ca,
+        "http_tls": True,
+        "http_client_subjects": "CN=carol,OU=clients,O=RedBroker",
+        "listeners": [LOGIN],
+        "tls_cert_file": authority.issue("worker", "127.0.0.1").both,
+        "tls_client_ca_file": authority.ca,
         "tls_principal_mapping_rules": "RULE:^CN=([^,]+),.*$/$1/",
-    }  # fmt: skip
+    }
     async with worker(valkey, **settings) as server:
         for name, expected in (("carol", (200, "User:carol")), ("dave", None)):
             context = trusting()

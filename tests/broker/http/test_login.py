@@ -149,7 +149,8 @@ async def test_a_worker_with_a_wrong_file_does_not_start(
 async def test_a_changed_file_counts_at_once_and_a_wrong_one_allows_no_login(
     users: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    alice, bob = basic("alice", "secret"), basic("bob", "other")
+    alice = basic("alice", "secret")
+    bob = basic("bob", "other")
     async with serving_raw(http_port=0, http_users_file=users) as server:
         assert (await get(server, authorization=alice), await get(server, authorization=bob)) == (200, 401)
         users.write_text(f"# as in Prometheus' web.yml\n  bob: '{hashed('other', prefix='2b')}'\n")
@@ -181,7 +182,8 @@ async def test_a_flood_of_wrong_logins_stops_neither_prometheus_nor_a_new_login(
     users.write_text(f"{users.read_text()}\nprometheus:{hashed('secret')}\n")
     async with serving_raw(http_port=0, http_users_file=users) as server:
         assert await get(server, authorization=basic("prometheus", "secret")) == 200
-        numbers, ended = count(), asyncio.Event()
+        numbers = count()
+        ended = asyncio.Event()
 
         async def guess() -> None:
             while not ended.is_set():
@@ -272,7 +274,8 @@ async def test_prometheus_can_log_in_in_all_three_ways(users: Path, tmp_path: Pa
     (tmp_path / "password").write_text("secret")
     (tmp_path / "tokens").write_text(TOKEN)
     authority = Authority(tmp_path)
-    own, client = authority.issue("worker", "127.0.0.1"), authority.issue("prometheus")
+    own = authority.issue("worker", "127.0.0.1")
+    client = authority.issue("prometheus")
     logins = {
         "password": {"basic_auth": {"username": "alice", "password_file": str(tmp_path / "password")}},
         "token": {"authorization": {"credentials_file": str(tmp_path / "tokens")}},
@@ -280,10 +283,15 @@ async def test_prometheus_can_log_in_in_all_three_ways(users: Path, tmp_path: Pa
         "nothing": {},
     }
     settings = {
-        "http_port": 0, "http_users_file": users, "http_tokens_file": tmp_path / "tokens",
+        "http_port": 0,
+        "http_users_file": users,
+        "http_tokens_file": tmp_path / "tokens",
         "http_client_subjects": "CN=prometheus,OU=clients,O=RedBroker",
-        "http_tls": True, "tls_cert_file": own.cert, "tls_key_file": own.key, "tls_client_ca_file": authority.ca,
-    }  # fmt: skip
+        "http_tls": True,
+        "tls_cert_file": own.cert,
+        "tls_key_file": own.key,
+        "tls_client_ca_file": authority.ca,
+    }
     async with serving_raw(**settings) as server:
         targets = [{"targets": [f"127.0.0.1:{port_of(server)}"]}]
         jobs = []

@@ -20,10 +20,16 @@ def request(path: str, prefix: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("sent", "prefix"),
     [
-        ("/redbroker", "/redbroker"), ("/tools/redbroker/", "/tools/redbroker"), ("", ""), ("/", ""),
-        ("//evil.example", ""), ("https://evil.example", ""), ('/"><script>', ""), ("/a, /b", ""),
+        ("/redbroker", "/redbroker"),
+        ("/tools/redbroker/", "/tools/redbroker"),
+        ("", ""),
+        ("/", ""),
+        ("//evil.example", ""),
+        ("https://evil.example", ""),
+        ('/"><script>', ""),
+        ("/a, /b", ""),
     ],
-)  # fmt: skip
+)
 def test_only_a_path_is_a_prefix(sent: str, prefix: str) -> None:
     assert prefix_of(request("/", sent)) == prefix
 

@@ -107,12 +107,17 @@ async def get_https(server: Server, path: str, authority: Authority, own: Certif
 
 
 async def test_a_client_certificate_opens_the_metrics_and_the_probes_need_none(tmp_path: Path) -> None:
-    authority, other = Authority(tmp_path), Authority(tmp_path, "other")
+    authority = Authority(tmp_path)
+    other = Authority(tmp_path, "other")
     own = authority.issue("worker", "127.0.0.1")
     settings = {
-        "http_port": 0, "http_tls": True, "tls_cert_file": own.cert, "tls_key_file": own.key,
-        "tls_client_ca_file": authority.ca, "http_client_subjects": "CN=prometheus,OU=clients,O=RedBroker",
-    }  # fmt: skip
+        "http_port": 0,
+        "http_tls": True,
+        "tls_cert_file": own.cert,
+        "tls_key_file": own.key,
+        "tls_client_ca_file": authority.ca,
+        "http_client_subjects": "CN=prometheus,OU=clients,O=RedBroker",
+    }
     async with serving_raw(**settings) as server:
         assert await get_https(server, "/livez", authority) == 200
         assert await get_https(server, "/metrics", authority) == 401
@@ -123,7 +128,8 @@ async def test_a_client_certificate_opens_the_metrics_and_the_probes_need_none(t
 
 
 async def test_the_http_port_uses_a_new_certificate_without_a_restart(tmp_path: Path) -> None:
-    first, second = Authority(tmp_path), Authority(tmp_path, "second")
+    first = Authority(tmp_path)
+    second = Authority(tmp_path, "second")
     own = first.issue("worker", "127.0.0.1")
     async with serving_raw(http_port=0, http_tls=True, tls_cert_file=own.cert, tls_key_file=own.key) as server:
         assert await get_https(server, "/metrics", first) == 200

@@ -261,9 +261,13 @@ async def test_requests_that_wait_end_with_their_user(valkey: Any) -> None:
             await client.scram()
             wanted = Wanted(partition=0, fetch_offset=0, partition_max_bytes=1)
             client.send(
-                fetch.API, 12, max_wait_ms=5_000, min_bytes=1, max_bytes=1,
+                fetch.API,
+                12,
+                max_wait_ms=5_000,
+                min_bytes=1,
+                max_bytes=1,
                 topics=[WantedTopic(topic="orders", partitions=[wanted])],
-            )  # fmt: skip
+            )
             data = Data(name="orders", partition_data=[Part(index=0, records=a_batch())])
             client.send(produce.API, 12, acks=1, timeout_ms=1_000, topic_data=[data])
             tail = server.engine.log.partitions.get(topic, 0).keys.tail
@@ -315,10 +319,21 @@ async def test_a_renewal_cannot_change_the_user_or_the_mechanism(valkey: Any) ->
 
 
 MALFORMED = [
-    b"", b"\0", b"\0\0", b"\0alice\0", b"\0\0secret", b"bob\0alice\0" + PASSWORD.encode(), b"\0\xff\0x", b"a\0b\0c\0d",
-    b"\0" + b"a" * 500_000 + b"\0x", b"n,,n=" + b"a" * 500_000 + b",r=x", b"n,,n=\0,r=x", b"n,,n=,r=x", b"{}",
+    b"",
+    b"\0",
+    b"\0\0",
+    b"\0alice\0",
+    b"\0\0secret",
+    b"bob\0alice\0" + PASSWORD.encode(),
+    b"\0\xff\0x",
+    b"a\0b\0c\0d",
+    b"\0" + b"a" * 500_000 + b"\0x",
+    b"n,,n=" + b"a" * 500_000 + b",r=x",
+    b"n,,n=\0,r=x",
+    b"n,,n=,r=x",
+    b"{}",
     b"\x60\x82",
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("mechanism", ALL)

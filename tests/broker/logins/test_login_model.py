@@ -21,8 +21,11 @@ from redbroker.settings.config import Settings
 from tests.support.logins import PASSWORD, scram_final
 from tests.support.raw import RawSecurity
 
-SCRAM, PLAIN = "SCRAM-SHA-256", "PLAIN"
-FIRST, PROOF, WRONG_PROOF = "first message", "proof", "wrong proof"
+SCRAM = "SCRAM-SHA-256"
+PLAIN = "PLAIN"
+FIRST = "first message"
+PROOF = "proof"
+WRONG_PROOF = "wrong proof"
 MESSAGES = [
     b"\0alice\0" + PASSWORD.encode(),
     b"\0alice\0wrong",
@@ -68,7 +71,9 @@ async def compare(security: Any, steps: list[tuple[str, Any]]) -> None:
     audit = Audit()
     listener = parse_listener("main=sasl_plaintext://127.0.0.1:0")
     login = Login(Logins(security, given, audit), listener, "127.0.0.1", sessions.append)
-    mechanism, salted = "", b""  # the model: what the client has chosen, and the salt that it has received
+    # the model: what the client has chosen, and the salt that it has received
+    mechanism = ""
+    salted = b""
     for kind, value in steps:
         if kind == "begin":
             possible = not mechanism and value != "GSSAPI"

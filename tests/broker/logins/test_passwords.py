@@ -27,14 +27,16 @@ def unexpected() -> bool:
 
 
 async def test_wrong_passwords_use_half_of_a_thread() -> None:
-    checks, began_s = PasswordChecks(threads=1), time.monotonic()
+    checks = PasswordChecks(threads=1)
+    began_s = time.monotonic()
     guesses = (checks.check(b"user %d" % number, b"a guess", wrong, "10.0.0.7") for number in range(3))
     assert not any(await asyncio.gather(*guesses))
     assert time.monotonic() - began_s >= 6 * 0.05
 
 
 async def test_a_guesser_does_not_delay_other_users_and_other_addresses() -> None:
-    checks, began_s = PasswordChecks(threads=1), time.monotonic()
+    checks = PasswordChecks(threads=1)
+    began_s = time.monotonic()
     guesses = [asyncio.create_task(checks.check(b"alice", b"%d" % each, wrong, "10.0.0.7")) for each in range(30)]
     await asyncio.sleep(0)
     assert await checks.check(b"bob", b"his", right, "10.0.0.7")
@@ -67,7 +69,8 @@ async def test_an_old_password_in_a_service_is_checked_once() -> None:
 
 
 async def test_a_guesser_who_disconnects_is_no_faster() -> None:
-    checks, began_s = PasswordChecks(threads=1), time.monotonic()
+    checks = PasswordChecks(threads=1)
+    began_s = time.monotonic()
     for each in range(5):
         with anyio.move_on_after(0.01):
             await checks.check(b"alice", b"%d" % each, wrong, "10.0.0.7")

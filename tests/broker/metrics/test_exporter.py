@@ -236,7 +236,8 @@ async def test_a_thousand_partitions_and_a_hundred_groups_are_scraped_in_time(va
         await fill(engine, "others", 990, 1, ago_s=5)
         for number in range(100):
             await commit(engine, f"group-{number}", "orders", 10, 0)
-        took_ms, longest_ms = [], 0.0
+        took_ms = []
+        longest_ms = 0.0
         ended = asyncio.Event()
 
         async def pulse() -> None:
@@ -326,7 +327,8 @@ async def test_memory_is_measured_in_turns(valkey: Server, monkeypatch: pytest.M
 
 async def test_a_deleted_topic_leaves_its_place_to_the_next(valkey: Server) -> None:
     async with workers(valkey.url, 1, metrics_topics_max=2) as served:
-        topics, metrics = served[0].engine.topics, served[0].metrics
+        topics = served[0].engine.topics
+        metrics = served[0].metrics
         for name in ("first", "second", "third", "fourth"):
             await topics.create(name)
             if name == "fourth":

@@ -34,7 +34,8 @@ from tests.support.waiting import until
 from tests.support.worker import a_batch, request_frame, response_of
 
 API = fetch.API
-Wanted, Part = API.request.struct("topics"), API.request.struct("topics.partitions")
+Wanted = API.request.struct("topics")
+Part = API.request.struct("topics.partitions")
 Forgotten = API.request.struct("forgotten_topics_data")
 Offsets = dict[tuple[str, int], int]
 TOPICS = ("orders", "refunds")
@@ -43,9 +44,14 @@ TOPICS = ("orders", "refunds")
 @pytest.fixture
 async def settings(valkey: Any) -> Settings:
     return Settings(
-        storage_url=valkey.url, key_prefix=f"t{uuid.uuid4().hex[:12]}", port=0, http_port=None, host="127.0.0.1",
-        acls=True, allow_everyone_if_no_acl_found=True,
-    )  # fmt: skip
+        storage_url=valkey.url,
+        key_prefix=f"t{uuid.uuid4().hex[:12]}",
+        port=0,
+        http_port=None,
+        host="127.0.0.1",
+        acls=True,
+        allow_everyone_if_no_acl_found=True,
+    )
 
 
 @pytest.fixture(autouse=True)
@@ -82,10 +88,13 @@ class Consumer:
     def __init__(
         self, server: Server, version: int = 12, name: bytes = b"test", session: bool = False, **fields: Any
     ) -> None:
-        self.server, self.version, self.name = server, version, name
+        self.server = server
+        self.version = version
+        self.name = name
         self.fields = {"max_wait_ms": 30_000, "min_bytes": 1, "max_bytes": 1 << 20} | fields
         self.ids = {name: topic.id for name, topic in server.engine.topics.all().items()}
-        self.session_id, self.epoch = 0, 0 if session else -1
+        self.session_id = 0
+        self.epoch = 0 if session else -1
         self.sent: Offsets = {}
         self.stream: Any = None
 
@@ -96,7 +105,8 @@ class Consumer:
     async def ask(self, offsets: Offsets) -> Any:
         """Return the response to a request for these offsets. `answer` are its bytes, without the session's id."""
         self.stream = self.stream or await asyncio.open_connection("127.0.0.1", self.server.port)
-        before, self.sent = self.sent if self.epoch > 0 else {}, dict(offsets)
+        before = self.sent if self.epoch > 0 else {}
+        self.sent = dict(offsets)
         topics = [
             Wanted(name, self.ids[name], [Part(number, fetch_offset=offset, partition_max_bytes=1 << 20)])
             for (name, number), offset in offsets.items()
@@ -104,9 +114,15 @@ class Consumer:
         ]
         forgotten = [Forgotten(name, self.ids[name], [number]) for name, number in before.keys() - offsets.keys()]
         frame = request_frame(
-            API, self.version, 1, topics=topics, forgotten_topics_data=forgotten, session_id=self.session_id,
-            session_epoch=self.epoch, **self.fields,
-        ).replace(b"test", self.name, 1)  # fmt: skip
+            API,
+            self.version,
+            1,
+            topics=topics,
+            forgotten_topics_data=forgotten,
+            session_id=self.session_id,
+            session_epoch=self.epoch,
+            **self.fields,
+        ).replace(b"test", self.name, 1)
         reader, writer = self.stream
         writer.write(len(frame).to_bytes(4, "big") + frame)
         self.answer = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big"))
@@ -146,7 +162,8 @@ class Both:
 
     async def answers(self, *meanwhile: Callable[[], Awaitable[Any]], wait: bool = True) -> list[Any]:
         """Return both responses. `meanwhile` runs when both wait, or without `wait` at once."""
-        answers, broker = [asyncio.create_task(each.ask(self.ends)) for each in self.consumers], self.server.broker
+        answers = [asyncio.create_task(each.ask(self.ends)) for each in self.consumers]
+        broker = self.server.broker
         for step in meanwhile:
             await until(lambda: not wait or len(broker.following) + len(broker._delayed) == 2)
             await step()
@@ -212,18 +229,28 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     ("version", "isolation", "session"),
-    [(4, 0, False), (7, 1, True), (12, 1, False), (13, 0, False), (13, 0, True), (16, 1, False), (18, 1, True),
-     (API.high, 0, False)],
-)  # fmt: skip
+    [
+        (4, 0, False),
+        (7, 1, True),
+        (12, 1, False),
+        (13, 0, False),
+        (13, 0, True),
+        (16, 1, False),
+        (18, 1, True),
+        (API.high, 0, False),
+    ],
+)
 async def test_both_ways_return_the_same_bytes(
     server: Server, settings: Settings, short: list[bool], version: int, isolation: int, session: bool
 ) -> None:
-    dice, forgotten = random.Random(version), Offsets()
+    dice = random.Random(version)
+    forgotten = Offsets()
     async with Engine.open(settings) as other, Both(server, version, session, isolation_level=isolation) as both:
         for _ in range(40):
             if dice.random() < 0.2:  # another partition is forgotten, and the last one returns
                 key = dice.choice(list(both.ends))
-                returned, forgotten = forgotten, {key: both.ends.pop(key)}
+                returned = forgotten
+                forgotten = {key: both.ends.pop(key)}
                 both.ends |= returned
             by = dice.choice((server.engine, server.engine, other))
             record = partial(both.append, *dice.choice(list(both.ends)), bytes(dice.choice((1, 3_000, 50_000))), by)
@@ -267,7 +294,8 @@ async def test_a_wrong_epoch_is_an_error(server: Server, short: list[bool], chan
 async def test_a_session_that_is_evicted_meanwhile_is_an_error(server: Server, short: list[bool]) -> None:
     async def evict() -> None:
         sessions = server.broker.fetch_sessions
-        sessions.sessions_max, sessions.evict_after_s = 1, 0
+        sessions.sessions_max = 1
+        sessions.evict_after_s = 0
         assert sessions.create([WantedPartition("orders", NULL_UUID, Part(0))], False)
 
     async with Both(server) as both:
@@ -275,7 +303,8 @@ async def test_a_session_that_is_evicted_meanwhile_is_an_error(server: Server, s
         assert (await both.ask(evict, both.append)).error_code == ErrorCode.INVALID_FETCH_SESSION_EPOCH
         assert short == [True]
         for each, (session_id, epoch) in zip(both.consumers, before, strict=True):
-            each.session_id, each.epoch = session_id, epoch + 1
+            each.session_id = session_id
+            each.epoch = epoch + 1
         assert (await both.ask()).error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
 
 
@@ -315,7 +344,8 @@ async def test_a_deleted_topic_is_an_error(server: Server, version: int) -> None
 
 @pytest.mark.parametrize("name", [b"test", b"long"])
 async def test_the_deletion_of_an_empty_topic_ends_the_wait_with_an_error(server: Server, name: bytes) -> None:
-    engine, consumer = server.engine, Consumer(server, name=name, max_wait_ms=1)
+    engine = server.engine
+    consumer = Consumer(server, name=name, max_wait_ms=1)
     await subscribed(engine, "orders", 0)
     await consumer.fetch(0)
     consumer.fields["max_wait_ms"] = 3_000
@@ -381,7 +411,8 @@ async def test_both_ways_respond_at_once_if_the_worker_drains(server: Server, sh
 
 async def test_a_wait_continues_if_the_records_of_an_announcement_are_not_here_yet(server: Server) -> None:
     """The announcement of an own append can arrive before its reply."""
-    size, announcements = len(a_batch(b"v")), server.engine.announcements
+    size = len(a_batch(b"v"))
+    announcements = server.engine.announcements
     consumer = Consumer(server, min_bytes=2 * size)
     await append(server.engine)
     await append(server.engine)

@@ -29,7 +29,8 @@ from tests.support.worker import a_batch, only, request_frame, response_of
 need_compiled(compiled)
 
 API = produce.API
-Data, Part = API.request.struct("topic_data"), API.request.struct("topic_data.partition_data")
+Data = API.request.struct("topic_data")
+Part = API.request.struct("topic_data.partition_data")
 NAMES = "orders-a", "orders-b"
 
 
@@ -37,9 +38,14 @@ NAMES = "orders-a", "orders-b"
 async def server(valkey: Any) -> AsyncIterator[Server]:
     prefix = f"t{uuid.uuid4().hex[:12]}"
     settings = Settings(
-        storage_url=valkey.url, key_prefix=prefix, port=0, http_port=None, host="127.0.0.1",
-        acls=True, allow_everyone_if_no_acl_found=True,
-    )  # fmt: skip
+        storage_url=valkey.url,
+        key_prefix=prefix,
+        port=0,
+        http_port=None,
+        host="127.0.0.1",
+        acls=True,
+        allow_everyone_if_no_acl_found=True,
+    )
     async with Engine.open(settings) as engine:
         for name in NAMES:
             await engine.topics.create(name, 2, {"max.message.bytes": "5000"})
@@ -51,7 +57,9 @@ class Client:
     """Sends requests to the worker. With `fresh`, each request has a new connection, so none is a repetition."""
 
     def __init__(self, server: Server, name: str, fresh: bool = False) -> None:
-        self.server, self.name, self.fresh = server, name, fresh
+        self.server = server
+        self.name = name
+        self.fresh = fresh
         self.stream: Any = None
 
     async def produce(
@@ -120,7 +128,8 @@ def requests(dice: random.Random) -> Iterator[tuple[bytes | None, int, int]]:
 
 @pytest.mark.parametrize("version", [3, 5, 8, 9, 12, 13])
 async def test_both_ways_return_the_same_bytes(server: Server, version: int) -> None:
-    repeating, plain = Client(server, NAMES[0]), Client(server, NAMES[1], fresh=True)
+    repeating = Client(server, NAMES[0])
+    plain = Client(server, NAMES[1], fresh=True)
     for number, (batch, partition, acks) in enumerate(requests(random.Random(version))):
         answers = [await each.produce(number, version, batch, partition, acks) for each in (repeating, plain)]
         assert answers[0] == answers[1], f"request {number}"
@@ -133,7 +142,9 @@ async def test_both_ways_return_the_same_bytes(server: Server, version: int) -> 
 
 
 async def test_several_requests_at_once_get_the_same_responses(server: Server) -> None:
-    repeating, plain, dice = Client(server, NAMES[0]), Client(server, NAMES[1], fresh=True), random.Random(5)
+    repeating = Client(server, NAMES[0])
+    plain = Client(server, NAMES[1], fresh=True)
+    dice = random.Random(5)
     frames: list[list[bytes]] = [[], []]
     many = [each for _ in range(5) for each in requests(dice)]
     of_one_producer = [each for each in many if not each[0] or each[0][43] == 255]
@@ -151,8 +162,10 @@ async def test_several_requests_at_once_get_the_same_responses(server: Server) -
     assert max(connection._learned.repeats for connection in server.connections) > 20
     first, second = (server.metrics.topic(name) for name in NAMES)
     assert (first.records_in, first.bytes_in, first.batches_in) == (
-        second.records_in, second.bytes_in, second.batches_in,
-    )  # fmt: skip
+        second.records_in,
+        second.bytes_in,
+        second.batches_in,
+    )
     for each in (repeating, plain):
         each.close()
 
@@ -160,7 +173,8 @@ async def test_several_requests_at_once_get_the_same_responses(server: Server) -
 async def test_other_requests_between_them_keep_their_order(client: Client, server: Server) -> None:
     wanted = metadata.API.request.struct("topics")(name=NAMES[0])
     data = [Data(NAMES[0], NULL_UUID, [Part(0, a_batch(b"v"))])]
-    frames, dice = [], random.Random(1)
+    frames = []
+    dice = random.Random(1)
     for number in range(300):
         if dice.random() < 0.03:
             frames.append(request_frame(metadata.API, 9, number, topics=[wanted]))
@@ -169,9 +183,8 @@ async def test_other_requests_between_them_keep_their_order(client: Client, serv
     answers = [answer for at in range(0, 300, 20) for answer in await client.send(*frames[at : at + 20])]
     assert [int.from_bytes(answer[:4], "big") for answer in answers] == list(range(300))
     offsets = [
-        result_of(answer).base_offset
-        for frame, answer in zip(frames, answers, strict=True) if frame[1] == API.key
-    ]  # fmt: skip
+        result_of(answer).base_offset for frame, answer in zip(frames, answers, strict=True) if frame[1] == API.key
+    ]
     assert offsets == list(range(len(offsets)))
     assert max(connection._learned.repeats for connection in server.connections) > 20
 

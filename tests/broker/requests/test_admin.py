@@ -19,7 +19,8 @@ async def test_results_are_in_the_order_of_the_items() -> None:
 
 
 async def test_the_number_of_parallel_items_is_limited() -> None:
-    now, most = 0, 0
+    now = 0
+    most = 0
 
     async def work(item: int) -> None:
         nonlocal now, most
@@ -33,7 +34,8 @@ async def test_the_number_of_parallel_items_is_limited() -> None:
 
 
 async def test_other_tasks_run_even_if_the_work_never_waits() -> None:
-    turns, done = 0, False
+    turns = 0
+    done = False
 
     async def other() -> None:
         nonlocal turns

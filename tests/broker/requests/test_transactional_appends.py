@@ -16,7 +16,8 @@ async def test_requests_stay_in_order_if_this_worker_remembers_the_last_transact
     workers: list[DirectWorker],
 ) -> None:
     leader, coordinator = workers
-    topic, transactions = await leader.topic("orders", 2), coordinator.engine.transactions
+    topic = await leader.topic("orders", 2)
+    transactions = coordinator.engine.transactions
     producer = await transactions.init_producer("shop", 60_000)
     sequences = [0, 0]
 

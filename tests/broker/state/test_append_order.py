@@ -10,7 +10,8 @@ from redbroker.broker.state.append_order import AppendOrder
 
 
 async def test_requests_append_in_the_order_of_their_places() -> None:
-    order, appended = AppendOrder(), list[int]()
+    order = AppendOrder()
+    appended = list[int]()
 
     async def request(number: int, steps: int) -> None:
         place = order.reserve()

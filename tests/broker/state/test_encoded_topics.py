@@ -6,7 +6,9 @@ from redbroker.broker.state.encoded_topics import ENTRY_BYTES, EncodedTopics
 
 
 def test_a_topic_is_kept_as_long_as_its_state_consists_of_the_same_objects() -> None:
-    kept, topic, epochs = EncodedTopics(), object(), (1, 2)
+    kept = EncodedTopics()
+    topic = object()
+    epochs = (1, 2)
     kept.put("orders", (topic, epochs), b"x")
     assert kept.get("orders", (topic, epochs)) == b"x"
     assert kept.get("orders", (object(), epochs)) is None

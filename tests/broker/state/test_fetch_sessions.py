@@ -17,9 +17,11 @@ from redbroker.broker.api import fetch
 from redbroker.broker.state.fetch_sessions import EPOCH_MAX, FetchSessions
 
 Request = fetch.API.Request
-Topic, Partition = fetch.API.request.struct("topics"), fetch.API.request.struct("topics.partitions")
+Topic = fetch.API.request.struct("topics")
+Partition = fetch.API.request.struct("topics.partitions")
 Forgotten = fetch.API.request.struct("forgotten_topics_data")
-BY_NAME, BY_ID = 12, 13
+BY_NAME = 12
+BY_ID = 13
 NAMES = ("orders", "clicks")
 
 
@@ -44,13 +46,21 @@ def a_request(
 
 
 def a_result(
-    error: int = 0, high_watermark: int = 0, log_start_offset: int = 0, records: bytes | None = None,
+    error: int = 0,
+    high_watermark: int = 0,
+    log_start_offset: int = 0,
+    records: bytes | None = None,
     last_stable_offset: int = 0,
-) -> Any:  # fmt: skip
+) -> Any:
     return SimpleNamespace(
-        error_code=error, high_watermark=high_watermark, log_start_offset=log_start_offset, records=records,
-        last_stable_offset=last_stable_offset, preferred_read_replica=-1, diverging_epoch=SimpleNamespace(epoch=-1),
-    )  # fmt: skip
+        error_code=error,
+        high_watermark=high_watermark,
+        log_start_offset=log_start_offset,
+        records=records,
+        last_stable_offset=last_stable_offset,
+        preferred_read_replica=-1,
+        diverging_epoch=SimpleNamespace(epoch=-1),
+    )
 
 
 class Clock:
@@ -181,7 +191,8 @@ def test_a_response_has_an_error_if_a_later_request_changed_the_session(sessions
 
 
 def test_a_session_uses_either_names_or_ids(sessions: FetchSessions) -> None:
-    named, by_id = started(sessions, TWO), started(sessions, TWO, BY_ID)
+    named = started(sessions, TWO)
+    by_id = started(sessions, TWO, BY_ID)
     assert sessions.open(a_request(named, 1, version=BY_ID), BY_ID).error is ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
     assert sessions.open(a_request(by_id, 1), BY_NAME).error is ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
     assert sessions.open(a_request(by_id, 1, version=BY_ID), BY_ID).error is ErrorCode.NONE
@@ -216,7 +227,8 @@ def test_the_maximum_may_be_zero_sessions() -> None:
 def test_a_new_session_replaces_only_an_unused_one() -> None:
     clock = Clock()
     sessions = FetchSessions(2, evict_after_s=120, clock=clock)
-    first, second = started(sessions, TWO), started(sessions, TWO)
+    first = started(sessions, TWO)
+    second = started(sessions, TWO)
     clock.now_s = 60
     assert sessions.open(a_request(first, 1), BY_NAME).error is ErrorCode.NONE
     assert started(sessions, TWO) == 0
@@ -254,7 +266,8 @@ class AgainstAModel(RuleBasedStateMachine):
     def exchange(self, request: Any) -> Any:
         context = self.sessions.open(request, self.version)
         names = {id_of(name): name for name in NAMES}
-        results, wanted_keys = [], {}
+        results = []
+        wanted_keys = {}
         for wanted in context.partitions:
             key = (wanted.topic or names[wanted.topic_id], wanted.partition)
             wanted_keys[key] = wanted.fetch_offset
@@ -267,7 +280,8 @@ class AgainstAModel(RuleBasedStateMachine):
 
     @rule(wanted=partitions)
     def full(self, wanted: dict[tuple[str, int], int]) -> None:
-        self.wanted, self.known = dict(wanted), {}
+        self.wanted = dict(wanted)
+        self.known = {}
         self.session = self.exchange(a_request(getattr(self, "session", 0), 0, wanted, version=self.version)).session_id
         self.epoch = 1
 

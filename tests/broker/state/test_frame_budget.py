@@ -14,11 +14,13 @@ class Paused:
     """A connection for the budget."""
 
     def __init__(self) -> None:
-        self.unfinished_bytes = self.complete_bytes = 0
+        self.unfinished_bytes = 0
+        self.complete_bytes = 0
         self.holder = ""
         self.budget: FrameBudget | None = None
         self.reads = True
-        self.stalled, self.closed = 0.0, ""
+        self.stalled = 0.0
+        self.closed = ""
 
     @property
     def held_bytes(self) -> int:
@@ -47,7 +49,8 @@ class Paused:
     def complete(self) -> int:
         """Complete the frame, and return its size."""
         assert self.budget is not None
-        nbytes, self.unfinished_bytes = self.unfinished_bytes, 0
+        nbytes = self.unfinished_bytes
+        self.unfinished_bytes = 0
         self.complete_bytes += nbytes
         self.budget.count(-nbytes, nbytes)
         return nbytes
@@ -63,7 +66,8 @@ def budget_of(count: int, bytes_max: int) -> tuple[FrameBudget, list[Paused]]:
     receivers = [Paused() for _ in range(count)]
     budget = FrameBudget(bytes_max, receivers)
     for number, receiver in enumerate(receivers):
-        receiver.budget, receiver.holder = budget, f"user {number % 3}"
+        receiver.budget = budget
+        receiver.holder = f"user {number % 3}"
     return budget, receivers
 
 
@@ -154,7 +158,8 @@ def test_a_user_cannot_take_the_memory_that_others_free_while_it_is_short() -> N
 
 def test_a_user_with_most_of_the_memory_can_complete_its_frames() -> None:
     budget, (first, second, other) = budget_of(3, 1_000)
-    first.holder = second.holder = "greedy"
+    first.holder = "greedy"
+    second.holder = "greedy"
     other.receive(30)
     other.complete()  # others always need a little
     for each in (first, second):
@@ -173,6 +178,7 @@ def test_a_user_with_most_of_the_memory_can_complete_its_frames() -> None:
 def test_the_user_with_most_unread_responses_loses_the_slowest_connection() -> None:
     budget, receivers = budget_of(4, 100)
     for receiver, holder, stalled, unread in zip(receivers, "abab", (1, 9, 2, 0), (80, 10, 80, 40), strict=True):
-        receiver.holder, receiver.stalled = holder, stalled
+        receiver.holder = holder
+        receiver.stalled = stalled
         budget.count_unread(receiver, unread, 0.0)
     assert [each.closed for each in receivers] == ["", "", "unread", ""]

@@ -92,7 +92,8 @@ async def test_a_master_that_hangs_does_not_affect_the_epochs_of_others(
 ) -> None:
     monkeypatch.setattr(leader_epochs, "READ_TIMEOUT_S", 0.05)
     monkeypatch.setattr(leader_epochs, "CHUNK", 2)
-    topic, fresh = a_topic(partitions=7), a_topic("fresh", 3)
+    topic = a_topic(partitions=7)
+    fresh = a_topic("fresh", 3)
     await epochs.of([topic])
     log.hanging = anyio.Event()
     log.epochs.update({("orders", index): 6 for index in range(7)})
@@ -233,7 +234,8 @@ async def test_other_tasks_run_while_the_reads_of_many_partitions_begin(
     epochs: LeaderEpochs, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader_epochs, "TURN", 4)
-    begun, by_master = [], log.by_master
+    begun = []
+    by_master = log.by_master
     monkeypatch.setattr(log, "by_master", lambda some: begun.append(sum(log.reads)) or by_master(some))
     assert await epochs.of([a_topic(partitions=10)]) == [(5,) * 10]
     assert begun == [0, 4, 8]
@@ -244,7 +246,8 @@ async def test_a_request_for_very_many_partitions_accepts_older_epochs_only_if_e
     epochs: LeaderEpochs, log: Log, mixes_slots: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log.mixes_slots = mixes_slots
-    small, large = a_topic(), a_topic("flights", 6_000)
+    small = a_topic()
+    large = a_topic("flights", 6_000)
     monkeypatch.setattr(leader_epochs, "MAX_AGE_S", 1.0)
     monkeypatch.setattr(leader_epochs, "READ_TIMEOUT_S", 60.0)
     for now_s, asked, read in (

@@ -36,8 +36,11 @@ def visible(*batches: tuple[int, bytes], aborted: list[tuple[int, int]]) -> list
 
 
 def test_an_aborted_transaction_ends_with_the_next_marker_of_its_producer() -> None:
-    one, two, plain = (1, b"x"), (2, b"x"), (-1, b"x")
-    marker_of_one, marker_of_two = (1, b""), (2, b"")
+    one = (1, b"x")
+    two = (2, b"x")
+    plain = (-1, b"x")
+    marker_of_one = (1, b"")
+    marker_of_two = (2, b"")
     assert visible(one, two, plain, marker_of_one, one, marker_of_two, aborted=[(1, 0)]) == [1, 2, 4]
     assert visible(one, marker_of_one, one, two, marker_of_one, one, aborted=[(1, 2)]) == [0, 3, 5]
     assert visible(one, two, marker_of_one, marker_of_two, one, two, aborted=[(1, 0), (2, 1)]) == [4, 5]
@@ -57,7 +60,8 @@ async def connection(request: pytest.FixtureRequest, connection: Connection) -> 
 @pytest.mark.virtual_time
 async def test_aborted_records_are_never_returned_and_open_ones_only_after_the_commit(connection: Connection) -> None:
     topic = await orders(connection, b"a")
-    writer, other = await begun(connection), await begun(connection, "other")
+    writer = await begun(connection)
+    other = await begun(connection, "other")
     async with reader(connection, "orders", group_id="g", auto_commit_interval_ms=10) as consumer:
         assert await values(consumer, 1) == [b"a"]
         await writer.write(topic, 0, b"wrong", b"wrong")
@@ -107,7 +111,8 @@ async def test_a_new_consumer_at_the_end_gets_the_transactions_that_are_open(con
 
 async def test_many_aborted_transactions_between_committed_ones(connection: Connection) -> None:
     topic = await orders(connection)
-    writer, expected = await begun(connection), []
+    writer = await begun(connection)
+    expected = []
     for number in range(60):
         await writer.write(topic, 0, b"%d" % number)
         await writer.end(commit=number % 3 == 0)

@@ -110,7 +110,9 @@ async def test_background_commits_that_replace_each_other_are_one(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders(connection, b"a", partitions=2)
-    second, commit, stored = TopicPartition("orders", 1), connection.engine.offsets.commit, []
+    second = TopicPartition("orders", 1)
+    commit = connection.engine.offsets.commit
+    stored = []
 
     async def record(group: str, commits: Sequence[Commit], **fields: Any) -> Any:
         stored.append([(each.partition, each.offset) for each in commits])
@@ -134,7 +136,8 @@ async def test_a_commit_is_retried_after_a_temporary_error(
     connection: Connection, monkeypatch: pytest.MonkeyPatch, code: ErrorCode
 ) -> None:
     await orders(connection, b"a")
-    offsets, error = connection.engine.offsets, KafkaError(code, "not now")
+    offsets = connection.engine.offsets
+    error = KafkaError(code, "not now")
     fail_twice = mock.AsyncMock(wraps=offsets.commit, side_effect=[error, error, mock.DEFAULT])
 
     async with reader(connection, "orders", **MANUAL) as consumer:
@@ -160,11 +163,14 @@ class FirstCommit:
     """Replaces the first commit of a group by `attempt`. It gets a function that commits."""
 
     def __init__(self, connection: Connection, monkeypatch: pytest.MonkeyPatch, attempt: Callable[..., Any]) -> None:
-        self._attempt, self._commit, self._first = attempt, connection.engine.offsets.commit, True
+        self._attempt = attempt
+        self._commit = connection.engine.offsets.commit
+        self._first = True
         monkeypatch.setattr(connection.engine.offsets, "commit", self.commit)
 
     async def commit(self, *arguments: Any, **fields: Any) -> Any:
-        first, self._first = self._first, False
+        first = self._first
+        self._first = False
         commit = functools.partial(self._commit, *arguments, **fields)
         return await (self._attempt(commit) if first else commit())
 

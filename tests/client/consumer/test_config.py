@@ -15,18 +15,38 @@ def config(policy: str) -> ConsumerConfig:
     return found
 
 
-@pytest.mark.parametrize(("policy", "ago_ms"), [
-    ("earliest", None), ("latest", None), ("none", None), ("by_duration:PT1H", 3_600_000),
-    ("by_duration:P1DT2H3M4.5S", 93_784_500), ("by_duration:PT0S", 0), ("by_duration:P3D", 259_200_000),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("policy", "ago_ms"),
+    [
+        ("earliest", None),
+        ("latest", None),
+        ("none", None),
+        ("by_duration:PT1H", 3_600_000),
+        ("by_duration:P1DT2H3M4.5S", 93_784_500),
+        ("by_duration:PT0S", 0),
+        ("by_duration:P3D", 259_200_000),
+    ],
+)
 def test_values_of_auto_offset_reset(policy: str, ago_ms: int | None) -> None:
     assert config(policy).reset_duration_ms == ago_ms
 
 
 @pytest.mark.parametrize(
-    "policy", ["", "oldest", "by_duration", "by_duration:", "by_duration:1x", "by_duration:3600", "by_duration:P",
-               "by_duration:-PT1H", "by_duration:PT-1H", "by_duration:01:00:00", "By_Duration:PT1H"],
-)  # fmt: skip
+    "policy",
+    [
+        "",
+        "oldest",
+        "by_duration",
+        "by_duration:",
+        "by_duration:1x",
+        "by_duration:3600",
+        "by_duration:P",
+        "by_duration:-PT1H",
+        "by_duration:PT-1H",
+        "by_duration:01:00:00",
+        "By_Duration:PT1H",
+    ],
+)
 def test_other_values_of_auto_offset_reset_are_rejected(policy: str) -> None:
     with pytest.raises(SettingsError) as raised:
         config(policy)

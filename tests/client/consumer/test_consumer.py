@@ -183,7 +183,8 @@ async def test_buffers_are_limited_to_prefetch_bytes(connection: Connection) -> 
     for number in range(60):
         await append(connection, topic, bytes(20_000), partition=number % 3)
     async with reader(connection, "orders", prefetch_bytes=200_000) as consumer:
-        seen, most = 0, 0
+        seen = 0
+        most = 0
         while seen < 60:
             await asyncio.sleep(0.01)
             most = max(most, sum(each.buffered_bytes for each in consumer._partitions.values()))

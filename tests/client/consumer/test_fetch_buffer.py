@@ -49,7 +49,8 @@ def iterate(buffer: FetchBuffer) -> int:
 @pytest.mark.parametrize("record", [Record(0, 0, None, bytes(60_000)), Record(0, 0, None, b"", [("", None)] * 500)])
 def test_few_batches_are_decoded_together_if_they_are_large(record: Record, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redbroker.client.consumer.fetch_buffer.DECODED_BYTES", 100_000)
-    state, batch = partition(), build_batch([record], "zstd")
+    state = partition()
+    batch = build_batch([record], "zstd")
     state.append([StoredBatch(batch, at, at + 1, 1) for at in range(9)], 9 * len(batch))
     buffer = buffer_of(state)
     for first in (0, 2):
@@ -96,7 +97,8 @@ def test_records_taken_together_are_finished_together() -> None:
 
 
 def test_discard_keeps_polled_records_in_progress() -> None:
-    state, other = partition(3), partition(3, number=1)
+    state = partition(3)
+    other = partition(3, number=1)
     buffer = buffer_of(state, other)
     assert fill(buffer)
     assert iterate(buffer) == 0
@@ -184,8 +186,9 @@ def test_decoded_records_equal_the_stored_ones(codec: str) -> None:
     assert (end, error) == (43, None)
     assert records[0] == ConsumerRecord("orders", 0, 40, 1_000, b"k", b"1", HEADERS, 5)
     assert [(each.offset, each.timestamp_ms, each.key, each.value) for each in records[1:]] == [
-        (41, 1_001, None, None), (42, 7, b"", b"3"),
-    ]  # fmt: skip
+        (41, 1_001, None, None),
+        (42, 7, b"", b"3"),
+    ]
 
 
 def test_a_batch_whose_last_records_were_compacted_keeps_its_end_offset() -> None:

@@ -81,7 +81,8 @@ async def test_records_fetched_before_a_seek_are_discarded(connection: Connectio
 
 
 async def test_auto_offset_reset_by_duration(connection: Connection) -> None:
-    topic, now_ms = await orders(connection, partitions=2), int(time.time() * 1000)
+    topic = await orders(connection, partitions=2)
+    now_ms = int(time.time() * 1000)
     for hours, value in ((48, b"old"), (23, b"a"), (1, b"b")):
         await append(connection, topic, value, at_ms=now_ms - hours * 3_600_000)
     await append(connection, topic, b"old", partition=1, at_ms=now_ms - 48 * 3_600_000)
@@ -97,7 +98,8 @@ async def test_reads_use_the_current_configs_of_the_topic(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The high watermark depends on min.insync.replicas."""
-    topic, log = await orders(connection, b"a"), connection.engine.log
+    topic = await orders(connection, b"a")
+    log = connection.engine.log
     read = mock.AsyncMock(wraps=log.read)
     monkeypatch.setattr(log, "read", read)
     async with reader(connection) as consumer:
@@ -113,7 +115,8 @@ async def test_reads_use_the_current_configs_of_the_topic(
 async def test_a_position_after_the_end_is_kept_if_the_log_grows_meanwhile(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic, log = await orders(connection, b"a", b"b"), connection.engine.log
+    topic = await orders(connection, b"a", b"b")
+    log = connection.engine.log
 
     async def bounds(partitions: Any, **how: Any) -> Any:
         monkeypatch.undo()
@@ -148,7 +151,8 @@ async def test_decoded_records_are_fetched_again_after_a_truncation(
 async def test_a_failed_truncation_check_is_repeated(
     connection: Connection, monkeypatch: pytest.MonkeyPatch, meanwhile: str
 ) -> None:
-    topic, log = await orders(connection, b"a", b"b"), connection.engine.log
+    topic = await orders(connection, b"a", b"b")
+    log = connection.engine.log
     await save_log(connection.engine.storage, FIRST)
     await append(connection, topic, b"c", b"d")
     async with reader(connection) as consumer:
@@ -171,7 +175,10 @@ async def test_a_failed_truncation_check_is_repeated(
 
 async def test_consumers_read_the_whole_log_despite_truncations(connection: Connection) -> None:
     """Consumers poll one or many records, pause and are slow, while logs are truncated or get new leader epochs."""
-    chance, engine, changing, reading = random.Random(1), connection.engine, True, True
+    chance = random.Random(1)
+    engine = connection.engine
+    changing = True
+    reading = True
     partitions = [TopicPartition("orders", number) for number in range(4)]
     topic = await engine.topics.create("orders", len(partitions), {"retention.ms": "-1"})
     slow: Any = SlowStorage(engine.storage, chance)
@@ -250,7 +257,8 @@ async def test_consumers_read_the_whole_log_despite_truncations(connection: Conn
 async def test_a_new_member_detects_a_truncation_after_redis_errors(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic, log = await orders(connection, b"a", b"b"), connection.engine.log
+    topic = await orders(connection, b"a", b"b")
+    log = connection.engine.log
     await save_log(connection.engine.storage, FIRST)
     await append(connection, topic, b"c", b"d")
     async with reader(connection, "orders", group_id="billing") as consumer:
@@ -271,7 +279,8 @@ async def test_a_partition_whose_position_is_not_found_does_not_delay_others(
 ) -> None:
     topic = await orders(connection, b"a", partitions=2)
     await append(connection, topic, b"b", partition=1)
-    bounds, responding = connection.engine.log.bounds, False
+    bounds = connection.engine.log.bounds
+    responding = False
 
     async def fail_for_one(partitions: Any, **how: Any) -> list[Any]:
         if partitions[0][1] == 0 and not responding:

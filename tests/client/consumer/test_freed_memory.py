@@ -33,7 +33,8 @@ def faults(nbytes: int) -> int:
 
 
 def test_freed_memory_is_used_again() -> None:
-    kept, returned = faults(16 * 1024 * 1024), faults(0)
+    kept = faults(16 * 1024 * 1024)
+    returned = faults(0)
     assert kept * 10 < returned, (kept, returned)
 
 

@@ -32,7 +32,8 @@ class Member:
 def partition(*, lag: int = 0, idle_s: float = 0.0, number: int = 0) -> PartitionState:
     state = PartitionState(TopicPartition("orders", number), None)
     state.seek(5)
-    state.end_offset, state.progress_s = 5 + lag, time.monotonic() - idle_s
+    state.end_offset = 5 + lag
+    state.progress_s = time.monotonic() - idle_s
     return state
 
 
@@ -40,15 +41,18 @@ def health(*states: PartitionState, member: Member | None = None, failed: KafkaE
     return health_of(states, FetchBuffer(ConsumerConfig(), {}), member, STUCK_MS, failed)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("lag", "idle_s", "member", "state"), [
-    (None, 0, None, "unassigned"),
-    (None, 0, Member(rebalancing=True), "rebalancing"),
-    (None, 0, Member(), "standby"),
-    (9, 0, Member(), "joined"),
-    (9, 0, None, "joined"),
-    (9, 1e6, Member(rebalancing=True), "stuck"),
-    (0, 1e6, Member(), "joined"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("lag", "idle_s", "member", "state"),
+    [
+        (None, 0, None, "unassigned"),
+        (None, 0, Member(rebalancing=True), "rebalancing"),
+        (None, 0, Member(), "standby"),
+        (9, 0, Member(), "joined"),
+        (9, 0, None, "joined"),
+        (9, 1e6, Member(rebalancing=True), "stuck"),
+        (0, 1e6, Member(), "joined"),
+    ],
+)
 def test_the_state(lag: int | None, idle_s: float, member: Member | None, state: str) -> None:
     partitions = [] if lag is None else [partition(lag=lag, idle_s=idle_s)]
     found = health(*partitions, member=member)
@@ -77,7 +81,8 @@ def test_the_most_severe_error_is_reported() -> None:
 
 
 def test_lag_s_is_the_age_of_the_oldest_record_that_was_not_polled() -> None:
-    first, second = partition(), partition(number=1)
+    first = partition()
+    second = partition(number=1)
     buffer = FetchBuffer(ConsumerConfig(), {first.partition: first})
     assert lag_s([first, second], buffer, 10_000) == 0
     for state, time_ms in ((first, 7_000), (second, 8_000)):

@@ -25,9 +25,15 @@ async def test_offsets_of_partitions_that_are_not_assigned(connection: Connectio
         assert await consumer.end_offsets() == {}
 
 
-@pytest.mark.parametrize("partition", [
-    TopicPartition("nothing", 0), TopicPartition("orders", 2), TopicPartition("orders", -1),
-], ids=str)  # fmt: skip
+@pytest.mark.parametrize(
+    "partition",
+    [
+        TopicPartition("nothing", 0),
+        TopicPartition("orders", 2),
+        TopicPartition("orders", -1),
+    ],
+    ids=str,
+)
 async def test_a_missing_partition_raises(connection: Connection, partition: TopicPartition) -> None:
     await orders(connection, partitions=2)
     async with reader(connection) as consumer:

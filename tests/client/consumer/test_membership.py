@@ -60,7 +60,8 @@ async def test_a_member_that_stops_while_it_joins_leaves_the_group(
 ) -> None:
     """Otherwise the others would wait for its partitions until its session expires."""
     await orders(connection)
-    groups, accepted = connection.engine.groups, asyncio.Event()
+    groups = connection.engine.groups
+    accepted = asyncio.Event()
     heartbeat = groups.consumer_heartbeat
 
     async def without_response(group: str, request: ConsumerHeartbeat) -> Any:
@@ -195,7 +196,8 @@ async def test_a_response_that_waited_for_a_blocked_event_loop_does_not_extend_t
         await orders(connection)
         async with reader(connection, "orders", group_id="billing", heartbeat_interval_ms=50) as consumer:
             await until(lambda: consumer.assignment())
-            handle, overdue = connection.engine.groups.consumer_heartbeat, list[bool]()
+            handle = connection.engine.groups.consumer_heartbeat
+            overdue = list[bool]()
 
             async def late(*words: Any) -> Any:
                 response = await handle(*words)
@@ -233,8 +235,12 @@ async def test_a_member_that_waits_for_a_killed_one_logs_it(
     monkeypatch.setattr(membership, "EXPLAIN_AFTER_S", 0.5)
     await orders(connection, partitions=2)
     killed = ConsumerHeartbeat(
-        str(uuid4()), 0, rebalance_timeout_ms=60_000, topics=("orders",), owned=NONE,
-    )  # fmt: skip
+        str(uuid4()),
+        0,
+        rebalance_timeout_ms=60_000,
+        topics=("orders",),
+        owned=NONE,
+    )
     await connection.engine.groups.consumer_heartbeat("billing", killed)
     async with reader(connection, "orders", group_id="billing"):
         await until(lambda: "waiting for partitions that other members own" in caplog.text)
@@ -277,12 +283,14 @@ async def test_a_restart_of_a_static_member_causes_no_rebalance(connection: Conn
         async with static(connection, "pod-0", "orders") as first:
             await until(lambda: len(first.assignment()) == len(other.assignment()) == 2)
             await until(lambda: "joined" == first.health().state == other.health().state)
-            kept, others = first.assignment(), other.assignment()
+            kept = first.assignment()
+            others = other.assignment()
             assert not kept & others
             [of_first, _] = sorted(kept)
             await append(connection, topic, b"a", partition=of_first.partition)
             assert await values(first, 1) == [b"a"]
-        epoch_before, calls = await epoch(connection), list(listener.calls)
+        epoch_before = await epoch(connection)
+        calls = list(listener.calls)
         await append(connection, topic, b"b", partition=of_first.partition)
         assert await other.getmany(timeout_ms=100) == []
         async with static(connection, "pod-0", "orders") as back:
@@ -317,8 +325,13 @@ async def test_a_killed_static_member_joins_again_after_its_session_expired(
     async with Connection(valkey.unix_url, group_tend_ms=50) as connection:
         topic = await orders(connection, b"a")
         dead = ConsumerHeartbeat(
-            "dead", 0, "pod-0", rebalance_timeout_ms=1_000, topics=("orders",), owned=NONE,
-        )  # fmt: skip
+            "dead",
+            0,
+            "pod-0",
+            rebalance_timeout_ms=1_000,
+            topics=("orders",),
+            owned=NONE,
+        )
         async with Connection(valkey.unix_url, group_consumer_session_timeout_ms=500) as other:
             await other.engine.topics.find(topic.name)
             await other.engine.groups.consumer_heartbeat("billing", dead)  # its only heartbeat
@@ -335,7 +348,9 @@ async def test_a_static_member_is_fenced_if_another_one_takes_its_instance_id(
 ) -> None:
     async with Connection(valkey.unix_url, group_consumer_heartbeat_interval_ms=100) as connection:
         await orders(connection)
-        listener, groups, turn = RecordingListener(), connection.engine.groups, asyncio.Lock()
+        listener = RecordingListener()
+        groups = connection.engine.groups
+        turn = asyncio.Lock()
         heartbeat = groups.consumer_heartbeat
 
         async def in_turn(group: str, request: ConsumerHeartbeat):
@@ -352,9 +367,14 @@ async def test_a_static_member_is_fenced_if_another_one_takes_its_instance_id(
                 await groups.handle(
                     "billing",
                     ConsumerHeartbeat(
-                        "another", 0, "pod-0", rebalance_timeout_ms=1_000, topics=("orders",), owned=NONE,
+                        "another",
+                        0,
+                        "pod-0",
+                        rebalance_timeout_ms=1_000,
+                        topics=("orders",),
+                        owned=NONE,
                     ),
-                )  # fmt: skip
+                )
             with raises_code(ErrorCode.FENCED_INSTANCE_ID, match="another"):
                 await fenced.getmany(timeout_ms=20_000)
             assert not fenced.assignment()

@@ -61,7 +61,8 @@ def test_a_cleared_buffer_is_fetched_again_from_the_position() -> None:
     assert (state.fetch_offset, state.buffered_bytes) == (9, 100)
     assert state.pop_batch().base_offset == 0
     assert state.buffered_bytes == 40
-    state.position, before = 3, state.version
+    state.position = 3
+    before = state.version
     state.clear_buffer()
     assert (state.fetch_offset, state.buffered_bytes, state.done) == (3, 0, 0)
     assert state.version > before

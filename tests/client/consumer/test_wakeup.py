@@ -10,7 +10,8 @@ from redbroker.client.consumer.wakeup import Wakeup
 
 
 async def test_a_wait_ends_with_its_coroutine_or_with_a_wake() -> None:
-    wakeup, event = Wakeup(), asyncio.Event()
+    wakeup = Wakeup()
+    event = asyncio.Event()
     waiting = asyncio.create_task(wakeup.wait(event.wait()))
     await asyncio.sleep(0)
     event.set()
@@ -33,7 +34,8 @@ async def test_a_wake_before_the_wait_ends_the_next_wait_only() -> None:
 
 
 async def test_a_cancelled_wait_cancels_its_coroutine_and_an_exception_is_raised() -> None:
-    wakeup, ended = Wakeup(), asyncio.Event()
+    wakeup = Wakeup()
+    ended = asyncio.Event()
 
     async def sleep() -> None:
         try:

@@ -149,7 +149,8 @@ async def test_an_aborted_transaction_is_repeated_with_the_same_results(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders(connection, b"a")
-    transactions, calls = connection.engine.transactions, list[str]()
+    transactions = connection.engine.transactions
+    calls = list[str]()
     end = transactions.end
 
     async def end_late(name: str, *args: Any, **settings: Any) -> Any:
@@ -208,7 +209,8 @@ asyncio.run(main())
 
 
 async def test_every_record_has_one_result_though_processes_are_killed(valkey: Server) -> None:
-    count, command = 3_000, [*WARM, "-c", MEMBER, valkey.unix_url]
+    count = 3_000
+    command = [*WARM, "-c", MEMBER, valkey.unix_url]
     async with Connection(valkey.unix_url) as connection:
         topic = await orders(connection, partitions=4)
         for name in ("results", "copies"):
@@ -241,7 +243,8 @@ async def test_a_member_whose_epoch_a_failover_has_lost_stores_its_results_once(
 ) -> None:
     """Its transaction waits meanwhile. When it joins again, it gets the same epoch."""
     await orders(connection, b"a")
-    store, keys = MemberTransactions._store, GroupKeys(connection.settings.key_prefix, "g")
+    store = MemberTransactions._store
+    keys = GroupKeys(connection.settings.key_prefix, "g")
 
     async def after_a_failover(*arguments: Any) -> None:
         monkeypatch.undo()

@@ -10,7 +10,8 @@ from redbroker.client.producer.delivery import BatchResult
 
 
 async def test_waiters_are_served_in_order_even_if_a_later_record_would_fit() -> None:
-    pool, order = BufferPool(100), []
+    pool = BufferPool(100)
+    order = []
     assert pool.take(100) and not pool.take(1)
 
     async def take(name: str, nbytes: int) -> None:
@@ -41,7 +42,8 @@ async def test_a_cancelled_waiter_does_not_block_the_next_one() -> None:
 
 
 async def test_reserved_space_that_no_record_used_is_free_for_others() -> None:
-    pool, batch = BufferPool(100), Batch(BatchResult(asyncio.get_running_loop(), "t", 0), 0, 0.0)
+    pool = BufferPool(100)
+    batch = Batch(BatchResult(asyncio.get_running_loop(), "t", 0), 0, 0.0)
     pool.reserve(batch, 80)
     assert pool.free == 20 and pool.reservation.topic == "t"
     pool.reservation.left -= 30

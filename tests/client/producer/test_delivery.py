@@ -118,7 +118,8 @@ async def test_a_cancelled_task_does_not_cancel_the_delivery() -> None:
     async def wait() -> Any:
         return await delivery
 
-    one, two = asyncio.create_task(wait()), asyncio.create_task(wait())
+    one = asyncio.create_task(wait())
+    two = asyncio.create_task(wait())
     await asyncio.sleep(0)
     one.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -207,7 +208,8 @@ async def test_a_watching_result_copies_one_record_of_another_batch(finish: Call
         if finish is complete:
             assert await delivery == deliveries[1].result()
         else:
-            copied, original = delivery.exception(), deliveries[1].exception()
+            copied = delivery.exception()
+            original = deliveries[1].exception()
             assert copied is not None and original is not None and copied.record == original.record
 
 
@@ -221,7 +223,8 @@ async def test_a_dropped_delivery_is_freed_without_the_garbage_collector() -> No
         for _ in range(1_000):
             next_delivery()
         assert len(gc.get_objects()) <= before + 2
-        delivery, value = next_delivery(), bytes(1_000)
+        delivery = next_delivery()
+        value = bytes(1_000)
         alone = sys.getrefcount(value)
         result.fail(TIMED_OUT, ([value] * 1_001, None, {}))
         del result, next_delivery

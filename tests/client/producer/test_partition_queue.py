@@ -36,7 +36,8 @@ class ScriptedLog:
         self.script = list(script)
         self.records: list[bytes] = []
         self.producers: dict[int, tuple[int, list[tuple[int, int, int]]]] = {}
-        self.in_flight = self.most_in_flight = 0
+        self.in_flight = 0
+        self.most_in_flight = 0
 
     def submit(self, entries: list[Append], *, acks: int, timeout_ms: int) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()
@@ -75,7 +76,8 @@ class ScriptedLog:
             self.records += [record.value or b"" for record in iter_records(entry.batch)]
             return Appended(len(self.records) - head.count, 0, 1, False)
         epoch, window = self.producers.get(head.producer_id, (-1, []))
-        first, last = head.base_sequence, head.base_sequence + head.count - 1
+        first = head.base_sequence
+        last = head.base_sequence + head.count - 1
         if epoch == head.producer_epoch and window:
             for low, high, offset in window[-5:]:
                 if (low, high) == (first, last):
@@ -145,9 +147,11 @@ def test_rejected_records_fail_and_do_not_block_the_next_ones(script: list[int])
 
 
 async def test_batches_in_flight_are_limited_for_each_topic_and_master(monkeypatch: pytest.MonkeyPatch) -> None:
-    log, held = ScriptedLog([TIMED_OUT, STORED, NO_LEADER]), []
+    log = ScriptedLog([TIMED_OUT, STORED, NO_LEADER])
+    held = []
     monkeypatch.setattr(log, "master_of", lambda topic, number: number // 20)
-    state, value = state_for(log), bytes(1 << 19)
+    state = state_for(log)
+    value = bytes(1 << 19)
     places = [*((TOPIC, number) for number in range(21)), (Topic("other", UUID(int=2), 1), 0)]
     with monkeypatch.context() as silent:
         silent.setattr(log, "reply", lambda *call: held.append(call))

@@ -251,7 +251,8 @@ async def test_a_cancelled_commit_is_resolved_by_the_next_transaction(connection
 
 @pytest.mark.virtual_time
 async def test_transactions_work_again_after_an_outage(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    transactions, unreachable = connection.engine.transactions, KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE)
+    transactions = connection.engine.transactions
+    unreachable = KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE)
 
     async def fail(*args: Any, **settings: Any) -> Any:
         raise unreachable

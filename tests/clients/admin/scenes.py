@@ -12,12 +12,17 @@ from tests.support.wire_client import WireClient
 
 ABSENT = 77
 """The id of no node, and the number of no partition."""
-UPGRADE, SAFE, UNSAFE = 1, 2, 3
-BROKER, SET, DELETE = 4, 0, 1
+UPGRADE = 1
+SAFE = 2
+UNSAFE = 3
+BROKER = 4
+SET = 0
+DELETE = 1
 THROTTLES = (
-    "leader.replication.throttled.rate", "follower.replication.throttled.rate",
+    "leader.replication.throttled.rate",
+    "follower.replication.throttled.rate",
     "replica.alter.log.dirs.io.max.bytes.per.second",
-)  # fmt: skip
+)
 
 
 def partitions(topics: Iterable[Any]) -> str:
@@ -30,9 +35,11 @@ async def reassignments(stage: Stage, node: int, version: int, factor_may_change
     async def ask(*wanted: list[int] | None, topic: str = stage.topic, index: int = 0) -> str:
         asked = [{"partition_index": index, "replicas": replicas} for replicas in wanted]
         response = await stage.ask(
-            "AlterPartitionReassignments", version, allow_replication_factor_change=factor_may_change,
+            "AlterPartitionReassignments",
+            version,
+            allow_replication_factor_change=factor_may_change,
             topics=[{"name": topic, "partitions": asked}],
-        )  # fmt: skip
+        )
         fixed = "" if response.allow_replication_factor_change else ", factor is fixed"
         return f"{error_name(response.error_code)} {partitions(response.responses)}{fixed}"
 
@@ -92,7 +99,8 @@ async def features(stage: Stage, version: int) -> Answers:
         results = sorted(f"{each.feature} {error_name(each.error_code)}" for each in response.results)
         return f"{error_name(response.error_code)} [{', '.join(results)}]"
 
-    same, high = ("group.version", 1), ("group.version", 2)
+    same = ("group.version", 1)
+    high = ("group.version", 2)
     answers = {
         "no updates": await ask(),
         "same level": await ask(same),

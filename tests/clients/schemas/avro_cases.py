@@ -28,7 +28,8 @@ class Drawing:
     """Draws cases."""
 
     def __init__(self, random: Random) -> None:
-        self.random, self._numbers = random, itertools.count()
+        self.random = random
+        self._numbers = itertools.count()
 
     def case(self) -> dict[str, Any]:
         schema = self.record(3) if self.random.random() < 0.8 else [self.record(2), self.record(2)]
@@ -38,7 +39,8 @@ class Drawing:
         return f"{self.random.choice(['shop', 'shop.v2'])}.T{next(self._numbers)}"
 
     def record(self, depth: int) -> dict[str, Any]:
-        name, fields = self.name(), [{"name": f"f{at}", "type": self.type(depth - 1)} for at in range(3)]
+        name = self.name()
+        fields = [{"name": f"f{at}", "type": self.type(depth - 1)} for at in range(3)]
         if self.random.random() < 0.15:
             fields.append({"name": "next", "type": ["null", name]})
         return {"type": "record", "name": name, "fields": fields}
@@ -84,12 +86,14 @@ class Drawing:
         return schema | {"fields": random.sample(fields, len(fields))}
 
     def value(self, schema: Any, named: dict[str, Any], *, as_default: bool = False) -> Any:
-        random, schema = self.random, resolved(schema, named)
+        random = self.random
+        schema = resolved(schema, named)
         if isinstance(schema, list):
             branch = schema[0] if as_default else random.choice(schema)
             found = self.value(branch, named, as_default=as_default)
             return found if as_default or branch == "null" else {name_of(branch): found}
-        kind, logical = schema["type"], schema.get("logicalType", "")
+        kind = schema["type"]
+        logical = schema.get("logicalType", "")
         if kind == "record":
             return {each["name"]: self.value(each["type"], named, as_default=as_default) for each in schema["fields"]}
         if kind in ("array", "map"):
@@ -106,9 +110,12 @@ class Drawing:
         if kind in ("bytes", "fixed"):
             return random.randbytes(schema.get("size") or random.randrange(5)).decode("latin-1")
         choices: dict[str, Any] = {
-            "null": [None], "boolean": [True, False], "float": [0.5, -1024.0, 0.0], "double": [0.1, -1e300, 3.0],
+            "null": [None],
+            "boolean": [True, False],
+            "float": [0.5, -1024.0, 0.0],
+            "double": [0.1, -1e300, 3.0],
             "string": [str(UUID(int=random.getrandbits(128)))] if logical else ["", "A", "größer 😀", "\0\n"],
-        }  # fmt: skip
+        }
         return random.choice(schema.get("symbols") or choices[kind])
 
 
@@ -133,7 +140,8 @@ def in_python(schema: Any, value: Any, named: dict[str, Any], *, with_types: boo
         branch = resolved(next(each for each in schema if name_of(each) == name), named)
         found = in_python(branch, inner, named, with_types=with_types)
         return found | {"-type": name} if with_types and branch["type"] == "record" else found
-    kind, inner = schema["type"], schema.get("items", schema.get("values"))
+    kind = schema["type"]
+    inner = schema.get("items", schema.get("values"))
     if kind == "record":
         fields = schema["fields"]
         return {one["name"]: in_python(one["type"], value[one["name"]], named, with_types=with_types) for one in fields}

@@ -11,26 +11,35 @@ from google.protobuf import descriptor_pb2, descriptor_pool, duration_pb2, messa
 
 IMPORTS = [each.DESCRIPTOR for each in (timestamp_pb2, duration_pb2, struct_pb2)]
 VALUES: dict[str, list[Any]] = {
-    "int32": [0, -(2**31), 7], "sint64": [0, -(2**63), 2**63 - 1], "uint64": [0, 2**64 - 1], "fixed32": [0, 2**32 - 1],
-    "bool": [False, True], "double": [0.0, 0.1, -1e300], "float": [0.0, -0.5], "string": ["", "größer 😀"],
-    "bytes": ["", "/wA="], ".shop.State": ["NEW", "PAID"],
+    "int32": [0, -(2**31), 7],
+    "sint64": [0, -(2**63), 2**63 - 1],
+    "uint64": [0, 2**64 - 1],
+    "fixed32": [0, 2**32 - 1],
+    "bool": [False, True],
+    "double": [0.0, 0.1, -1e300],
+    "float": [0.0, -0.5],
+    "string": ["", "größer 😀"],
+    "bytes": ["", "/wA="],
+    ".shop.State": ["NEW", "PAID"],
     ".google.protobuf.Timestamp": ["1970-01-01T00:00:00Z", "0001-01-01T00:00:00Z", "1969-12-31T23:59:59.999999Z"],
     ".google.protobuf.Duration": ["0s", "-1.500s", "86400.000001s"],
     ".google.protobuf.Struct": [{}, {"fields": {"a": [None, 1.5, "x", {"b": True}, []]}}],
     ".google.protobuf.Value": [1.5, "", False, [], {"a": None}],
-}  # fmt: skip
+}
 """The first of each scalar type is its default."""
 READ = {
-    "bytes": base64.b64decode, ".google.protobuf.Timestamp": datetime.fromisoformat,
+    "bytes": base64.b64decode,
+    ".google.protobuf.Timestamp": datetime.fromisoformat,
     ".google.protobuf.Duration": lambda text: timedelta(seconds=float(text[:-1])),
-}  # fmt: skip
+}
 SHAPES = ["single", "single", "optional", "repeated", "map", "oneof", "oneof"]
 
 
 def case(random: Random) -> dict[str, Any]:
     """`fields`: the number, the shape and the type of each field of the message `Event`, which can contain itself."""
     drawn = [(number, random.choice(SHAPES), random.choice([*VALUES, ".shop.Event"])) for number in range(1, 9)]
-    fields, later = drawn[:6], [each for each in drawn if random.random() < 0.8]
+    fields = drawn[:6]
+    later = [each for each in drawn if random.random() < 0.8]
     texts = {"schema": file_of(fields), "later": file_of(later)}
     return {"format": "PROTOBUF", "fields": fields, **texts, "value": _value(random, fields, 2)}
 
@@ -56,7 +65,8 @@ def file_of(fields: list[Any]) -> str:
         if shape == "oneof":
             field.oneof_index = 0
         if shape == "optional":
-            field.proto3_optional, field.oneof_index = True, len(event.oneof_decl)
+            field.proto3_optional = True
+            field.oneof_index = len(event.oneof_decl)
             event.oneof_decl.add(name=f"_f{number}")
     return base64.b64encode(file.SerializeToString()).decode()
 
@@ -65,7 +75,8 @@ def _value(random: Random, fields: list[Any], depth: int) -> dict[str, Any]:
     def one(kind: str) -> Any:
         return _value(random, fields, depth - 1) if kind == ".shop.Event" else random.choice(VALUES[kind])
 
-    found, chosen = {}, random.choice([None, *(number for number, shape, _ in fields if shape == "oneof")])
+    found = {}
+    chosen = random.choice([None, *(number for number, shape, _ in fields if shape == "oneof")])
     for number, shape, kind in fields:
         if depth and (number == chosen if shape == "oneof" else random.random() < 0.8):
             items = [one(kind) for _ in range(random.randrange(3))]
@@ -82,7 +93,8 @@ def in_python(fields: list[Any], value: dict[str, Any]) -> dict[str, Any]:
 
     found: dict[str, Any] = {}
     for number, shape, kind in fields:
-        name, has_default = f"f{number}", shape == "single" and (kind[0] != "." or kind == ".shop.State")
+        name = f"f{number}"
+        has_default = shape == "single" and (kind[0] != "." or kind == ".shop.State")
         if shape == "repeated":
             found[name] = [one(kind, each) for each in value.get(name, ())]
         elif shape == "map":

@@ -46,10 +46,12 @@ async def judged(cases: list[Case], registry: Registry, classes: Path) -> list[C
 async def written(case: Case, registry: Registry, topic: str) -> tuple[bytes, bytes]:
     """What RedBroker sends: the id, and the rest."""
     if case["format"] == "AVRO":
-        schema, size = Avro(case["schema"]), 5
+        schema = Avro(case["schema"])
+        size = 5
         value = avro_cases.in_python(case["schema"], case["value"], {}, with_types=True)
     else:
-        schema, size = Protobuf(protobuf_cases.class_of(case["schema"]), plain_structs=True), 6
+        schema = Protobuf(protobuf_cases.class_of(case["schema"]), plain_structs=True)
+        size = 6
         value = protobuf_cases.in_python(case["fields"], case["value"])
     values = TopicSchema(topic, "value", dict, schema)
     values.connect(registry)
@@ -78,7 +80,8 @@ async def check(case: Case, registry: Registry, topic: str) -> None:
             avro_cases.in_python(case["later"], case["read"], {})
         )
     else:
-        value, later = protobuf_cases.in_python(case["fields"], case["value"]), protobuf_cases.class_of(case["later"])
+        value = protobuf_cases.in_python(case["fields"], case["value"])
+        later = protobuf_cases.class_of(case["later"])
         own = None if registry.mock else protobuf_cases.class_of(case["schema"])  # others may return only the text
         assert typed(await read(dict, Protobuf(own, plain_structs=True))) == typed(value)
         message = await read(later, Protobuf(later))

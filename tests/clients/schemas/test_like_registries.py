@@ -29,7 +29,8 @@ def test_the_registry_of_the_tests_gives_the_recorded_answers() -> None:
 async def test_the_recorded_cases_pass_with_apicurio(tmp_path: Path) -> None:
     folder = fetched(kafka_jars.application(APICURIO), "Java and Maven")
     with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as free:
-        port, log = free.getsockname()[1], tmp_path / "log"
+        port = free.getsockname()[1]
+        log = tmp_path / "log"
     options = "-Dquarkus.http.host=127.0.0.1", f"-Dquarkus.http.port={port}"
     with kafka_jars.running(folder, log, *options, "-jar", str(next(folder.glob("*-runner.jar")))):
         kafka_jars.wait_for("Listening on", log)

@@ -12,7 +12,8 @@ from tests.clients.share_groups.offsets import RECORDS
 from tests.clients.transactions.producer import error_name, until
 from tests.clients.transactions.stage import Stage
 
-SHORT_MS, LONG_MS = 1_000, 60_000
+SHORT_MS = 1_000
+LONG_MS = 60_000
 """The duration of locks."""
 TYPES = {"accept": 1, "release": 2, "reject": 3, "renew": 4}
 LAST = RECORDS - 1
@@ -22,7 +23,10 @@ class Reader:
     """A member with a share session, which reads partition 0."""
 
     def __init__(self, stage: Stage, group: str, topic: str, topic_id: Any) -> None:
-        self.member, self._topic, self._topic_id, self._epoch = ShareMember(stage, group), topic, topic_id, 0
+        self.member = ShareMember(stage, group)
+        self._topic = topic
+        self._topic_id = topic_id
+        self._epoch = 0
 
     async def join(self, lock_ms: int, attempts: int = 5) -> None:
         await self.member.configure("share.auto.offset.reset", "earliest")
@@ -73,9 +77,14 @@ class Reader:
             fields["max_bytes"] = 0 if said else 1_000_000
         topics = [{"topic_id": self._topic_id, "partitions": [{"partition_index": 0, "acknowledgement_batches": said}]}]
         response = await self.member.stage.ask(
-            request, 2, group_id=self.member.group, member_id=self.member.id, share_session_epoch=self._epoch,
-            topics=topics, **fields,
-        )  # fmt: skip
+            request,
+            2,
+            group_id=self.member.group,
+            member_id=self.member.id,
+            share_session_epoch=self._epoch,
+            topics=topics,
+            **fields,
+        )
         assert not response.error_code, error_name(response.error_code)
         self._epoch += 1
         return [each for topic in response.responses for each in topic.partitions]

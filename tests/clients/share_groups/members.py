@@ -18,15 +18,19 @@ class ShareMember:
     """A member of a share group."""
 
     def __init__(self, stage: Stage, group: str) -> None:
-        self.stage, self.group, self.id = stage, group, str(uuid.uuid4())
-        self.epoch = self.previous = 0
+        self.stage = stage
+        self.group = group
+        self.id = str(uuid.uuid4())
+        self.epoch = 0
+        self.previous = 0
 
     async def beat(self, epoch: int | None = None, **fields: Any) -> Any:
         """Send a heartbeat with the last epoch, or another one."""
         named = {"group_id": self.group, "member_id": self.id, "member_epoch": self.epoch if epoch is None else epoch}
         response = await self.stage.ask("ShareGroupHeartbeat", 1, **(named | fields))
         if not response.error_code and response.member_epoch > self.epoch:
-            self.previous, self.epoch = self.epoch, response.member_epoch
+            self.previous = self.epoch
+            self.epoch = response.member_epoch
         return response
 
     async def join(self, *topics: str) -> Any:

@@ -28,9 +28,13 @@ async def reader(stage: Stage, topic: str, topic_id: Any) -> str:
         partition = {"partition_index": 0, "acknowledgement_batches": []}
         await stage.ask("ShareFetch", 1, **asked, share_session_epoch=-1, max_records=0, topics=[])
         response = await stage.ask(
-            "ShareFetch", 1, **asked, share_session_epoch=0, max_records=100,
+            "ShareFetch",
+            1,
+            **asked,
+            share_session_epoch=0,
+            max_records=100,
             topics=[{"topic_id": topic_id, "partitions": [partition]}],
-        )  # fmt: skip
+        )
         found = [each for topic in response.responses for each in topic.partitions]
         return found and found[0].acquired_records
 
@@ -39,9 +43,13 @@ async def reader(stage: Stage, topic: str, topic_id: Any) -> str:
     accepted = [{"first_offset": first, "last_offset": last, "acknowledge_types": [1]} for first, last in ACCEPTED]
     partition = {"partition_index": 0, "acknowledgement_batches": accepted}
     response = await stage.ask(
-        "ShareAcknowledge", 1, group_id=member.group, member_id=member.id, share_session_epoch=1,
+        "ShareAcknowledge",
+        1,
+        group_id=member.group,
+        member_id=member.id,
+        share_session_epoch=1,
         topics=[{"topic_id": topic_id, "partitions": [partition]}],
-    )  # fmt: skip
+    )
     assert not response.responses[0].partitions[0].error_code, response
     await stage.ask(
         "ShareAcknowledge", 1, group_id=member.group, member_id=member.id, share_session_epoch=-1, topics=[]

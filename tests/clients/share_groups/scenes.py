@@ -37,8 +37,9 @@ async def existing(stage: Stage, kind: str) -> tuple[str, dict[str, Any]]:
     elif protocol == "consumer":
         await group.join_consumer()
     named = {
-        "id": group.member.get("member_id", "unknown"), "epoch": group.member.get("generation_id_or_member_epoch", 1)
-    }  # fmt: skip
+        "id": group.member.get("member_id", "unknown"),
+        "epoch": group.member.get("generation_id_or_member_epoch", 1),
+    }
     if state == "empty" and protocol == "classic":
         await stage.ask("LeaveGroup", 5, group_id=group.id, members=[{"member_id": named["id"]}])
     elif state == "empty":
@@ -47,8 +48,15 @@ async def existing(stage: Stage, kind: str) -> tuple[str, dict[str, Any]]:
 
 
 KINDS = (
-    "unknown", "offsets", "classic", "classic, empty", "consumer", "consumer, empty", "share", "share, empty",
-)  # fmt: skip
+    "unknown",
+    "offsets",
+    "classic",
+    "classic, empty",
+    "consumer",
+    "consumer, empty",
+    "share",
+    "share, empty",
+)
 
 Ask = Callable[[Stage, str, dict[str, Any]], Awaitable[str]]
 
@@ -84,18 +92,26 @@ async def share_describe(stage: Stage, group: str, member: dict[str, Any]) -> st
 
 
 async def consumer_join(stage: Stage, group: str, member: dict[str, Any]) -> str:
-    return error(await stage.ask(
-        "ConsumerGroupHeartbeat", 1, group_id=group, member_id=str(uuid.uuid4()), member_epoch=0,
-        rebalance_timeout_ms=30_000, subscribed_topic_names=[stage.topic], topic_partitions=[],
-    ))  # fmt: skip
+    return error(
+        await stage.ask(
+            "ConsumerGroupHeartbeat",
+            1,
+            group_id=group,
+            member_id=str(uuid.uuid4()),
+            member_epoch=0,
+            rebalance_timeout_ms=30_000,
+            subscribed_topic_names=[stage.topic],
+            topic_partitions=[],
+        )
+    )
 
 
 def consumer_beat(epoch: int | None) -> Ask:
     async def ask(stage: Stage, group: str, member: dict[str, Any]) -> str:
         given = member["epoch"] if epoch is None else epoch
-        return error(await stage.ask(
-            "ConsumerGroupHeartbeat", 1, group_id=group, member_id=member["id"], member_epoch=given
-        ))  # fmt: skip
+        return error(
+            await stage.ask("ConsumerGroupHeartbeat", 1, group_id=group, member_id=member["id"], member_epoch=given)
+        )
 
     return ask
 
@@ -106,17 +122,31 @@ async def consumer_describe(stage: Stage, group: str, member: dict[str, Any]) ->
 
 async def join(stage: Stage, group: str, member: dict[str, Any]) -> str:
     response = await stage.ask(
-        "JoinGroup", 9, group_id=group, session_timeout_ms=30_000, rebalance_timeout_ms=30_000, member_id="",
-        protocol_type="consumer", protocols=[{"name": "range", "metadata": bytes(10)}],
-    )  # fmt: skip
+        "JoinGroup",
+        9,
+        group_id=group,
+        session_timeout_ms=30_000,
+        rebalance_timeout_ms=30_000,
+        member_id="",
+        protocol_type="consumer",
+        protocols=[{"name": "range", "metadata": bytes(10)}],
+    )
     return error(response)
 
 
 async def sync(stage: Stage, group: str, member: dict[str, Any]) -> str:
-    return error(await stage.ask(
-        "SyncGroup", 5, group_id=group, generation_id=member["epoch"], member_id=member["id"],
-        protocol_type="consumer", protocol_name="range", assignments=[],
-    ))  # fmt: skip
+    return error(
+        await stage.ask(
+            "SyncGroup",
+            5,
+            group_id=group,
+            generation_id=member["epoch"],
+            member_id=member["id"],
+            protocol_type="consumer",
+            protocol_name="range",
+            assignments=[],
+        )
+    )
 
 
 async def heartbeat(stage: Stage, group: str, member: dict[str, Any]) -> str:
@@ -157,9 +187,14 @@ async def commit_in_transaction(stage: Stage, group: str, member: dict[str, Any]
 
     async def send() -> Any:
         response = await stage.ask(
-            "TxnOffsetCommit", 5, group_id=group, transactional_id=producer.name, producer_id=producer.id,
-            producer_epoch=producer.epoch, topics=[{"name": stage.topic, "partitions": parts}],
-        )  # fmt: skip
+            "TxnOffsetCommit",
+            5,
+            group_id=group,
+            transactional_id=producer.name,
+            producer_id=producer.id,
+            producer_epoch=producer.epoch,
+            topics=[{"name": stage.topic, "partitions": parts}],
+        )
         return response.topics[0].partitions[0].error_code not in PASSING and response
 
     answer = first(await until(send))
@@ -298,9 +333,20 @@ def count(assignment: Any) -> int:
 
 TOPICS = {"a": 4, "b": 1, "c": 3, "d": 3}
 GROUPS = (
-    "a", "a a", "a a a", "a a a a", "a a a a a", "a a a a a a a a a", "b b b", "ab ab", "abc abc abc", "ab a", "a bc",
-    "ab ab c", "cd cd a",
-)  # fmt: skip
+    "a",
+    "a a",
+    "a a a",
+    "a a a a",
+    "a a a a a",
+    "a a a a a a a a a",
+    "b b b",
+    "ab ab",
+    "abc abc abc",
+    "ab a",
+    "a bc",
+    "ab ab c",
+    "cd cd a",
+)
 """The topics of each member."""
 
 
@@ -318,7 +364,8 @@ async def assignment(stage: Stage, names: dict[str, str], subscriptions: str) ->
         for member in members:
             response = await member.beat()
             if response.assignment:
-                has[member.id], changed = response.assignment, True
+                has[member.id] = response.assignment
+                changed = True
         found = (await stage.ask("ShareGroupDescribe", 1, group_ids=[group])).groups[0]
         current = {found.group_epoch, found.assignment_epoch, *(member.epoch for member in members)}
         return not changed and len(read()) == partitions and len(current) == 1

@@ -19,7 +19,8 @@ from tests.support.requests import error_codes
 
 SHARED = {"one": 1, "two": 2, "three": 3, "six": 6}
 """Topics that exist for all stories, with their partitions. Other names belong to one story."""
-TOPIC, GROUP = 2, 32
+TOPIC = 2
+GROUP = 32
 OWN_SOURCE = {TOPIC: 1, GROUP: 8}
 """The source of the configs that were set for a resource."""
 NO_TASKS: dict[str, Any] = {role: [] for role in ROLES}
@@ -29,7 +30,9 @@ class Application:
     """A group and its topics."""
 
     def __init__(self, stage: Stage, topology: str = "six") -> None:
-        self.stage, self.ask, self.topology = stage, stage.ask, topology
+        self.stage = stage
+        self.ask = stage.ask
+        self.topology = topology
         self.group = stage.name("group")
         self.members: dict[str, Member] = {}
         self._marks = itertools.count(1)
@@ -202,15 +205,20 @@ class Member:
     """A member of a streams group. It reports the tasks of the last response as its own."""
 
     def __init__(self, application: Application, name: str) -> None:
-        self.application, self.id = application, name
-        self.epoch = self.endpoint_epoch = 0
+        self.application = application
+        self.id = name
+        self.epoch = 0
+        self.endpoint_epoch = 0
         self.instance: str | None = None
-        self.tasks = self.earlier_tasks = NO_TASKS
+        self.tasks = NO_TASKS
+        self.earlier_tasks = NO_TASKS
         self.response: Any = None
 
     async def joins(self, *flags: str, topology: str = "", topology_epoch: str = "0", **options: str) -> str:
         """Join. In `topology`, `_` is a space."""
-        self.instance, self.endpoint_epoch, self.tasks = options.get("instance"), 0, NO_TASKS
+        self.instance = options.get("instance")
+        self.endpoint_epoch = 0
+        self.tasks = NO_TASKS
         fields = self.first_fields(topology.replace("_", " "), int(topology_epoch))
         return await self._step(fields, flags, options)
 
@@ -218,9 +226,12 @@ class Member:
         """Return the fields with which the member joins."""
         parts = subtopologies(topology or self.application.topology, self.application.topic)
         return NO_TASKS | {
-            "member_epoch": 0, "rebalance_timeout_ms": 300_000, "process_id": self.id, "client_tags": [],
+            "member_epoch": 0,
+            "rebalance_timeout_ms": 300_000,
+            "process_id": self.id,
+            "client_tags": [],
             "topology": {"epoch": epoch, "subtopologies": parts},
-        }  # fmt: skip
+        }
 
     async def beats(self, *flags: str, **options: str) -> str:
         """Send a heartbeat with the assigned tasks."""
@@ -264,10 +275,12 @@ class Member:
         parts = [{"partition_index": each, "committed_offset": 5, "committed_metadata": ""} for each in numbers]
         named = {"name": application.topic(topic), "topic_id": (await application.metadata(topic)).topic_id}
         fields = {
-            "group_id": application.group, "member_id": "" if "anonymous" in flags else self.id,
+            "group_id": application.group,
+            "member_id": "" if "anonymous" in flags else self.id,
             "generation_id_or_member_epoch": -1 if epoch == "none" else self.epoch + int(epoch),
-            "group_instance_id": instance or None, "topics": [named | {"partitions": parts}],
-        }  # fmt: skip
+            "group_instance_id": instance or None,
+            "topics": [named | {"partitions": parts}],
+        }
         producer = application.stage.producer(2)
         if "transaction" in flags:
             await producer.init()
@@ -292,9 +305,12 @@ class Member:
     async def send(self, version: int = 1, **fields: Any) -> Any:
         """Send a heartbeat, and return the response."""
         named = {
-            "group_id": self.application.group, "member_id": self.id, "member_epoch": self.epoch,
-            "instance_id": self.instance, "endpoint_information_epoch": self.endpoint_epoch,
-        }  # fmt: skip
+            "group_id": self.application.group,
+            "member_id": self.id,
+            "member_epoch": self.epoch,
+            "instance_id": self.instance,
+            "endpoint_information_epoch": self.endpoint_epoch,
+        }
 
         async def ask() -> Any:
             response = await self.application.ask("StreamsGroupHeartbeat", version, **(named | fields))
@@ -309,7 +325,8 @@ class Member:
             fields |= self._option(name, value)
         self.response = response = await self.send(**fields)
         if not response.error_code and "lost" not in flags:
-            self.epoch, self.endpoint_epoch = response.member_epoch, response.endpoint_information_epoch
+            self.epoch = response.member_epoch
+            self.endpoint_epoch = response.endpoint_information_epoch
             if response.active_tasks is not None:
                 self.earlier_tasks = self.tasks
                 self.tasks = {role: [_task_ids(each) for each in getattr(response, role)] for role in ROLES}

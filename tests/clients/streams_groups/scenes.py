@@ -18,9 +18,17 @@ AT_ONCE = 8
 SEEDS = range(6)
 RANDOM_STEPS = 30
 ACTIONS = {
-    "beats": 10, "idles": 3, "beats epoch=-1": 1, "beats rack=r": 1, "beats port=81": 1, "commits two own epoch=-1": 2,
-    "fetches": 1, "joins": 1, "joins port=80": 1, "leaves": 3,
-}  # fmt: skip
+    "beats": 10,
+    "idles": 3,
+    "beats epoch=-1": 1,
+    "beats rack=r": 1,
+    "beats port=81": 1,
+    "commits two own epoch=-1": 2,
+    "fetches": 1,
+    "joins": 1,
+    "joins port=80": 1,
+    "leaves": 3,
+}
 """What a member does in random stories, and how often."""
 
 Story = tuple[str, str, list[str]]

@@ -9,9 +9,14 @@ from tests.clients.transactions.producer import error_name
 
 ROLES = ("active_tasks", "standby_tasks", "warmup_tasks")
 STATUS = (
-    "STALE_TOPOLOGY", "MISSING_SOURCE_TOPICS", "INCORRECTLY_PARTITIONED_TOPICS", "MISSING_INTERNAL_TOPICS",
-    "SHUTDOWN_APPLICATION", "ASSIGNMENT_DELAYED", "MISSING_CLIENT_TAGS",
-)  # fmt: skip
+    "STALE_TOPOLOGY",
+    "MISSING_SOURCE_TOPICS",
+    "INCORRECTLY_PARTITIONED_TOPICS",
+    "MISSING_INTERNAL_TOPICS",
+    "SHUTDOWN_APPLICATION",
+    "ASSIGNMENT_DELAYED",
+    "MISSING_CLIENT_TAGS",
+)
 WORDING = ("error_message", "status_detail")
 
 

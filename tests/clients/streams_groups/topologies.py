@@ -15,9 +15,11 @@ from collections.abc import Callable
 from typing import Any
 
 LISTS = {
-    "": "source_topics", "+": "state_changelog_topics", "<": "repartition_source_topics",
+    "": "source_topics",
+    "+": "state_changelog_topics",
+    "<": "repartition_source_topics",
     ">": "repartition_sink_topics",
-}  # fmt: skip
+}
 NUMBERS = ("partitions", "replication_factor")
 
 

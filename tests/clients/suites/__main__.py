@@ -41,7 +41,9 @@ def main(words: Sequence[str], suites: Sequence[Suite] = SUITES, known: Path = K
         parser.error(f"{options.folder} is no folder; fix: make suites FOLDER=PATH")
     if options.broker and not re.fullmatch(r".+:\d+", options.broker):
         parser.error(f"{options.broker} is no address; fix: --broker HOST:PORT")
-    folder, lists, good = options.folder.resolve(), tomllib.loads(known.read_text()), []
+    folder = options.folder.resolve()
+    lists = tomllib.loads(known.read_text())
+    good = []
     for suite in (suite for suite in suites if suite.name in options.only):
         if not (tree := suite.tree_in(folder)):
             print(f"{suite.name}: skipped, because there is no {folder / suite.prefix}VERSION", flush=True)
@@ -76,7 +78,8 @@ def broker_for(suite: Suite, given: str | None, logs: Path) -> Iterator[str]:
         return
     listener = f"plain=plaintext://127.0.0.1:{suite.port}" + f",advertise=localhost:{suite.port}" * bool(suite.port)
     with ExitStack() as stack:
-        redis, settings = stack.enter_context(Server()), OPEN_ACLS | dict(suite.settings)
+        redis = stack.enter_context(Server())
+        settings = OPEN_ACLS | dict(suite.settings)
         for _ in range(suite.node_id):  # each address keeps its node id
             with WorkerProcess(redis.url, **settings) as earlier:
                 earlier.wait_ready()

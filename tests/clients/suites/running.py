@@ -12,7 +12,10 @@ from pathlib import Path
 
 from tests.clients.suites.suite import NotReady, Place, Suite
 
-PASSED, FAILED, SKIPPED, UNSTEADY = "passed", "failed", "skipped", "unsteady"
+PASSED = "passed"
+FAILED = "failed"
+SKIPPED = "skipped"
+UNSTEADY = "unsteady"
 """`UNSTEADY`: the test passed in one of two runs."""
 INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "LD_LIBRARY_PATH")
 """Other variables could point a suite at another broker."""
@@ -51,7 +54,8 @@ def unknown_failures(results: Results, known: Container[str]) -> list[str]:
 
 async def run_parts(suite: Suite, place: Place, parts: list[str], suffix: str) -> dict[str, Results]:
     """Return the results of each part."""
-    turns, results = asyncio.Semaphore(suite.parallel), dict[str, Results]()
+    turns = asyncio.Semaphore(suite.parallel)
+    results = dict[str, Results]()
 
     async def in_turn(part: str) -> None:
         async with turns:

@@ -18,7 +18,7 @@ from tests.clients.transactions.stage import (
     identified,
     scene,
     top,
-)  # fmt: skip
+)
 from tests.support.requests import error_codes
 
 

@@ -31,12 +31,15 @@ def describe(stage: Stage) -> Cells:
         return "; ".join(found) or "nothing"
 
     return {
-        **{f"{state}, EndTxn v{version}": cell(state, protocol)
-           for state in STATES for protocol, version in ((1, 4), (2, 5))},
+        **{
+            f"{state}, EndTxn v{version}": cell(state, protocol)
+            for state in STATES
+            for protocol, version in ((1, 4), (2, 5))
+        },
         "unknown id": names("unknown"),
         "empty id": names(""),
         "no id": names(),
-    }  # fmt: skip
+    }
 
 
 @scene("ListTransactions")
@@ -63,7 +66,8 @@ def listed(stage: Stage) -> Cells:
             ending = [name for name in names if states.get(name, "").startswith("Prepare")]
             return not ending and response
 
-        names, states = {each.name for each in known.values()}, dict[str, str]()
+        names = {each.name for each in known.values()}
+        states = dict[str, str]()
         response = await until(ask)
         if response.error_code:
             return error_name(response.error_code)

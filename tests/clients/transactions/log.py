@@ -11,7 +11,8 @@ from tests.clients.transactions.producer import Producer, error_name
 from tests.clients.transactions.stage import EPOCHS, OTHER_ID, STATES, Cells, Stage, after, scene
 from tests.support.requests import error_codes
 
-READ_UNCOMMITTED, READ_COMMITTED = 0, 1
+READ_UNCOMMITTED = 0
+READ_COMMITTED = 1
 IDS_SINCE = 13
 
 
@@ -31,20 +32,30 @@ def produce_cells(stage: Stage, version: int) -> Cells:
         topic |= {} if version >= IDS_SINCE else {"name": "missing" if missing else stage.topic}
         parts = [{"index": index, "records": records} for index, records in batches]
         response = await stage.ask(
-            "Produce", version, transactional_id=name, acks=-1, timeout_ms=10_000,
+            "Produce",
+            version,
+            transactional_id=name,
+            acks=-1,
+            timeout_ms=10_000,
             topic_data=[topic | {"partition_data": parts}],
-        )  # fmt: skip
+        )
         [topic_result] = response.responses
         parts_by_index = sorted(topic_result.partition_responses, key=lambda part: part.index)
         return ", ".join(error_name(part.error_code) for part in parts_by_index)
 
     async def cell(
-        state: str = "Ongoing", partition: int = 0, sequence: int | None = None, name: Any = 0, missing: bool = False,
+        state: str = "Ongoing",
+        partition: int = 0,
+        sequence: int | None = None,
+        name: Any = 0,
+        missing: bool = False,
         **changes: Any,
-    ) -> str:  # fmt: skip
+    ) -> str:
         producer = await stage.in_state(state, protocol)
-        changes = {name: getattr(producer, name.removeprefix("producer_")) + value if name.startswith("producer_")
-                   else value for name, value in changes.items()}  # fmt: skip
+        changes = {
+            name: getattr(producer, name.removeprefix("producer_")) + value if name.startswith("producer_") else value
+            for name, value in changes.items()
+        }
         records = batch(producer, producer.sequence if sequence is None else sequence, **changes)
         named = producer.name if name == 0 else name
         return await send(producer, named, (partition, records), missing=missing) + await after(producer)
@@ -94,7 +105,8 @@ def produce_cells(stage: Stage, version: int) -> Cells:
         """Send a transactional batch with a producer id that belongs to no transactional id."""
         producer = stage.producer(protocol)
         response = await stage.ask("InitProducerId", version_of_init, transactional_id=None)
-        producer.id, producer.epoch = response.producer_id, response.producer_epoch
+        producer.id = response.producer_id
+        producer.epoch = response.producer_epoch
         return await send(producer, producer.name, (0, batch(producer, 0)))
 
     return {
@@ -197,12 +209,15 @@ class Partition:
             producer.sequence += len(records)
         self.written += len(records)
         response = await self.stage.ask(
-            "Produce", 11 if producer and producer.protocol == 1 else 12,
-            transactional_id=producer and producer.name, acks=-1, timeout_ms=10_000,
+            "Produce",
+            11 if producer and producer.protocol == 1 else 12,
+            transactional_id=producer and producer.name,
+            acks=-1,
+            timeout_ms=10_000,
             topic_data=[
                 {"name": self.topic, "partition_data": [{"index": 0, "records": build_batch(records, **fields)}]}
             ],
-        )  # fmt: skip
+        )
         assert not any(error_codes(response)), response
 
     def _name(self, producer_id: int) -> str:
@@ -212,14 +227,20 @@ class Partition:
         """Fetch with an isolation level, and describe the response."""
         partition = {"partition": 0, "fetch_offset": int(offset), "partition_max_bytes": int(nbytes)}
         response = await self.stage.ask(
-            "Fetch", 12, max_wait_ms=0, min_bytes=0, max_bytes=int(nbytes),
+            "Fetch",
+            12,
+            max_wait_ms=0,
+            min_bytes=0,
+            max_bytes=int(nbytes),
             isolation_level=READ_COMMITTED if level == "committed" else READ_UNCOMMITTED,
             topics=[{"topic": self.topic, "partitions": [partition]}],
-        )  # fmt: skip
+        )
         part = response.responses[0].partitions[0]
         if part.error_code:
             return error_name(part.error_code)
-        data, batches, end = bytes(part.records or b""), [], 0
+        data = bytes(part.records or b"")
+        batches = []
+        end = 0
         while len(data) > 61 and (header := read_header(data)).nbytes <= len(data):
             batches.append(self._batch(header, data[: header.nbytes]))
             end = header.base_offset + header.last_offset_delta + 1
@@ -248,7 +269,8 @@ class Partition:
         response = await self.stage.ask(
             "Fetch", 12, max_bytes=1 << 20, topics=[{"topic": self.topic, "partitions": [partition]}]
         )
-        data, found = bytes(response.responses[0].partitions[0].records), []
+        data = bytes(response.responses[0].partitions[0].records)
+        found = []
         while data:
             header = read_header(data)
             if header.control:
@@ -269,9 +291,12 @@ class Partition:
         for name, timestamp in times.items():
             partition = {"partition_index": 0, "timestamp": timestamp}
             response = await self.stage.ask(
-                "ListOffsets", 7, replica_id=-1, isolation_level=READ_COMMITTED if level == "committed" else 0,
+                "ListOffsets",
+                7,
+                replica_id=-1,
+                isolation_level=READ_COMMITTED if level == "committed" else 0,
                 topics=[{"name": self.topic, "partitions": [partition]}],
-            )  # fmt: skip
+            )
             part = response.topics[0].partitions[0]
             found.append(f"{name} {error_name(part.error_code) if part.error_code else part.offset}")
         return ", ".join(found)
@@ -296,20 +321,31 @@ class Partition:
         return f"deleted {error_name(response.topics[0].partitions[0].error_code)}"
 
     async def mark(
-        self, name: str, result: str, epoch: str = "0", version: str = "2", level: str = "2", topic: str = "",
+        self,
+        name: str,
+        result: str,
+        epoch: str = "0",
+        version: str = "2",
+        level: str = "2",
+        topic: str = "",
         partition: str = "0",
-    ) -> str:  # fmt: skip
+    ) -> str:
         """Write a marker as kafka-transactions.sh does."""
         producer = self.producers[name]
         response = await self.stage.ask(
-            "WriteTxnMarkers", int(version),
+            "WriteTxnMarkers",
+            int(version),
             markers=[
-                {"producer_id": producer.id, "producer_epoch": producer.epoch + int(epoch),
-                 "transaction_result": result == "commit", "coordinator_epoch": 0,
-                 "transaction_version": int(level),
-                 "topics": [{"name": topic or self.topic, "partition_indexes": [int(partition)]}]}
+                {
+                    "producer_id": producer.id,
+                    "producer_epoch": producer.epoch + int(epoch),
+                    "transaction_result": result == "commit",
+                    "coordinator_epoch": 0,
+                    "transaction_version": int(level),
+                    "topics": [{"name": topic or self.topic, "partition_indexes": [int(partition)]}],
+                }
             ],
-        )  # fmt: skip
+        )
         return error_name(response.markers[0].topics[0].partitions[0].error_code)
 
 
@@ -345,10 +381,11 @@ def fetch_v5(stage: Stage) -> Cells:
 @scene("ListOffsets")
 def offsets(stage: Stage) -> Cells:
     return partition_cells(
-        stage, 2,
+        stage,
+        2,
         "plain, a 1, plain, offsets committed, offsets uncommitted, a abort, offsets committed, offsets uncommitted",
         "a 1, offsets committed, offsets uncommitted, a commit, offsets committed, offsets uncommitted",
-    )  # fmt: skip
+    )
 
 
 @scene("DescribeProducers")
@@ -361,13 +398,19 @@ def producers(stage: Stage) -> Cells:
 def markers(stage: Stage) -> Cells:
     ends = "read committed"
     requests = {
-        **{f"abort, epoch {epoch}, v{version}": f"mark a abort {epoch} {version}"
-           for epoch in (-1, 0, 1) for version in (1, 2)},
-        **{f"commit, epoch {epoch}, transaction version {level}": f"mark a commit {epoch} 2 {level}"
-           for epoch in (0, 1) for level in (0, 1, 2)},
+        **{
+            f"abort, epoch {epoch}, v{version}": f"mark a abort {epoch} {version}"
+            for epoch in (-1, 0, 1)
+            for version in (1, 2)
+        },
+        **{
+            f"commit, epoch {epoch}, transaction version {level}": f"mark a commit {epoch} 2 {level}"
+            for epoch in (0, 1)
+            for level in (0, 1, 2)
+        },
         "abort, unknown topic": "mark a abort 0 2 2 missing",
         "abort, unknown partition": f"mark a abort 0 2 2 {stage.topic} 9",
-    }  # fmt: skip
+    }
     return {
         **{name: Partition(stage, 1).play(f"a 1, a abort, a 1, {steps}, {ends}") for name, steps in requests.items()},
         "no open transaction": Partition(stage, 1).play(f"a 1, a abort, mark a abort, {ends}"),

@@ -25,10 +25,14 @@ class Group:
     async def join_classic(self, instance: str | None = None) -> Group:
         """Add a member with the classic protocol, and finish the rebalance."""
         fields: dict[str, Any] = {
-            "group_id": self.id, "session_timeout_ms": 30_000, "rebalance_timeout_ms": 30_000,
-            "group_instance_id": instance, "protocol_type": "consumer",
-            "protocols": [{"name": "range", "metadata": bytes(10)}], "member_id": "",
-        }  # fmt: skip
+            "group_id": self.id,
+            "session_timeout_ms": 30_000,
+            "rebalance_timeout_ms": 30_000,
+            "group_instance_id": instance,
+            "protocol_type": "consumer",
+            "protocols": [{"name": "range", "metadata": bytes(10)}],
+            "member_id": "",
+        }
 
         async def join() -> Any:
             joined = await self.stage.ask("JoinGroup", 9, **fields)
@@ -38,13 +42,19 @@ class Group:
         joined = await until(join)
         named = {"group_id": self.id, "generation_id": joined.generation_id, "member_id": joined.member_id}
         await self.stage.ask(
-            "SyncGroup", 5, **named, group_instance_id=instance, protocol_type="consumer", protocol_name="range",
+            "SyncGroup",
+            5,
+            **named,
+            group_instance_id=instance,
+            protocol_type="consumer",
+            protocol_name="range",
             assignments=[{"member_id": joined.member_id, "assignment": b""}],
-        )  # fmt: skip
+        )
         self.member = {
-            "generation_id_or_member_epoch": joined.generation_id, "member_id": joined.member_id,
+            "generation_id_or_member_epoch": joined.generation_id,
+            "member_id": joined.member_id,
             "group_instance_id": instance,
-        }  # fmt: skip
+        }
         return self
 
     async def join_consumer(self) -> Group:
@@ -53,9 +63,15 @@ class Group:
 
         async def join() -> Any:
             joined = await self.stage.ask(
-                "ConsumerGroupHeartbeat", 1, group_id=self.id, member_id=member_id, member_epoch=0,
-                rebalance_timeout_ms=30_000, subscribed_topic_names=[self.stage.topic], topic_partitions=[],
-            )  # fmt: skip
+                "ConsumerGroupHeartbeat",
+                1,
+                group_id=self.id,
+                member_id=member_id,
+                member_epoch=0,
+                rebalance_timeout_ms=30_000,
+                subscribed_topic_names=[self.stage.topic],
+                topic_partitions=[],
+            )
             return not joined.error_code and joined
 
         joined = await until(join)
@@ -104,9 +120,14 @@ def commit_cells(stage: Stage, version: int) -> Cells:
     with_group = version >= ADDS_GROUP_SINCE
 
     async def cell(
-        state: str = "Empty", change: dict[str, Any] | None = None, *, add: bool = True, group: Group | None = None,
-        member: dict[str, Any] | None = None, **changes: Any,
-    ) -> str:  # fmt: skip
+        state: str = "Empty",
+        change: dict[str, Any] | None = None,
+        *,
+        add: bool = True,
+        group: Group | None = None,
+        member: dict[str, Any] | None = None,
+        **changes: Any,
+    ) -> str:
         producer = await stage.in_state(state, 2 if with_group else 1)
         group = group or Group(stage)
         if add and not with_group and state in ("Empty", "Ongoing"):

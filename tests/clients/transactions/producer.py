@@ -76,7 +76,8 @@ class Producer:
         self.name = name
         self.topic = topic
         self.protocol = protocol
-        self.id = self.epoch = -1
+        self.id = -1
+        self.epoch = -1
         self.sequence = 0
 
     async def init(self, *, timeout_ms: int = 60_000, resume: bool = False) -> None:
@@ -91,7 +92,9 @@ class Producer:
 
         response = await until(ask)
         assert not response.error_code, error_name(response.error_code)
-        self.id, self.epoch, self.sequence = response.producer_id, response.producer_epoch, 0
+        self.id = response.producer_id
+        self.epoch = response.producer_epoch
+        self.sequence = 0
 
     async def write(self, partition: int = 0, topic: str | None = None) -> None:
         """Write one record in the transaction. It begins if there is none."""
@@ -111,10 +114,13 @@ class Producer:
 
         async def ask() -> Any:
             response = await self.client.ask(
-                "AddPartitionsToTxn", 3, v3_and_below_transactional_id=self.name, v3_and_below_producer_id=self.id,
+                "AddPartitionsToTxn",
+                3,
+                v3_and_below_transactional_id=self.name,
+                v3_and_below_producer_id=self.id,
                 v3_and_below_producer_epoch=self.epoch,
                 v3_and_below_topics=[{"name": topic or self.topic, "partitions": [partition]}],
-            )  # fmt: skip
+            )
             code = response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
             return code not in PASSING and error_name(code)
 
@@ -128,10 +134,13 @@ class Producer:
         named = fields.pop("transactional_id", self.name)
         records = build_batch([Record(0, int(time.time() * 1000), b"k", b"v")], base_sequence=sequence, **fields)
         response = await self.client.ask(
-            "Produce", version or (11 if self.protocol == 1 else 12), transactional_id=named, acks=-1,
+            "Produce",
+            version or (11 if self.protocol == 1 else 12),
+            transactional_id=named,
+            acks=-1,
             timeout_ms=10_000,
             topic_data=[{"name": topic or self.topic, "partition_data": [{"index": partition, "records": records}]}],
-        )  # fmt: skip
+        )
         code: int = response.responses[0].partition_responses[0].error_code
         return code
 
@@ -140,15 +149,21 @@ class Producer:
 
         async def ask() -> Any:
             response = await self.client.ask(
-                "EndTxn", 4 if self.protocol == 1 else 5, transactional_id=self.name, producer_id=self.id,
-                producer_epoch=self.epoch, committed=committed,
-            )  # fmt: skip
+                "EndTxn",
+                4 if self.protocol == 1 else 5,
+                transactional_id=self.name,
+                producer_id=self.id,
+                producer_epoch=self.epoch,
+                committed=committed,
+            )
             return response.error_code not in PASSING and response
 
         response = await until(ask)
         assert not response.error_code, error_name(response.error_code)
         if self.protocol == 2:
-            self.id, self.epoch, self.sequence = response.producer_id, response.producer_epoch, 0
+            self.id = response.producer_id
+            self.epoch = response.producer_epoch
+            self.sequence = 0
         await self.settled()
 
     async def described(self) -> Any:

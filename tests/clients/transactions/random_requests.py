@@ -22,7 +22,8 @@ Request = tuple[str, str, Any]
 """The name of a method of `Session`, a producer, and an argument."""
 PRODUCERS = {"a": "shared", "b": "shared", "c": "own"}
 """The transactional ids."""
-OLD, NEW = (9, 4, 4), (12, 5, 5)
+OLD = (9, 4, 4)
+NEW = (12, 5, 5)
 """Versions of Produce, TxnOffsetCommit and EndTxn."""
 
 
@@ -51,8 +52,11 @@ class Session:
     """The producers at one server. All names contain `run`."""
 
     def __init__(self, client: WireClient, run: str) -> None:
-        self.client, self.ask, self.run = client, client.ask, run
-        self.topic, self.group = f"topic-{run}", f"group-{run}"
+        self.client = client
+        self.ask = client.ask
+        self.run = run
+        self.topic = f"topic-{run}"
+        self.group = f"group-{run}"
         self.known: dict[str, tuple[int, int]] = {}  # by producer: its id and epoch
         self.newest: dict[str, tuple[int, int]] = {}  # by transactional id
         self.sequences: dict[tuple[str, int], int] = {}
@@ -127,12 +131,16 @@ class Session:
     async def write(self, name: str, argument: tuple[int, int]) -> str:
         """Produce."""
         version, partition = argument
-        named, sequence = self._named(name), self.sequences.get((name, partition), 0)
+        named = self._named(name)
+        sequence = self.sequences.get((name, partition), 0)
         self.value += 1
         records = build_batch(
-            [Record(0, int(time.time() * 1000), b"k", b"%d" % self.value)], transactional=True, base_sequence=sequence,
-            producer_id=named["producer_id"], producer_epoch=named["producer_epoch"],
-        )  # fmt: skip
+            [Record(0, int(time.time() * 1000), b"k", b"%d" % self.value)],
+            transactional=True,
+            base_sequence=sequence,
+            producer_id=named["producer_id"],
+            producer_epoch=named["producer_epoch"],
+        )
         topic = {"name": self.topic, "partition_data": [{"index": partition, "records": records}]}
         fields = {"transactional_id": named["transactional_id"], "acks": -1, "timeout_ms": 10_000}
         response = await self._final(lambda: self.ask("Produce", version, topic_data=[topic], **fields))
@@ -189,7 +197,8 @@ class Session:
 
     async def _records(self, partition: int) -> str:
         """Read as consumers do: without the batches of aborted transactions."""
-        offset, values = 0, []
+        offset = 0
+        values = []
         while True:
             wanted = {"partition": partition, "fetch_offset": offset, "partition_max_bytes": 1 << 20}
             topics = [{"topic": self.topic, "partitions": [wanted]}]
@@ -200,7 +209,8 @@ class Session:
             if not data:
                 waits = " …" if part.last_stable_offset < part.high_watermark else ""
                 return f"[{' '.join(values)}{waits}]"
-            begun, aborted = sorted((each.first_offset, each.producer_id) for each in part.aborted_transactions), set()
+            begun = sorted((each.first_offset, each.producer_id) for each in part.aborted_transactions)
+            aborted = set()
             while data:
                 header = read_header(data)
                 offset = header.base_offset + header.last_offset_delta + 1

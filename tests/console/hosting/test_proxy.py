@@ -153,7 +153,8 @@ async def test_a_user_with_many_addresses_leaves_room_for_others(monkeypatch: py
     async def send(message: Any) -> None:
         sent.append(f"{principal} {message.get('status')}")
 
-    passes, open_requests = proxy.Proxy(0, "secret"), []
+    passes = proxy.Proxy(0, "secret")
+    open_requests = []
     monkeypatch.setattr(passes, "_pass_on", hangs)
     for number, principal in enumerate(["User:alice"] * 3 + ["User:bob"]):
         scope = {"type": "http", "method": "GET", "client": (f"10.0.0.{number}", 1), "state": {"principal": principal}}

@@ -76,7 +76,8 @@ def test_the_filter_finds_the_acls_that_apply_to_a_name(site: Site, monkeypatch:
 
 
 def test_bad_input_changes_no_acl(site: Site) -> None:
-    before, root = acl("ann", "read", topic="a"), Person(site)
+    before = acl("ann", "read", topic="a")
+    root = Person(site)
     store(site, acls=before)
     for query, sentence in {
         "topic=a&producer=1": "ame a user",
@@ -95,7 +96,8 @@ def test_bad_input_changes_no_acl(site: Site) -> None:
 
 
 def test_an_administrator_is_warned_before_it_loses_its_own_right(site: Site) -> None:
-    own, other = acl("admin", "all", cluster=True), acl("other", "all", cluster=True)
+    own = acl("admin", "all", cluster=True)
+    other = acl("other", "all", cluster=True)
     store(site, acls=own | other)
     deny = "/access/acls/add?preview=1&permission=deny&cluster=1&operation=alter&user="
     for path, warns in {removal(own): True, removal(other): False, deny + "*": True, deny + "other": False}.items():
@@ -105,7 +107,8 @@ def test_an_administrator_is_warned_before_it_loses_its_own_right(site: Site) ->
 
 def test_only_new_acls_of_plain_names_are_added(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     store(site, acls=acl("ann", "read", topic="a"))
-    root, path = Person(site), "/access/acls/add?preview=1&topic=a&operation=read&user="
+    root = Person(site)
+    path = "/access/acls/add?preview=1&topic=a&operation=read&user="
     assert "These ACLs exist already" in text_of(root.get(f"{path}ann"))
     assert "1 ACL will be added" in text_of(root.get(f"{path}ann&operation=write"))
     assert root.post(f"{path}ann").status_code == 303

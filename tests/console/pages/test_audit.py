@@ -57,9 +57,11 @@ def change(time_ms: int, name: str, user: str = "bob", **details: str) -> Line:
 
 async def test_it_has_the_events_of_all_workers_after_they_have_stopped(site: Site) -> None:
     settings = Settings(
-        storage_url=site.storage, listeners=("main=sasl_plaintext://127.0.0.1:0",), sasl_secrets_without_tls=True,
+        storage_url=site.storage,
+        listeners=("main=sasl_plaintext://127.0.0.1:0",),
+        sasl_secrets_without_tls=True,
         super_users=("root",),
-    )  # fmt: skip
+    )
     async with AsyncExitStack() as stack:
         engines = [await stack.enter_async_context(Engine.open(settings)) for _ in range(2)]
         for user in ("root", "eve"):
@@ -77,9 +79,10 @@ async def test_it_has_the_events_of_all_workers_after_they_have_stopped(site: Si
         async with login_client(second) as guess:
             await guess.plain("root", "wrong")
     assert sorted(each.partition(". ")[0] for each in shown(site)) == [
-        "A client failed to log in as root", *["eve was denied Delete on the topic orders"] * 2,
+        "A client failed to log in as root",
+        *["eve was denied Delete on the topic orders"] * 2,
         "root created the topic orders",
-    ]  # fmt: skip
+    ]
     assert "2 times" in shown(site, "user=eve")[0], "the drain has counted the repetitions"
     assert PASSWORD not in site.get("/audit").text
 
@@ -120,7 +123,8 @@ def test_without_a_worker_it_has_apps_commands_and_other_consoles_and_with_one_n
 def test_floods_replace_no_change_of_another_kind(site: Site) -> None:
     async def flood(connection: Connection) -> None:
         stored = connection.engine.stored_audit
-        audit, bob = Audit(stored), Session("10.0.0.8", "User:bob")
+        audit = Audit(stored)
+        bob = Session("10.0.0.8", "User:bob")
         audit.record(Event.CHANGED, bob, change="delete topic", topic="orders")
         audit.record(Event.CHANGED, bob, change="remove password", user="alice")
         for number in range(900):
@@ -143,7 +147,8 @@ def test_filters_and_pages(site: Site) -> None:
     store(site, Part.CLIENTS, *(change(NOON_MS + at * 1_000, "delete topic", topic=f"t{at}") for at in range(60)))
     store(site, Part.OFFSETS, change(NOON_MS - 1, "move offsets", "ann", group="a&b c", offsets="t7:0=1"))
     store(site, Part.LOGINS, Line(NOON_MS - 2, 1, {"event": "login_failed", "principal": "", "user": "ann"}))
-    moved, failed = "ann moved offsets of the group a&b c. offsets: t7:0=1", "A client failed to log in as ann."
+    moved = "ann moved offsets of the group a&b c. offsets: t7:0=1"
+    failed = "A client failed to log in as ann."
     assert shown(site, "topic=t7") == ["bob deleted the topic t7.", moved]
     assert shown(site, "group=a%26b+c") == shown(site, "user=User:ann") == shown(site, "topic=t7&user=ann") == [moved]
     assert shown(site, "user=ann") == [moved, f"{failed} login failed"]
@@ -166,10 +171,12 @@ def test_a_team_sees_who_has_changed_its_topics_and_nothing_else(guarded: Site) 
         return as_alice(guarded, "GET", f"/audit?{query}").text
 
     store(
-        guarded, Part.CLIENTS, change(1, "delete topic", topic="salaries"),
+        guarded,
+        Part.CLIENTS,
+        change(1, "delete topic", topic="salaries"),
         change(2, "delete topic", topic="orders", host="10.9.9.9"),
         change(3, "move offsets", group="billing", offsets="salaries:0=1 orders:0=2"),
-    )  # fmt: skip
+    )
     store(guarded, Part.LOGINS, Line(4, 1, {"event": "login_failed", "user": "alice"}))
     guarded.run(lambda connection: connection.engine.topics.create("bonuses", 1))  # its note waits for a worker
     assert not sentences(page())

@@ -48,8 +48,10 @@ def test_a_team_sees_the_changes_of_its_resources(fields: dict[str, str], seen: 
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"change": "change configs", "group": "g", "resource": "Group:g", "set": "a=1", "unset": ""},
-         "bob changed configs of the group g; set"),
+        (
+            {"change": "change configs", "group": "g", "resource": "Group:g", "set": "a=1", "unset": ""},
+            "bob changed configs of the group g; set",
+        ),
         ({"change": "change configs", "resource": "Broker:"}, "bob changed configs of the cluster; resource"),
         ({"change": "set quota to 1e+06", "quota": "q", "entity": "a"}, "bob set the quota q of a to 1,000,000"),
         ({"change": "delete group", "group": "{group} {who}"}, "bob deleted the group {group} {who}"),
@@ -59,7 +61,7 @@ def test_a_team_sees_the_changes_of_its_resources(fields: dict[str, str], seen: 
         ({"event": "login_failed", "principal": "User:ANONYMOUS", "user": ""}, " failed to log in"),
         ({"event": "later"}, "bob caused the event later"),
     ],
-)  # fmt: skip
+)
 def test_an_event_is_a_sentence(fields: dict[str, str], words: str) -> None:
     sentence = sentence_of(BOB | fields)
     assert "; ".join([f"{sentence.who} " + "".join(text for _, text in sentence.words), *sentence.details]) == words

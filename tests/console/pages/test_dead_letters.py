@@ -33,11 +33,13 @@ async def fill(connection: Connection, count: int = 8, failed_ms: int = 1_790_00
         await admin.create_topic("orders.dlq", 2)
         for number in range(count):
             headers = {
-                "trace": "abc", "redbroker-attempt": "3", "redbroker-group": "billing",
+                "trace": "abc",
+                "redbroker-attempt": "3",
+                "redbroker-group": "billing",
                 "redbroker-origin": f"orders/0/{number}/1700000000000",
                 "redbroker-cause": CAUSES[number % 4 == 3].format(number),
                 "redbroker-traceback": "in ship\n    address = <addresses>[order]",
-            }  # fmt: skip
+            }
             value = b'{"order":%d,"total":1.10}' % number
             await producer.send(
                 "orders.dlq", value, key=b"k", headers=headers, partition=number % 2, timestamp_ms=failed_ms + number
@@ -131,7 +133,8 @@ def test_selected_letters_are_resent_and_a_second_click_changes_nothing(site: Si
 def test_letters_are_shown_newest_first_on_several_pages(site: Site, monkeypatch: Any) -> None:
     monkeypatch.setattr("redbroker.console.pages.dead_letters.ROWS", 5)
     site.run(fill)
-    seen, path = [], "/dead-letters/orders.dlq"
+    seen = []
+    path = "/dead-letters/orders.dlq"
     while path:
         text = site.get(path).text
         seen += re.findall(r">orders:0:(\d+)<", text)
@@ -154,7 +157,8 @@ def test_the_newest_letters_of_many_are_read_in_their_order(site: Site) -> None:
 
 def test_messages_that_wait_for_a_retry_are_shown(site: Site) -> None:
     async def fail(connection: Connection) -> None:
-        app, failed = RedBroker(site.storage), asyncio.Event()
+        app = RedBroker(site.storage)
+        failed = asyncio.Event()
 
         @app.topic("visits", key=str, value=str).subscribe(group="count", retry=Retry(attempts=2, backoff_s=240))
         async def count(visit: str) -> None:

@@ -91,6 +91,7 @@ def test_an_unknown_address_has_links_to_similar_names_that_the_visitor_may_see(
 def test_a_browser_gets_the_whole_sentence(site: Site) -> None:
     site.run(lambda connection: begun(connection, "a.tx"))
     for path, words in {
-        "/transaction?id=a.txx": "did you mean a.tx?</h1>", "/group?name=x%3B did you mean y": "x; did you mean y",
-    }.items():  # fmt: skip
+        "/transaction?id=a.txx": "did you mean a.tx?</h1>",
+        "/group?name=x%3B did you mean y": "x; did you mean y",
+    }.items():
         assert words in site.get(path, headers={"Accept": "text/html,application/xhtml+xml"}).text

@@ -30,9 +30,13 @@ def filled(count: int, batch: int = 5_000) -> Callable[[Connection], Awaitable[N
             await admin.create_topic("orders", 3, {"retention.ms": -1})
             for number in range(count):
                 producer.send_nowait(
-                    "orders", b'{"order": %d}' % number, key=b"k%d" % number, headers=[("trace", b"t%d" % number)],
-                    partition=number % 3, timestamp_ms=EIGHT_MS + number * 1_000,
-                )  # fmt: skip
+                    "orders",
+                    b'{"order": %d}' % number,
+                    key=b"k%d" % number,
+                    headers=[("trace", b"t%d" % number)],
+                    partition=number % 3,
+                    timestamp_ms=EIGHT_MS + number * 1_000,
+                )
                 if number % batch == 0:
                     await producer.flush()
             await producer.flush()
@@ -59,7 +63,8 @@ def orders(text: str) -> list[int]:
 
 def test_the_newest_messages_come_first_and_older_ones_on_the_next_pages(site: Site) -> None:
     site.run(filled(120))
-    page, seen = site.get("/topics/orders").text, []
+    page = site.get("/topics/orders").text
+    seen = []
     while True:
         seen += orders(page)
         following = re.search(r'href="([^"]+)">Older messages', page)

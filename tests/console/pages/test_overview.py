@@ -137,8 +137,13 @@ def test_only_who_may_alter_the_cluster_forgets_a_worker(guarded: Site, valkey: 
 NOTE = Finding("note", "a:1", "the last rewrite of the append-only file has failed", "the file grows")
 ROW = {"group": "billing", "state": "Stable", "topic": "orders", "lag": 0, "lag_s": 0.0, "error": None}
 WELL: dict[str, Any] = {
-    "findings": [], "missing": {}, "letters": {}, "rows": [ROW], "current": True, "masters": [Master("a:1", True)]
-}  # fmt: skip
+    "findings": [],
+    "missing": {},
+    "letters": {},
+    "rows": [ROW],
+    "current": True,
+    "masters": [Master("a:1", True)],
+}
 CASES: list[tuple[dict[str, Any], str, str]] = [
     ({}, "All is well", "not known"),
     ({"findings": None}, "The checks still run", "no risk"),

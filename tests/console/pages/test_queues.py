@@ -17,7 +17,8 @@ from tests.support.waiting import until
 async def use(connection: Connection) -> None:
     """Send jobs to a queue without workers, and to one whose job fails."""
     app = RedBroker(connection)
-    reports, mails = app.queue("reports", value=str), app.queue("mails", value=str, retry=Retry(attempts=1))
+    reports = app.queue("reports", value=str)
+    mails = app.queue("mails", value=str, retry=Retry(attempts=1))
 
     @mails.worker
     async def send(mail: str) -> None:

@@ -76,7 +76,8 @@ def test_the_list_names_each_entity(site: Site, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_bad_input_changes_no_quota(site: Site) -> None:
-    before, root = store(site, quotas=pack_quotas({(ANN, PRODUCER_BYTES): 5.0})).quotas, Person(site)
+    before = store(site, quotas=pack_quotas({(ANN, PRODUCER_BYTES): 5.0})).quotas
+    root = Person(site)
     for fields, sentence in (
         ({"produce": "1MB/s"}, "Whose quota? use “User”, “Client id”, both, or “Address”"),
         ({"user": "a\0b", "produce": "1"}, "without control characters"),

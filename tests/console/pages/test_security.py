@@ -55,7 +55,8 @@ TABLES: dict[str, Any] = {
     "acls": ACL,
     "quotas": pack_quotas({(QuotaEntity("ann"), PRODUCER_BYTES): 5.0}),
 }
-LIKE, OF = quote(acls.like(AclBinding.unpack(min(ACL))).pack()), quote(QuotaEntity("ann").pack())
+LIKE = quote(acls.like(AclBinding.unpack(min(ACL))).pack())
+OF = quote(QuotaEntity("ann").pack())
 FORM = {"name": "new", "confirm": "ann", "read": "on", "user": "ann", "fetch": "1", **PASSWORDS}
 APIS = {
     "GET /access": describe_user_scram_credentials,
@@ -76,7 +77,8 @@ APIS = {
 }
 """Each route, and the request of Kafka that does the same."""
 CHANGES = [each.removeprefix("POST ") for each in APIS if each.startswith("POST")]
-LOCAL, LOGIN = "kafka=plaintext://127.0.0.1:0", "kafka=sasl_plaintext://127.0.0.1:0"
+LOCAL = "kafka=plaintext://127.0.0.1:0"
+LOGIN = "kafka=sasl_plaintext://127.0.0.1:0"
 CERTIFICATES = "kafka=ssl://127.0.0.1:0,client_auth=required"
 
 
@@ -116,7 +118,8 @@ async def worker(valkey: Valkey, *, own_port: str = "", **settings: Any) -> Asyn
         port = listener.getsockname()[1]
         async with Engine.open(given) as engine, serving(engine, given, Proxy(port, "s")) as server:
             await engine.security.change(**TABLES)
-            secret, of_worker = "" if own_port else "s", own_port != "console"
+            secret = "" if own_port else "s"
+            of_worker = own_port != "console"
             console = asyncio.create_task(serve(listener, given, may_change=True, secret=secret, of_worker=of_worker))
             try:
                 yield server, f"http{'s' * given.http_tls}://127.0.0.1:{port if own_port else port_of(server)}"
@@ -161,10 +164,14 @@ async def test_a_certificate_changes_only_if_a_listener_accepts_it(
 ) -> None:
     authority = Authority(tmp_path)
     settings = {
-        "http_tls": True, "http_client_subjects": "CN=carol,OU=clients,O=RedBroker", "listeners": [listener],
-        "tls_cert_file": authority.issue("worker", "127.0.0.1").both, "tls_client_ca_file": authority.ca,
-        "tls_principal_mapping_rules": "RULE:^CN=([^,]+),.*$/$1/", "super_users": ("carol",),
-    }  # fmt: skip
+        "http_tls": True,
+        "http_client_subjects": "CN=carol,OU=clients,O=RedBroker",
+        "listeners": [listener],
+        "tls_cert_file": authority.issue("worker", "127.0.0.1").both,
+        "tls_client_ca_file": authority.ca,
+        "tls_principal_mapping_rules": "RULE:^CN=([^,]+),.*$/$1/",
+        "super_users": ("carol",),
+    }
     context = trusting()
     context.load_cert_chain(authority.issue("carol").both)
     async with worker(valkey, **settings) as (server, url):

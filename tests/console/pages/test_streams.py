@@ -104,7 +104,8 @@ def test_what_an_earlier_version_has_dropped_is_not_known(site: Site, valkey: Se
 
 def test_a_visitor_needs_the_group_and_all_topics(guarded: Site) -> None:
     guarded.run(run_shop)
-    ann, topics = Person(guarded, "ann"), ["orders", "rates", "large-orders", "late-orders", "sales", "shop-by-city"]
+    ann = Person(guarded, "ann")
+    topics = ["orders", "rates", "large-orders", "late-orders", "sales", "shop-by-city"]
     store(guarded, acls={name: "" for topic in topics for name in acl("ann", "describe", topic=topic)})
     wait_until(lambda: ann.get("/topics/orders/groups").status_code == 200)
     assert ann.get(PAGE).status_code == ann.get("/stream?name=none").status_code == 403
@@ -129,7 +130,8 @@ def test_with_1000_tasks_a_page_has_50_and_does_not_wait_for_the_stores(
         await asyncio.Event().wait()
 
     async def declare(connection: Connection) -> None:
-        app, engine = RedBroker(connection, application_id="shop"), connection.engine
+        app = RedBroker(connection, application_id="shop")
+        engine = connection.engine
         app.stream("clicks").group_by_key().count(store="counts")
         await engine.topics.create("clicks", 1_000)
         text = app.topology.describe("shop", {"clicks": 1_000}).model_dump_json().encode()

@@ -116,7 +116,8 @@ def test_a_later_transaction_is_not_aborted(site: Site, caplog: pytest.LogCaptur
 
 
 def test_a_visitor_sees_and_aborts_only_what_the_acls_allow(site: Site) -> None:
-    ann, number = Person(site, "ann"), str(state(site).number)
+    ann = Person(site, "ann")
+    number = str(state(site).number)
     assert 'href="/transactions"' not in ann.get("/topics").text
     assert ann.get("/transaction?id=shop").status_code == ann.get("/transaction?id=none").status_code == 403
     fields = acl("ann", "describe", id="shop", topic="orders", group="billing") | acl("ann", "describe", id="don")

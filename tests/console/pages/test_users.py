@@ -71,9 +71,13 @@ def test_a_user_is_created_changed_and_deleted_in_a_browser(
     assert (left.users, left.acls.keys()) == ({}, acl("other", "read", topic="orders").keys())
 
     assert sorted((line["change"], line.get("mechanism", "")[-3:]) for line in audit_lines(caplog)) == [
-        ("remove ACL", ""), ("remove password", "256"), ("remove password", "512"), ("set password", "256"),
-        ("set password", "512"), ("set password", "512"),
-    ]  # fmt: skip
+        ("remove ACL", ""),
+        ("remove password", "256"),
+        ("remove password", "512"),
+        ("set password", "256"),
+        ("set password", "512"),
+        ("set password", "512"),
+    ]
     keys = [key for each in (*first.values(), second) for key in (each.salt, each.stored_key, each.server_key)]
     secrets = ["canary", *(key.hex() for key in keys), *(base64.b64encode(key).decode() for key in keys)]
     assert not [each for each in secrets if each in caplog.text + "".join(seen)]
@@ -91,10 +95,13 @@ def test_the_list_has_users_with_a_password_or_an_acl(site: Site, monkeypatch: p
 
 def test_the_page_of_a_user_has_the_acls_and_quotas_that_apply(site: Site) -> None:
     quotas = {
-        (QuotaEntity("ann"), PRODUCER_BYTES): 2e6, (QuotaEntity(""), PRODUCER_BYTES): 1e6,
-        (QuotaEntity(""), CONSUMER_BYTES): 5e6, (QuotaEntity("ann", "etl"), CONSUMER_BYTES): 7e6,
-        (QuotaEntity("bob", "web"), CONSUMER_BYTES): 8e6, (QuotaEntity(None, "loses"), CONSUMER_BYTES): 9e6,
-    }  # fmt: skip
+        (QuotaEntity("ann"), PRODUCER_BYTES): 2e6,
+        (QuotaEntity(""), PRODUCER_BYTES): 1e6,
+        (QuotaEntity(""), CONSUMER_BYTES): 5e6,
+        (QuotaEntity("ann", "etl"), CONSUMER_BYTES): 7e6,
+        (QuotaEntity("bob", "web"), CONSUMER_BYTES): 8e6,
+        (QuotaEntity(None, "loses"), CONSUMER_BYTES): 9e6,
+    }
     acls = acl("ann", "read write", topic="ann.*") | acl("bob", "read", topic="b") | acl("*", "read", topic="public")
     store(site, users=having_passwords("ann"), acls=acls, quotas=pack_quotas(quotas))
     assert Person(site).rows("/access/user?name=ann") == [
@@ -109,7 +116,8 @@ def test_the_page_of_a_user_has_the_acls_and_quotas_that_apply(site: Site) -> No
 
 
 def test_bad_input_changes_no_user(site: Site) -> None:
-    before, root = store(site, users=having_passwords("ann"), acls=acl("ann", "read", topic="a")), Person(site)
+    before = store(site, users=having_passwords("ann"), acls=acl("ann", "read", topic="a"))
+    root = Person(site)
     for fields, sentence in (
         ({"name": "User:ann"}, "The user ann exists"),
         ({"name": " "}, "The user name is empty"),

@@ -14,11 +14,19 @@ VALUES = [
     b'{"id": 420, "other": {"city": "Berlin"}, "items": [{"sku": "a"}, {"sku": "b", "tags": ["x", "y"]}]}',
     b'{"id": 9007199254740993, "http.status": 404, "customer": "Berlin", "7": 0}',
     '[{"customer": {"city": "KÖLN"}, "note": ""}]'.encode(),
-    b'id=42 customer.city=Berlin {"id": 42}', b"\xff\x00Berlin", b"[" * 100_000, b"42", b"", None,
-    b'{"n": 12345678901234567890124, "f": 0.1}', b'{"n": 12345678901234567890123, "f": 0.10000000000000000001}',
-    b'{"a": "x", "f": NaN}', b'\xef\xbb\xbf{"a": "x", "f": 0.1}', b'{"a": "x", "b": "\\ud83d"}',
+    b'id=42 customer.city=Berlin {"id": 42}',
+    b"\xff\x00Berlin",
+    b"[" * 100_000,
+    b"42",
+    b"",
+    None,
+    b'{"n": 12345678901234567890124, "f": 0.1}',
+    b'{"n": 12345678901234567890123, "f": 0.10000000000000000001}',
+    b'{"a": "x", "f": NaN}',
+    b'\xef\xbb\xbf{"a": "x", "f": 0.1}',
+    b'{"a": "x", "b": "\\ud83d"}',
     b'{"n": 1e99999999999999999999}',
-]  # fmt: skip
+]
 SEARCHES = [
     ("id", "42", [0, 1, 2]),
     ("id", '"42"', [2]),

@@ -73,11 +73,13 @@ async def test_pages_have_each_message_once(
     monkeypatch.setattr(scanning, "WINDOW_BYTES_MIN", 300)
     monkeypatch.setattr(scanning, "WINDOW_BYTES_MAX", 3_000)
     dice = random.Random(seed)
-    expected, wanted = [], []
+    expected = []
+    wanted = []
     topic = await engine.topics.create("orders", 3)
     time_ms = 1_000_000
     for _ in range(90):
-        partition, count = dice.randrange(3), dice.choice((1, 1, 3, 40))
+        partition = dice.randrange(3)
+        count = dice.choice((1, 1, 3, 40))
         kept = [number for number in range(count) if dice.random() < 0.8] or [0]
         records = []
         for number in kept:
@@ -144,8 +146,9 @@ async def test_damaged_batches_are_named_and_skipped(engine: Engine) -> None:
         part = await (await scan(engine, topic, backwards=backwards)).page(100, 5)
         assert len(part.found) == 20
         assert sorted(fault.partition(" cannot")[0] for fault in part.faults) == [
-            "Offsets 10 to 19 of partition 0", "Offsets 20 to 29 of partition 0",
-        ]  # fmt: skip
+            "Offsets 10 to 19 of partition 0",
+            "Offsets 20 to 29 of partition 0",
+        ]
 
 
 @pytest.mark.parametrize("backwards", [True, False])

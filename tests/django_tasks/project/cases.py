@@ -93,7 +93,8 @@ class InMemory(SimpleTestCase):
 class WithProcesses(SimpleTestCase):
     def test_results_of_another_process_that_dies_once(self):
         later = echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue("later")
-        killed, failed = second_time.enqueue(dies=True), fail.enqueue("key")
+        killed = second_time.enqueue(dies=True)
+        failed = fail.enqueue("key")
         doubled = async_to_sync(double.using(backend="default").aenqueue)(21)
         wait_until(lambda: all(each.refresh() or each.is_finished for each in (killed, failed, doubled)), 60)
         assert (killed.return_value, killed.attempts, doubled.return_value) == (killed.id, 2, 42)

@@ -105,9 +105,12 @@ def test_apps_leave_notes_too(valkey: Server) -> None:
 
     asyncio.run(work())
     assert noted(valkey) == [
-        "create topic orders 1", "move offsets billing 1 orders:0=0", "delete messages orders orders:0=0 0",
-        "delete group billing", "delete topic orders",
-    ]  # fmt: skip
+        "create topic orders 1",
+        "move offsets billing 1 orders:0=0",
+        "delete messages orders orders:0=0 0",
+        "delete group billing",
+        "delete topic orders",
+    ]
 
 
 def test_a_topic_has_its_note_although_the_app_is_interrupted(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -156,9 +159,10 @@ def test_a_change_whose_reply_is_lost_has_a_note(valkey: Server, monkeypatch: py
 
     asyncio.run(work())
     assert noted(valkey)[2:] == [
-        "delete messages orders orders:0 no reply", "move offsets billing 1 orders:0=0 no reply",
+        "delete messages orders orders:0 no reply",
+        "move offsets billing 1 orders:0=0 no reply",
         "delete group billing no reply",
-    ]  # fmt: skip
+    ]
 
 
 def test_notes_that_a_killed_worker_has_taken_are_not_lost(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:

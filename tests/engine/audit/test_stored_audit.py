@@ -55,7 +55,8 @@ async def test_a_part_never_needs_more_memory_than_its_limit(server: Server) -> 
 
 async def flood(engine: Engine, server: Server, size: int) -> None:
     """Store twice as many lines of this size as a part has room for."""
-    stored, limit = engine.stored_audit, BYTES_MAX[Part.LOGINS]
+    stored = engine.stored_audit
+    limit = BYTES_MAX[Part.LOGINS]
     stored.add(Part.CLIENTS, line(7))
     count = 2 * limit // memory(line(10_000, size).pack())
     for number in range(10_000, 10_000 + count):
@@ -85,7 +86,8 @@ def test_the_largest_line_is_far_smaller_than_each_part() -> None:
 
 
 async def test_lost_replies_and_repeated_scripts_double_no_line(engine: Engine) -> None:
-    stored, faults = engine.stored_audit, Unreliable(engine, random.Random(1), 0.7)
+    stored = engine.stored_audit
+    faults = Unreliable(engine, random.Random(1), 0.7)
     failures = 0
     for number in range(60):
         stored.add(Part.CLIENTS, line(number))

@@ -42,7 +42,8 @@ def test_only_changed_members_are_packed_again() -> None:
     group: Group | None = None
     events = [replace(JOIN_CLASSIC, new_member_id=name) for name in "abc"]
     for event in (*events, replace(JOIN_CLASSIC, member_id="a"), LeaveGroup((Leave("b"),)), JOIN_CONSUMER):
-        group, before = step(group, event, 0, Settings(), CONTEXT).group, dict(packed)
+        group = step(group, event, 0, Settings(), CONTEXT).group
+        before = dict(packed)
         assert group is not None
         value = pack(group, packed)
         assert value == pack(group, {})
@@ -73,12 +74,13 @@ def test_only_empty_classic_and_consumer_groups_change_their_type(event: Any, ty
         (ClassicGroup().to_json() | {"phase": "Paused"}, ErrorCode.COORDINATOR_NOT_AVAILABLE, "the state Paused"),
         (
             ConsumerGroup().to_json() | {"members": {"a": {"state": "warming_up"}}},
-            ErrorCode.COORDINATOR_NOT_AVAILABLE, "the member state warming_up",
+            ErrorCode.COORDINATOR_NOT_AVAILABLE,
+            "the member state warming_up",
         ),
         (ClassicGroup().to_json() | {"members": None}, ErrorCode.COORDINATOR_NOT_AVAILABLE, "an unknown form"),
         ([1], ErrorCode.COORDINATOR_NOT_AVAILABLE, "an unknown form"),
     ],
-)  # fmt: skip
+)
 def test_a_group_that_only_a_later_version_can_read_stays_as_it_is(value: Any, joined: ErrorCode, unknown: str) -> None:
     group = unpack(orjson.dumps(value))
     assert group is not None
@@ -101,7 +103,8 @@ def test_a_group_that_only_a_later_version_can_read_stays_as_it_is(value: Any, j
     ],
 )
 def test_no_group_grows_beyond_group_bytes_max(join: Any) -> None:
-    settings, group = Settings(group_bytes_max=2_000), None
+    settings = Settings(group_bytes_max=2_000)
+    group = None
     for name in "abc":
         result = step(group, replace(join, member_id=name), 0, settings, CONTEXT)
         group = result.group

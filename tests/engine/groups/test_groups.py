@@ -36,9 +36,12 @@ from tests.support.virtual_redis import block_loop
 from tests.support.waiting import until
 
 FAST = {
-    "group_initial_rebalance_delay_ms": 30, "group_min_session_timeout_ms": 100, "group_tend_ms": 50,
-    "worker_heartbeat_ms": 100, "worker_timeout_ms": 600,
-}  # fmt: skip
+    "group_initial_rebalance_delay_ms": 30,
+    "group_min_session_timeout_ms": 100,
+    "group_tend_ms": 50,
+    "worker_heartbeat_ms": 100,
+    "worker_timeout_ms": 600,
+}
 
 
 def opened(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
@@ -127,7 +130,8 @@ async def test_the_larger_a_group_the_fewer_members_join_in_one_batch(
 
 
 async def test_all_members_rebalance_after_a_join_and_after_a_leave(engine: Engine, valkey: Server) -> None:
-    one, two = Member(engine.groups, "g", "one"), Member(engine.groups, "g", "two")
+    one = Member(engine.groups, "g", "one")
+    two = Member(engine.groups, "g", "two")
     await one.enter()
     entering = asyncio.create_task(two.enter())
     await until_state(valkey, "PreparingRebalance")
@@ -144,7 +148,8 @@ async def test_all_members_rebalance_after_a_join_and_after_a_leave(engine: Engi
 
 async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> None:
     async with opened(valkey) as one, opened(valkey) as two:
-        leader, follower = Member(one.groups, "g", "a"), Member(two.groups, "g", "b")
+        leader = Member(one.groups, "g", "a")
+        follower = Member(two.groups, "g", "b")
         await leader.enter()
         joining = asyncio.create_task(follower.join())
         await until_state(valkey, "PreparingRebalance")
@@ -160,7 +165,8 @@ async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> N
 
 
 async def test_a_cancelled_join_does_not_block_the_group(engine: Engine) -> None:
-    gone, stays = Member(engine.groups, "g", "gone"), Member(engine.groups, "g", "stays")
+    gone = Member(engine.groups, "g", "gone")
+    stays = Member(engine.groups, "g", "stays")
     joining = asyncio.create_task(gone.join())
     await asyncio.sleep(0.01)
     joining.cancel()
@@ -188,9 +194,13 @@ async def test_a_heartbeat_has_the_same_result_as_in_the_state_machine(engine: E
     one = Member(engine.groups, "g", "one", instance_id="i")
     await one.enter()
     for member_id, generation, instance in [
-        (one.member_id, one.generation, "i"), (one.member_id, one.generation, None), ("x", one.generation, "i"),
-        ("x", one.generation, None), (one.member_id, one.generation, "j"), (one.member_id, 0, "i"),
-    ]:  # fmt: skip
+        (one.member_id, one.generation, "i"),
+        (one.member_id, one.generation, None),
+        ("x", one.generation, "i"),
+        ("x", one.generation, None),
+        (one.member_id, one.generation, "j"),
+        (one.member_id, 0, "i"),
+    ]:
         try:
             await engine.groups.handle("g", Heartbeat(member_id, generation, instance))
             expected = None
@@ -270,7 +280,8 @@ async def test_another_worker_continues_with_the_same_generation_and_assignment(
             await one.workers.register("h", 1)
             members = [Member(one.groups, "g", f"m{n}", session_timeout_ms=1_000) for n in range(3)]
             await enter_together(*members)
-            owners, generation = assignment(valkey), members[0].generation
+            owners = assignment(valkey)
+            generation = members[0].generation
             one.workers._own = None  # as if it had crashed
         for member in members:
             member.groups = two.groups
@@ -498,7 +509,8 @@ async def test_a_worker_that_has_lost_a_race_reads_the_group_again_after_its_pau
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(valkey) as one, opened(valkey) as two:
-        store, attempts = one.groups._store, []
+        store = one.groups._store
+        attempts = []
 
         async def change(engine: Engine) -> None:
             await engine.groups.step("g", Member(engine.groups, "g", f"m{len(attempts)}").join_event())
@@ -519,7 +531,8 @@ async def test_a_group_that_two_workers_create_at_the_same_time_has_both_members
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(valkey) as one, opened(valkey) as two:
-        other, add = Member(two.groups, "g", "b"), one.groups.listed.add
+        other = Member(two.groups, "g", "b")
+        add = one.groups.listed.add
 
         async def slowly(*words: Any, **options: Any) -> None:
             await add(*words, **options)
@@ -536,7 +549,8 @@ async def test_a_group_that_two_workers_create_at_the_same_time_has_both_members
 async def test_a_group_that_leaves_the_cache_while_it_is_loaded_is_loaded_again(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    member, run = Member(engine.groups, "g", "a"), engine.storage.run
+    member = Member(engine.groups, "g", "a")
+    run = engine.storage.run
     await member.enter()
 
     async def timed_out() -> None:
@@ -831,8 +845,10 @@ async def test_a_group_of_a_later_version_disturbs_no_other(
     async def listed() -> bool:
         found = {each.name: (each.type, each.state) for each in await engine.groups.list()}
         return found == {
-            "new type": ("connect", "Stable"), "new state": ("classic", "Paused"), "other": ("classic", "Empty"),
-        }  # fmt: skip
+            "new type": ("connect", "Stable"),
+            "new state": ("classic", "Paused"),
+            "other": ("classic", "Empty"),
+        }
 
     await until(listed)
     found = await engine.groups.describe(list(before))

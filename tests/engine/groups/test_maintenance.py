@@ -23,10 +23,19 @@ from tests.support.wire_client import WireClient, _structs
 from tests.support.worker import DirectWorker
 
 REQUESTS = (
-    "ShareGroupHeartbeat, join", "ShareGroupDescribe", "ConsumerGroupHeartbeat, join", "ConsumerGroupDescribe",
-    "JoinGroup", "DescribeGroups", "OffsetCommit v9", "OffsetDelete", "AlterShareGroupOffsets",
-    "DeleteShareGroupOffsets", "DeleteGroups", "ListGroups",
-)  # fmt: skip
+    "ShareGroupHeartbeat, join",
+    "ShareGroupDescribe",
+    "ConsumerGroupHeartbeat, join",
+    "ConsumerGroupDescribe",
+    "JoinGroup",
+    "DescribeGroups",
+    "OffsetCommit v9",
+    "OffsetDelete",
+    "AlterShareGroupOffsets",
+    "DeleteShareGroupOffsets",
+    "DeleteGroups",
+    "ListGroups",
+)
 
 
 class DirectClient(WireClient):
@@ -56,7 +65,8 @@ async def test_the_answers_are_those_of_kafka_for_an_empty_group(
     worker: DirectWorker, valkey: Server, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr(maintenance, "SESSION_S_MIN", 0)
-    stage, scene = Stage(DirectClient(worker)), f"to a group: {kind}, empty"
+    stage = Stage(DirectClient(worker))
+    scene = f"to a group: {kind}, empty"
     await stage.new_topic(stage.topic)
     answers = {}
     for request in REQUESTS:

@@ -116,7 +116,9 @@ async def test_the_broker_config_min_insync_replicas_applies_to_groups_and_metad
             async with opened(master) as engine:
                 await engine.topics.create("orders", 1)
         async with opened(master) as engine, opened(master) as other:
-            engine.durability._timeout_ms = other.durability._timeout_ms = 500  # only for the replica
+            # only for the replica
+            engine.durability._timeout_ms = 500
+            other.durability._timeout_ms = 500
             assert await error_of(engine.offsets.commit("g", commits)) is ErrorCode.COORDINATOR_NOT_AVAILABLE
             await engine.topics.configs.change_broker({"min.insync.replicas": "1"})
             await until(lambda: str(other.durability) == "1 copy (broker config min.insync.replicas)")
@@ -317,7 +319,8 @@ async def test_a_stale_commit_is_not_confused_by_spaces_in_ids(
     joining: dict[str, Any] = {"rebalance_timeout_ms": 10_000, "owned": frozenset(), "client_id": client}
     joined = await engine.groups.handle("g", ConsumerHeartbeat(owner, 0, topics=("orders",), **joining))
     later = await engine.groups.handle("g", ConsumerHeartbeat(other, 0, topics=("other",), **joining))
-    old, commits = joined.member_epoch, [Commit("orders", 0, 7)]
+    old = joined.member_epoch
+    commits = [Commit("orders", 0, 7)]
     assert later.member_epoch > old
     assert valkey.command("HGET", "rb:{g:g}:assignment", "orders:0").startswith(f"{owner} 1 {client}".encode())
     assert await error_of(engine.offsets.commit("g", commits, member_id=other, epoch=old)) is STALE

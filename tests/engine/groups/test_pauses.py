@@ -12,7 +12,8 @@ from tests.support.virtual_redis import block_loop
 
 @pytest.mark.virtual_time
 async def test_the_cause_is_what_took_most_of_the_time() -> None:
-    pauses, lengths = Pauses(), list[float]()
+    pauses = Pauses()
+    lengths = list[float]()
     pauses.on_long_pause = lengths.append
     checking = asyncio.create_task(pauses.run())
     try:

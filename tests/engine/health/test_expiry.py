@@ -59,7 +59,8 @@ async def test_only_the_listed_keys_have_an_expiry(engine: Engine, server: Serve
     async def work(seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+    topic = await engine.topics.create("orders", 1, {})
+    producer = TransactionalProducer(engine)
     await producer.begin()
     await producer.write(deleted := await engine.topics.create("deleted", 1))
     await producer.commit_offset("g", Commit("orders", 0, 1))

@@ -33,8 +33,14 @@ def full() -> Iterator[Server]:
 
 @pytest.fixture
 async def engine(full: Server) -> AsyncIterator[Engine]:
-    settings = Settings(storage_url=full.url, num_partitions=1, memory_throttle_share=0.7, memory_refuse_share=0.9,
-                        memory_check_ms=60_000, throttle_ms_max=500)  # fmt: skip
+    settings = Settings(
+        storage_url=full.url,
+        num_partitions=1,
+        memory_throttle_share=0.7,
+        memory_refuse_share=0.9,
+        memory_check_ms=60_000,
+        throttle_ms_max=500,
+    )
     async with Engine.open(settings) as engine:
         yield engine
 
@@ -77,8 +83,10 @@ async def test_producers_are_slowed_down_then_rejected_until_retention_frees_mem
     assert isinstance(await put(engine, topic), Appended)
     messages = [record.getMessage() for record in caplog.records if "maxmemory" in record.getMessage()]
     assert [line.partition(": ")[2] for line in messages] == [
-        "RedBroker slows down producers.", "RedBroker rejects records.", "RedBroker accepts all records again."
-    ]  # fmt: skip
+        "RedBroker slows down producers.",
+        "RedBroker rejects records.",
+        "RedBroker accepts all records again.",
+    ]
 
 
 async def test_the_first_record_of_a_new_process_is_rejected_if_memory_is_full(full: Server) -> None:
@@ -92,8 +100,13 @@ async def test_the_first_record_of_a_new_process_is_rejected_if_memory_is_full(f
 
 
 async def test_old_records_are_deleted_sooner_if_memory_is_short(full: Server) -> None:
-    settings = Settings(storage_url=full.url, num_partitions=1, memory_throttle_share=0.7, memory_check_ms=20,
-                        retention_bytes_check_ms=20)  # fmt: skip
+    settings = Settings(
+        storage_url=full.url,
+        num_partitions=1,
+        memory_throttle_share=0.7,
+        memory_check_ms=20,
+        retention_bytes_check_ms=20,
+    )
     async with Engine.open(settings) as engine, asyncio.timeout(20):
         old = await engine.topics.create("old")
         bounded = await engine.topics.create("bounded", configs={"retention.bytes": "1000000"})

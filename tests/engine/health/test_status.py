@@ -33,8 +33,10 @@ async def plain(engine: Engine, topic: Topic, records: int) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_transactions_hide_offsets(engine: Engine, seed: int) -> None:
-    choose, topic = random.Random(seed), await engine.topics.create("orders", 1)
-    writers, open_ones = [LogWriter(engine.log, topic, 100 + number) for number in range(3)], set[LogWriter]()
+    choose = random.Random(seed)
+    topic = await engine.topics.create("orders", 1)
+    writers = [LogWriter(engine.log, topic, 100 + number) for number in range(3)]
+    open_ones = set[LogWriter]()
     for _ in range(60):
         writer = choose.choice(writers)
         if writer in open_ones and choose.random() < 0.5:

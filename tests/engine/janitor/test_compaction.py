@@ -34,7 +34,8 @@ class CompactedLog:
     """The only partition of a compacted topic, on a real server."""
 
     def __init__(self, storage: RedisStorage, config: Settings, **configs: str) -> None:
-        self.storage, self.config = storage, config
+        self.storage = storage
+        self.config = config
         self.announcements = RedisAnnouncements(storage, config)
         self.log = Log(storage, self.announcements, config)
         self.topic = Topic(f"t{uuid.uuid4().hex}", uuid.uuid4(), 1, {"cleanup.policy": "compact", **configs}, 1)
@@ -199,8 +200,11 @@ async def test_a_compaction_removes_aborted_records_and_markers(compacted: Compa
     await compacted.compact()
     await second.end(commit=False)
     assert await read_committed(compacted.log, compacted.topic) == [
-        (1, b"kept"), (2, b"committed"), (8, b"kept"), (9, b"kept"),
-    ]  # fmt: skip
+        (1, b"kept"),
+        (2, b"committed"),
+        (8, b"kept"),
+        (9, b"kept"),
+    ]
     assert [row[0] for row in await compacted.rows()] == [1, 2, 6, 7, 8, 9, 10], "6 is the last one before 7"
     await compacted.put([(b"z", b"end")])
     await compacted.compact()
@@ -222,7 +226,8 @@ async def test_a_compaction_amid_a_read_does_not_reveal_aborted_records(
     await writer.end(commit=True)
     await compacted.put([(b"z", b"end")])
     monkeypatch.setattr(Partition, "entry_count", lambda *_: 1)
-    call, rounds = compacted.storage.call, 0
+    call = compacted.storage.call
+    rounds = 0
 
     async def counted(key: bytes, command: str, *words: Any, **options: Any) -> Any:
         nonlocal rounds
@@ -301,7 +306,9 @@ async def test_an_entry_of_a_later_version_keeps_its_form(
     """Appended during a compaction, it is copied as it is. The next compaction cannot read it, and changes nothing."""
     for number in range(5):
         await compacted.put([(b"key", b"%d" % number)])
-    storage, key, swap = compacted.storage, compacted.partition.keys.log, Compaction._swap
+    storage = compacted.storage
+    key = compacted.partition.keys.log
+    swap = Compaction._swap
 
     async def append_first(compaction: Compaction, end: int) -> None:
         batch = build_batch([Record(0, 1000, b"key", b"5", [])])
@@ -323,7 +330,8 @@ async def test_an_entry_of_a_later_version_keeps_its_form(
 async def test_a_second_compaction_and_one_without_a_lease_write_nothing(compacted: CompactedLog) -> None:
     for number in range(50):
         await compacted.put([(b"k", b"%d" % number)])
-    keys, paused = compacted.partition.keys, compacted.compaction()
+    keys = compacted.partition.keys
+    paused = compacted.compaction()
     swap = paused._swap
 
     async def meanwhile(end: int) -> None:
@@ -370,7 +378,8 @@ async def test_the_next_compaction_deletes_what_a_crashed_one_has_left(
         for number in range(150):
             await compacted.put([(b"%d" % (number % 70), b"%d" % number)])
         before = await compacted.rows()
-        run, keys = compacted.storage.run, compacted.partition.keys
+        run = compacted.storage.run
+        keys = compacted.partition.keys
 
         def dies(called: Any, *words: Any, **more: Any) -> Any:
             if called.name == "release_lease" or (called is script(step) and not executed):
@@ -402,7 +411,8 @@ async def test_a_step_that_runs_twice_changes_nothing_more(
     async with compacted_log(request.getfixturevalue(kind).url) as compacted:
         for number in range(150):
             await compacted.put([(b"%d" % (number % 70), b"%d" % number)])
-        before, run = await compacted.rows(), compacted.storage.run
+        before = await compacted.rows()
+        run = compacted.storage.run
 
         async def twice(called: Any, *words: Any, **more: Any) -> Any:
             if called.name in ("compact_write", "compact_index", "compact_swap", "take_lease"):

@@ -17,7 +17,9 @@ from redbroker.wire.records import Record, build_batch, iter_records, read_heade
 from tests.engine.shares.members import SETTINGS, Member, put
 from tests.support.engines import either_engine
 
-QUEUE, SENT_MS, LIMITS = "workers", 1_000, ShareLimits(in_flight_max=100_000)
+QUEUE = "workers"
+SENT_MS = 1_000
+LIMITS = ShareLimits(in_flight_max=100_000)
 
 
 @pytest.fixture(params=["memory", "valkey"])
@@ -29,7 +31,8 @@ async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
 async def stored(engine: Engine, topic: Topic) -> list[int]:
     """The values of the records that a consumer receives."""
     [bounds] = map(raised, await engine.log.bounds([(topic, 0)]))
-    found, offset = [], bounds.log_start_offset
+    found = []
+    offset = bounds.log_start_offset
     while offset < bounds.high_watermark:
         [result] = map(raised, await engine.log.read([Read(topic, 0, offset, 1 << 20)], max_bytes=1 << 20))
         for each in result.batches:
@@ -101,10 +104,12 @@ async def test_few_finished_jobs_are_no_reason_to_copy_many_younger_ones(engine:
 
 @pytest.mark.parametrize("engine", ["valkey"], indirect=True)
 async def test_no_group_loses_a_record_among_thousands_of_ranges(engine: Engine) -> None:
-    topic, chance = await engine.topics.create("jobs", 1), random.Random(1)
+    topic = await engine.topics.create("jobs", 1)
+    chance = random.Random(1)
     batches = [Append.of(topic, 0, build_batch([Record(0, SENT_MS, None, b"%d" % at, [])])) for at in range(12_000)]
     await engine.log.append(batches, acks=-1, timeout_ms=20_000)
-    ours, theirs = set(chance.sample(range(12_000), 2_500)), set(chance.sample(range(12_000), 1_200))
+    ours = set(chance.sample(range(12_000), 2_500))
+    theirs = set(chance.sample(range(12_000), 1_200))
     await finish(engine, topic, but=ours)
     await finish(engine, topic, but=theirs, group="audit")
     await delete(engine, topic)

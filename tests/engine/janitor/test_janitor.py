@@ -29,8 +29,13 @@ async def entries(engine: Engine, topic: Topic, partition: int = 0) -> int:
 
 
 async def test_retention_and_compaction_run_in_the_background(valkey: Any) -> None:
-    settings = Settings(storage_url=valkey.url, retention_check_ms=20, compaction_check_ms=20,
-                        compaction_dirty_bytes_min=0, num_partitions=1)  # fmt: skip
+    settings = Settings(
+        storage_url=valkey.url,
+        retention_check_ms=20,
+        compaction_check_ms=20,
+        compaction_dirty_bytes_min=0,
+        num_partitions=1,
+    )
     async with Engine.open(settings) as engine:
         short = await engine.topics.create("short", configs={"retention.ms": "1"})
         compacted = await engine.topics.create("compacted", configs={"cleanup.policy": "compact"})
@@ -43,8 +48,9 @@ async def test_retention_and_compaction_run_in_the_background(valkey: Any) -> No
 
 
 async def test_the_broker_configs_of_the_cleaner_apply_at_once(valkey: Any) -> None:
-    settings = Settings(storage_url=valkey.url, compaction_check_ms=3_600_000, compaction_dirty_bytes_min=0,
-                        metadata_refresh_ms=100)  # fmt: skip
+    settings = Settings(
+        storage_url=valkey.url, compaction_check_ms=3_600_000, compaction_dirty_bytes_min=0, metadata_refresh_ms=100
+    )
     async with Engine.open(settings) as engine:
         topic = await engine.topics.create("compacted", 1, {"cleanup.policy": "compact"})
         batches = [build_batch([Record(0, 1_000, b"%d" % (number % 50), b"", [])]) for number in range(100)]
@@ -120,8 +126,12 @@ async def test_log_memory_returns_the_memory_of_each_partition(valkey: Any) -> N
 async def test_a_master_that_hangs_does_not_stop_the_compaction_of_other_partitions() -> None:
     """It needs less than one timeout. A round also skips a master that is slow for a moment; the next one does not."""
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
-        settings = Settings(storage_url=cluster.url, storage_timeout_ms=20_000, compaction_dirty_bytes_min=0,
-                            compaction_check_ms=3_600_000)  # fmt: skip
+        settings = Settings(
+            storage_url=cluster.url,
+            storage_timeout_ms=20_000,
+            compaction_dirty_bytes_min=0,
+            compaction_check_ms=3_600_000,
+        )
         async with Engine.open(settings) as engine:
             topic = await engine.topics.create("compacted", 24, {"cleanup.policy": "compact"})
             for number in range(24):

@@ -48,8 +48,9 @@ async def put(engine: Engine, topic: Topic, *times: int, size: int = 20) -> None
     batches = [build_batch([Record(0, at, b"k", bytes(size), [])]) for at in times]
     for start in range(0, len(batches), 500):
         entries = [Append.of(topic, 0, batch) for batch in batches[start : start + 500]]
-        assert not [each for each in await engine.log.append(entries, acks=1, timeout_ms=1_000)
-                    if isinstance(each, KafkaError)]  # fmt: skip
+        assert not [
+            each for each in await engine.log.append(entries, acks=1, timeout_ms=1_000) if isinstance(each, KafkaError)
+        ]
 
 
 async def bounds(engine: Engine, topic: Topic) -> tuple[int, int, int]:
@@ -349,7 +350,8 @@ async def test_an_object_is_deleted_when_kafka_would_delete_a_segment(worker: En
 
     expected = 0
     for each in objects:
-        inside, rest = log[each.first_offset : each.last_offset + 1], log[each.last_offset + 1 :]
+        inside = log[each.first_offset : each.last_offset + 1]
+        rest = log[each.last_offset + 1 :]
         too_old = max(timestamp for timestamp, _ in inside) < ago(1)
         too_large = sum(nbytes for _, nbytes in rest) >= limits["retention.bytes"] >= 0
         if not ((too_old and limits["retention.ms"] > 0) or too_large):

@@ -12,7 +12,8 @@ def test_small_batches_are_not_compressed() -> None:
 
 
 def test_batches_that_do_not_shrink_are_tried_less_often() -> None:
-    compression, tried = AutoCompression(), []
+    compression = AutoCompression()
+    tried = []
     for number in range(200):
         if compression.should_try(10_000):
             tried.append(number)

@@ -147,7 +147,8 @@ async def test_a_negative_producer_id_counts_as_no_producer(topic: Topic, log: L
 
 
 async def test_a_rejected_batch_does_not_affect_other_batches_of_the_call(topic: Topic, log: Log) -> None:
-    good, bad = a_batch(2), a_batch(1, producer_id=5, producer_epoch=0, base_sequence=0)
+    good = a_batch(2)
+    bad = a_batch(1, producer_id=5, producer_epoch=0, base_sequence=0)
     await put(log, topic, bad)
     gap = a_batch(1, producer_id=5, producer_epoch=0, base_sequence=5)
     results = await log.append(
@@ -171,7 +172,8 @@ async def test_at_most_producers_max_producers_are_stored(valkey: Server, topic:
 async def test_reads_with_a_limit_return_all_batches_in_order(topic: Topic, log: Log) -> None:
     for size in (50, 3000, 100, 100, 9000, 50, 50) * 20:
         await put(log, topic, a_batch(1, size=size))
-    offset, seen = 0, []
+    offset = 0
+    seen = []
     while offset < 140:
         result = await get(log, topic, offset, max_bytes=4000)
         assert len(result.batches) == 1 or result.nbytes <= 4000
@@ -287,7 +289,8 @@ async def test_find_max_time_ignores_records_before_the_log_start_offset(topic: 
 
 
 async def test_a_leader_epoch_that_two_masters_used_does_not_confuse_readers(log: Log, storage: RedisStorage) -> None:
-    topic, stem = a_topic(), "rb:{orders:0}:"
+    topic = a_topic()
+    stem = "rb:{orders:0}:"
     await log.open_partitions(topic)
     for _ in range(2):
         await put(log, topic, a_batch())
@@ -422,7 +425,8 @@ async def test_a_topic_that_is_created_again_has_an_empty_log(log: Log, storage:
 async def test_many_partitions_need_few_calls_unless_a_proxy_rejects_several_slots(
     valkey: Server, rejects: str
 ) -> None:
-    names, called = {each.sha: each.name for each in all_scripts()}, list[str]()
+    names = {each.sha: each.name for each in all_scripts()}
+    called = list[str]()
 
     def rewrite(words: list[bytes]) -> list[bytes] | None:
         if words[0] != b"EVALSHA":
@@ -430,7 +434,8 @@ async def test_many_partitions_need_few_calls_unless_a_proxy_rejects_several_slo
         called.append(names[words[1]])
         return failing(rejects) if rejects and len(set(map(key_slot, words[3 : 3 + int(words[2])]))) > 1 else None
 
-    topic, prefix = a_topic(partitions=100), f"t{uuid.uuid4().hex[:12]}"
+    topic = a_topic(partitions=100)
+    prefix = f"t{uuid.uuid4().hex[:12]}"
     async with proxy_to(valkey, rewrite) as proxy, log_at(proxy, key_prefix=prefix) as log:
         await log.open_partitions(topic)
         assert called == ["open_new_partitions"] * 2 + ["open_partition"] * (100 if rejects else 0)
@@ -507,7 +512,8 @@ async def test_the_log_of_a_deleted_topic_is_not_created_again(storage: RedisSto
 
 
 async def test_batches_keep_their_order_while_the_log_is_created(topic: Topic, storage: RedisStorage) -> None:
-    called, proceed = asyncio.Event(), asyncio.Event()
+    called = asyncio.Event()
+    proceed = asyncio.Event()
 
     async def exists(topic: Topic) -> bool:
         called.set()
@@ -535,7 +541,9 @@ async def test_acks_all_without_enough_replicas_stores_nothing(topic: Topic, sto
 
 async def test_an_entry_in_a_form_of_a_later_version_is_an_error(storage: RedisStorage, log: Log) -> None:
     """It is neither skipped nor returned as it is, and the records before it can be read."""
-    topic, first, second = a_topic(), a_batch(2), a_batch(3, time=5_000)
+    topic = a_topic()
+    first = a_batch(2)
+    second = a_batch(3, time=5_000)
     assert isinstance(await put(log, topic, first), Appended)
     keys = log.partitions.get(topic, 0).keys
     assert isinstance(await put(log, topic, second), Appended)
@@ -554,7 +562,8 @@ async def test_an_entry_in_a_form_of_a_later_version_is_an_error(storage: RedisS
 async def test_a_reader_at_the_end_sends_no_request_and_misses_no_record(topic: Topic, valkey: Any) -> None:
     """The readers of one worker must also get what another one appends."""
     async with log_at(valkey) as here, log_at(valkey) as there:
-        offset, quiet = 0, 0
+        offset = 0
+        quiet = 0
         for round_number in range(60):
             read = Read(topic, 0, offset, 1 << 20)
             before = calls(valkey, "evalsha")

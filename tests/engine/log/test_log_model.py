@@ -42,7 +42,8 @@ class LogModel(RuleBasedStateMachine):
         self.loop = asyncio.new_event_loop()
         self.topic = Topic("model", uuid.uuid4(), 1, {}, 1)
         self.entries: list[tuple[int, int, bytes]] = []
-        self.start = self.next = 0
+        self.start = 0
+        self.next = 0
         self.sent: dict[int, list[tuple[int, int, bytes]]] = {producer: [] for producer in PRODUCERS}
         self.sequence = dict.fromkeys(PRODUCERS, 0)
         self.epochs = 0
@@ -74,7 +75,8 @@ class LogModel(RuleBasedStateMachine):
         return results
 
     def stored(self, count: int, batch: bytes) -> int:
-        base, self.next = self.next, self.next + count
+        base = self.next
+        self.next = self.next + count
         self.entries.append((base, count, batch))
         return base
 

@@ -11,7 +11,8 @@ from redbroker.engine.log.offset_ranges import OffsetRanges, load_resent, save_r
 def test_offsets_are_joined_to_ranges_in_any_order() -> None:
     dice = random.Random(3)
     for _ in range(300):
-        resent, model = OffsetRanges(), set()
+        resent = OffsetRanges()
+        model = set()
         for _ in range(dice.randrange(30)):
             resent.add(offset := dice.randrange(25))
             model.add(offset)

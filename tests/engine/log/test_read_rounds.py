@@ -15,7 +15,8 @@ from tests.support.failures import paused
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-MIB, PARTITIONS = 1 << 20, 12
+MIB = 1 << 20
+PARTITIONS = 12
 TOPIC = a_topic(partitions=PARTITIONS)
 
 
@@ -29,7 +30,9 @@ async def watched(log: Log, monkeypatch: pytest.MonkeyPatch) -> list[int]:
         await put(log, TOPIC, a_batch(128, size=MIB // 128), number)
         await put(log, TOPIC, a_batch(), number)
     await log.bounds([(TOPIC, number) for number in range(PARTITIONS)])
-    entries, replies, pending = log.partitions.entries, [], []
+    entries = log.partitions.entries
+    replies = []
+    pending = []
 
     def counted(*words: Any, **options: Any) -> Any:
         replies.append(entries(*words, **options))

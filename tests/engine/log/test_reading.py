@@ -36,8 +36,11 @@ from tests.support.slow_storage import SlowStorage
 from tests.support.transactions import TransactionalProducer
 from tests.support.truncation import save_log, start_epoch, truncate_log
 
-SECONDS, SECONDS_MAX = 3.5, 30
-WORKERS, APPENDERS, READERS = 3, 3, 8
+SECONDS = 3.5
+SECONDS_MAX = 30
+WORKERS = 3
+APPENDERS = 3
+READERS = 8
 RECENT_BYTES = 100_000
 """A worker forgets its oldest records before all readers have them."""
 PARTITIONS = 6
@@ -65,10 +68,14 @@ class Scenario:
         slow: list[SlowStorage],
         dice: random.Random,
     ) -> None:
-        self.storage, self.announcements, self.slow, self.dice = storage, announcements, slow, dice
+        self.storage = storage
+        self.announcements = announcements
+        self.slow = slow
+        self.dice = dice
         self.topic = Topic("orders", uuid.uuid4(), PARTITIONS, {}, 1_700_000_000_000)
         self.logs = [self.worker(number) for number in range(WORKERS)]
-        self.changing = self.reading = True
+        self.changing = True
+        self.reading = True
         self.counts: Counter[str] = Counter()
         self.stored: list[dict[int, int]] = [{} for _ in range(PARTITIONS)]  # first offset -> largest timestamp
 
@@ -85,7 +92,8 @@ class Scenario:
         changes = self.start(*(self.append(self.logs[0]) for _ in range(APPENDERS)), self.fail_over(), self.truncate())
         changes += self.start(self.restart_workers())
         reads = self.start(*(reader.run() for reader in readers), *(self.search(number) for number in range(WORKERS)))
-        done, began_s = set[asyncio.Task[None]](), time.monotonic()
+        done = set[asyncio.Task[None]]()
+        began_s = time.monotonic()
         while not done and time.monotonic() - began_s < (seconds if self.has_seen_all else SECONDS_MAX):
             done, _ = await asyncio.wait([*changes, *reads], timeout=0.5, return_when=asyncio.FIRST_COMPLETED)
         for broken in done:
@@ -123,9 +131,11 @@ class Scenario:
 
     async def append(self, log: Log) -> None:
         while self.changing:
-            partition, time = self.dice.randrange(PARTITIONS), self.dice.randrange(100_000)
+            partition = self.dice.randrange(PARTITIONS)
+            time = self.dice.randrange(100_000)
             self.counts["appended"] += 1
-            key, size = b"%d" % self.counts["appended"], self.dice.randrange(400)
+            key = b"%d" % self.counts["appended"]
+            size = self.dice.randrange(400)
             records = [Record(i, time + i, key, bytes(size), []) for i in range(self.dice.randint(1, 4))]
             batch = build_batch(records)
             entry = Append.of(self.topic, partition, batch)
@@ -178,7 +188,9 @@ class Reader:
     """
 
     def __init__(self, scenario: Scenario, worker: int) -> None:
-        self.scenario, self.worker, self.dice = scenario, worker, scenario.dice
+        self.scenario = scenario
+        self.worker = worker
+        self.dice = scenario.dice
         self.sends_epoch = self.dice.random() < 0.25
         self.seen: list[list[Seen]] = [[] for _ in range(PARTITIONS)]
         self.offset = [0] * PARTITIONS
@@ -202,7 +214,8 @@ class Reader:
 
     async def read(self, partitions: Any, max_bytes: int, *, allow_cached: bool) -> bool:
         """Read once, and wait if there are no records. Returns whether there were any."""
-        log, topic = self.scenario.logs[self.worker], self.scenario.topic
+        log = self.scenario.logs[self.worker]
+        topic = self.scenario.topic
         reads = [Read(topic, each, self.offset[each], max_bytes, self.epoch[each], recent=True) for each in partitions]
         results = await log.read(
             reads,
@@ -232,7 +245,8 @@ class Reader:
         recent = [(batch, *read_header(batch)[:3:2]) for batch in batches_of(result.slices)]
         self.scenario.counts["recent"] += len(recent)
         for batch, base, epoch in recent or [(batch, base, epoch) for batch, base, _, epoch in result.batches]:
-            at, count = self.offset[partition], count_records([batch])
+            at = self.offset[partition]
+            count = count_records([batch])
             assert (base == at) if seen else (base <= at < base + count), f"{partition}: {base}, {count} long, at {at}"
             assert (seen[-1].epoch if seen else 0) <= epoch <= result.leader_epoch
             seen.append(Seen(base, count, epoch, batch[EPOCH_END:]))
@@ -294,7 +308,8 @@ async def test_a_log_that_is_truncated_between_both_requests_of_a_read_is_read_a
 ) -> None:
     """The connection breaks after the first reply, and the second request is sent again to another master."""
     async with a_scenario(valkey.url, random.Random(1)) as scenario:
-        first, storage = TopicPartition("orders", 0), scenario.storage
+        first = TopicPartition("orders", 0)
+        storage = scenario.storage
         log, other = (Log(storage, announcements, storage.settings) for announcements in scenario.announcements[:2])
         await log.open_partitions(scenario.topic)
 
@@ -331,7 +346,8 @@ async def test_an_aborted_transaction_without_its_marker_is_not_returned(engine:
 
     A compaction can remove both between the requests of a read.
     """
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+    topic = await engine.topics.create("orders", 1, {})
+    producer = TransactionalProducer(engine)
     await producer.begin()
     for commit in (False, True):
         await producer.write(topic)
@@ -351,12 +367,17 @@ async def test_a_reader_behind_an_open_transaction_waits_for_its_marker(
 ) -> None:
     """It neither polls nor reads the records of other producers again and again."""
     async with a_scenario(valkey.url, random.Random(1)) as scenario:
-        storage, topic, announcements = scenario.storage, scenario.topic, scenario.announcements
+        storage = scenario.storage
+        topic = scenario.topic
+        announcements = scenario.announcements
         log, other = (Log(storage, each, storage.settings) for each in announcements[:2])
         await log.open_partitions(topic)
-        writer, committed_read = LogWriter(other, topic, 1), Read(topic, 0, 0, 1 << 20, committed=True)
+        writer = LogWriter(other, topic, 1)
+        committed_read = Read(topic, 0, 0, 1 << 20, committed=True)
         await writer.write((b"k", b"v"))
-        call, run, calls = storage.call, storage.run, Counter[str]()
+        call = storage.call
+        run = storage.run
+        calls = Counter[str]()
 
         async def held_up() -> ReadResult:
             [result] = await log.read([committed_read], max_bytes=1 << 20, allow_cached=True)
@@ -366,12 +387,8 @@ async def test_a_reader_behind_an_open_transaction_waits_for_its_marker(
         first = await held_up()
         assert (first.batches, first.last_stable_offset, first.high_watermark) == ([], 0, 1)
         await log.wait([(committed_read, first)], 10_000, 5)  # it ends when the subscription begins
-        monkeypatch.setattr(
-            storage, "call", lambda *words, **more: calls.update([words[1]]) or call(*words, **more)
-        )  # fmt: skip
-        monkeypatch.setattr(
-            storage, "run", lambda *words, **more: calls.update([words[0].name]) or run(*words, **more)
-        )  # fmt: skip
+        monkeypatch.setattr(storage, "call", lambda *words, **more: calls.update([words[1]]) or call(*words, **more))
+        monkeypatch.setattr(storage, "run", lambda *words, **more: calls.update([words[0].name]) or run(*words, **more))
         second = await held_up()
         waiting = asyncio.ensure_future(log.wait([(committed_read, second)], 10_000, 60))
         plain = Append.of(topic, 0, build_batch([Record(0, 1_000, None, bytes(2_000), [])]))
@@ -391,7 +408,8 @@ async def test_a_transaction_that_is_aborted_during_a_read_is_listed(
 ) -> None:
     """Its records reach the memory of the worker after the request, and are in the log before the reply."""
     async with a_scenario(valkey.url, random.Random(1)) as scenario:
-        storage, topic = scenario.storage, scenario.topic
+        storage = scenario.storage
+        topic = scenario.topic
         log = Log(storage, scenario.announcements[0], storage.settings)
         log.keep_recent(RECENT_BYTES)
         await log.open_partitions(topic)
@@ -399,7 +417,8 @@ async def test_a_transaction_that_is_aborted_during_a_read_is_listed(
         read = Read(topic, 0, 0, 1 << 20, committed=True, recent=True)
         await log.append([plain], acks=1, timeout_ms=1000)
         await log.read([read], max_bytes=1 << 20)
-        run, writer = storage.run, LogWriter(log, topic, 1)
+        run = storage.run
+        writer = LogWriter(log, topic, 1)
 
         def late(script: Any, *words: Any, **options: Any) -> asyncio.Future[Any]:
             async def after_a_transaction() -> Any:
@@ -429,7 +448,8 @@ async def test_aborted_transactions_are_listed_also_if_redis_has_lost_the_script
     await first.end(commit=False)
     await second.write((b"k", b"aborted, too"))
     await first.write((b"k", b"open"))
-    read, run = Read(topic, 0, 0, 1 << 20, committed=True), engine.storage.run
+    read = Read(topic, 0, 0, 1 << 20, committed=True)
+    run = engine.storage.run
     await engine.log.read([read], max_bytes=1 << 20)
 
     async def again(*words: Any, **options: Any) -> Any:

@@ -64,13 +64,15 @@ class Model:
     """`records` has (offset, value, transaction or 0). `outcomes` has the transactions that were committed."""
 
     def __init__(self, storage: RedisStorage, log: Log) -> None:
-        self.storage, self.log = storage, log
+        self.storage = storage
+        self.log = log
         self.topic = Topic(f"t{uuid.uuid4().hex}", uuid.uuid4(), 1, {"cleanup.policy": "compact"}, 1)
         self.producers = [LogWriter(log, self.topic, each) for each in (1, 2, 2**62 + 1)]
         self.records: list[tuple[int, bytes, int]] = []
         self.committed = {0}
         self.first: dict[int, int] = {}  # the first offset of each open transaction
-        self.start = self.next = 0
+        self.start = 0
+        self.next = 0
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         return [(b"%d" % (self.next + i), b"value %d" % (self.next + i)) for i in range(count)]
@@ -88,7 +90,8 @@ class Model:
         self.stored(result.base_offset, rows, 0)
 
     async def write(self, number: int, size: int) -> None:
-        producer, rows = self.producers[number % 3], self.rows(1 + size)
+        producer = self.producers[number % 3]
+        rows = self.rows(1 + size)
         offset = await producer.write(*rows, size=100 * size)
         self.first.setdefault(producer.number, offset)
         self.stored(offset, rows, producer.number)
@@ -115,7 +118,8 @@ class Model:
         self.start = before
 
     async def compact(self, number: int, size: int) -> None:
-        partition, stats = self.log.partitions.get(self.topic, 0), JanitorStats()
+        partition = self.log.partitions.get(self.topic, 0)
+        stats = JanitorStats()
         await Compaction(self.storage, self.log.partitions, partition, self.storage.settings, stats).run()
         assert not stats.leases_lost
 

@@ -20,7 +20,8 @@ class Filled:
     """Appended batches, and the same ones as `with_offset` writes them for consumers."""
 
     def __init__(self, batches: list[tuple[int, int]], bytes_max: int = 1 << 30) -> None:
-        self.records, self.recent = RecentRecords(bytes_max), Recent()
+        self.records = RecentRecords(bytes_max)
+        self.recent = Recent()
         self.expected: list[tuple[int, int, bytes]] = []
         for count, size in batches:
             self.add(count, size)

@@ -46,7 +46,7 @@ REPLIES = {
     "return redis.error_reply('UNKNOWN_TOPIC_ID why')": ErrorCode.UNKNOWN_TOPIC_ID,
     "return redis.call('NONSENSE')": ErrorCode.UNKNOWN_SERVER_ERROR,
     "return 1 + {}": ErrorCode.UNKNOWN_SERVER_ERROR,
-}  # fmt: skip
+}
 
 
 @pytest.fixture(params=["memory", "memory without private methods", "valkey"])
@@ -93,7 +93,8 @@ async def test_a_hash_needs_at_least_the_memory_of_its_content(engine: Engine) -
 
 def test_keys_expire_by_the_clock_of_their_server() -> None:
     clock = ManualClock(1_500)
-    moved, standing = MemoryServer(clock.now_ms), MemoryServer(lambda: 1_500)
+    moved = MemoryServer(clock.now_ms)
+    standing = MemoryServer(lambda: 1_500)
     for server in moved, standing:
         assert server.command("SET", "key", "value", "PX", 60_000, "NX") == b"OK"
     clock.advance(59)
@@ -106,9 +107,15 @@ def test_a_repeated_read_follows_each_change() -> None:
     clock = ManualClock()
     server = MemoryServer(clock.now_ms)
     for change, expected in [
-        ("HSET key a 1", b"1"), ("HINCRBY key a 1", b"2"), ("HSET other a 3", b"2"), ("RENAME other key", b"3"),
-        ("FLUSHALL", None), ("HSET key a 4", b"4"), ("PEXPIRE key 1500", b"4"), ("PING", None),
-    ]:  # fmt: skip
+        ("HSET key a 1", b"1"),
+        ("HINCRBY key a 1", b"2"),
+        ("HSET other a 3", b"2"),
+        ("RENAME other key", b"3"),
+        ("FLUSHALL", None),
+        ("HSET key a 4", b"4"),
+        ("PEXPIRE key 1500", b"4"),
+        ("PING", None),
+    ]:
         server.command(*change.split())
         clock.advance(1)
         assert [server.command("HMGET", "key", "a").pop() for _ in range(2)] == [expected] * 2, change

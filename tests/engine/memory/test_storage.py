@@ -131,9 +131,12 @@ async def test_a_member_can_commit_with_the_epoch_since_which_it_owns_a_partitio
 
     assert await commit("a", old, kept) == await commit("a", new, kept) == await commit("b", new, given) == [None]
     for member_id, epoch, partitions in (
-        ("a", old, (given,)), ("a", old, (kept, given)), ("a", new + 1, (kept,)), ("b", old, (given,)),
+        ("a", old, (given,)),
+        ("a", old, (kept, given)),
+        ("a", new + 1, (kept,)),
+        ("b", old, (given,)),
         ("b", old, (kept,)),
-    ):  # fmt: skip
+    ):
         assert await error_of(commit(member_id, epoch, *partitions)) is ErrorCode.STALE_MEMBER_EPOCH
 
 

@@ -34,25 +34,36 @@ def configs(**settings: Any) -> Configs:
 async def test_the_configs_of_a_share_group_replace_the_settings_of_the_worker():
     worker = configs(group_share_delivery_count_limit=3, group_share_isolation_level="read_committed")
     own = {
-        "share.record.lock.duration.ms": "120000", "share.partition.max.record.locks": "100",
-        "share.auto.offset.reset": "by_duration:PT1H", "share.renew.acknowledge.enable": "false",
-        "share.heartbeat.interval.ms": "6000", "share.session.timeout.ms": "50000",
-        "share.assignment.interval.ms": "10", "errors.deadletterqueue.topic.name": "dlq.jobs",
+        "share.record.lock.duration.ms": "120000",
+        "share.partition.max.record.locks": "100",
+        "share.auto.offset.reset": "by_duration:PT1H",
+        "share.renew.acknowledge.enable": "false",
+        "share.heartbeat.interval.ms": "6000",
+        "share.session.timeout.ms": "50000",
+        "share.assignment.interval.ms": "10",
+        "errors.deadletterqueue.topic.name": "dlq.jobs",
         "errors.deadletterqueue.copy.record.enable": "true",
-    }  # fmt: skip
+    }
     await worker.change_group("jobs", own)
     shown = {
         name: value for name, value in vars(worker.group_settings("jobs")).items() if name.startswith("group_share_")
     }
     assert shown == {
-        "group_share_record_lock_duration_ms": 120_000, "group_share_partition_max_record_locks": 100,
-        "group_share_auto_offset_reset": "by_duration:PT1H", "group_share_renewals": False,
-        "group_share_heartbeat_interval_ms": 6_000, "group_share_session_timeout_ms": 50_000,
-        "group_share_assignment_interval_ms": 10, "group_share_dlq_topic": "dlq.jobs",
+        "group_share_record_lock_duration_ms": 120_000,
+        "group_share_partition_max_record_locks": 100,
+        "group_share_auto_offset_reset": "by_duration:PT1H",
+        "group_share_renewals": False,
+        "group_share_heartbeat_interval_ms": 6_000,
+        "group_share_session_timeout_ms": 50_000,
+        "group_share_assignment_interval_ms": 10,
+        "group_share_dlq_topic": "dlq.jobs",
         "group_share_dlq_copy_records": True,
-        "group_share_delivery_count_limit": 3, "group_share_isolation_level": "read_committed",  # of the worker
-        "group_share_max_size": 1_000, "group_share_dlq_prefix": "dlq.", "group_share_dlq_create": False,
-    }  # fmt: skip
+        "group_share_delivery_count_limit": 3,
+        "group_share_isolation_level": "read_committed",  # of the worker
+        "group_share_max_size": 1_000,
+        "group_share_dlq_prefix": "dlq.",
+        "group_share_dlq_create": False,
+    }
     assert worker.group_settings("others").group_share_record_lock_duration_ms == 30_000
 
 
@@ -68,12 +79,19 @@ async def test_a_group_can_have_configs_of_a_later_version():
 @pytest.mark.parametrize(
     ("name", "value", "message"),
     [
-        ("share.heartbeat.interval.ms", "15000", "share.session.timeout.ms must be greater than"
-                                                 " share.heartbeat.interval.ms."),
-        ("errors.deadletterqueue.topic.name", "jobs", "errors.deadletterqueue.topic.name = jobs is wrong: it must"
-                                                      " begin with dlq. (errors.deadletterqueue.topic.name.prefix)."),
+        (
+            "share.heartbeat.interval.ms",
+            "15000",
+            "share.session.timeout.ms must be greater than share.heartbeat.interval.ms.",
+        ),
+        (
+            "errors.deadletterqueue.topic.name",
+            "jobs",
+            "errors.deadletterqueue.topic.name = jobs is wrong: it must"
+            " begin with dlq. (errors.deadletterqueue.topic.name.prefix).",
+        ),
     ],
-)  # fmt: skip
+)
 async def test_the_configs_of_a_group_must_fit_together(name, value, message):
     worker = configs(group_share_session_timeout_ms=10_000)
     with pytest.raises(KafkaError) as raised:

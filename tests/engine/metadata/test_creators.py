@@ -20,15 +20,22 @@ from tests.support.logins import PASSWORD, LoginClient, login_client, login_requ
 
 MOST = 20
 Create = Callable[[LoginClient, str], Awaitable[int]]
-Protocol, Topic = join_group.API.request.struct("protocols"), create_topics.API.request.struct("topics")
+Protocol = join_group.API.request.struct("protocols")
+Topic = create_topics.API.request.struct("topics")
 
 
 async def group(client: LoginClient, name: str) -> int:
     """Join a new group."""
     joined = await client.ask(
-        join_group.API, 3, group_id=name, session_timeout_ms=10_000, rebalance_timeout_ms=10_000, member_id="",
-        protocol_type="consumer", protocols=[Protocol("range", b"")],
-    )  # fmt: skip
+        join_group.API,
+        3,
+        group_id=name,
+        session_timeout_ms=10_000,
+        rebalance_timeout_ms=10_000,
+        member_id="",
+        protocol_type="consumer",
+        protocols=[Protocol("range", b"")],
+    )
     return int(joined.error_code)
 
 
@@ -103,10 +110,12 @@ async def test_deleted_entries_do_not_count(valkey: Any, monkeypatch: pytest.Mon
 
 @given(st.integers(1, 300), st.lists(st.sampled_from("abcd"), max_size=400), st.booleans())
 def test_whatever_four_users_create_another_one_still_can(most: int, order: list[str], more: bool) -> None:
-    entries, own = 0, Counter[str]()
+    entries = 0
+    own = Counter[str]()
     for user in [*order, *"abcd" * 200 * more]:
         if entries < limit_for(most, own[user]):
-            entries, own[user] = entries + 1, own[user] + 1
+            entries = entries + 1
+            own[user] = own[user] + 1
     assert entries < limit_for(most, 0)
     assert entries >= min(most, len(order)), "below the limit, no user is rejected"
 

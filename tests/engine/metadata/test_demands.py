@@ -51,14 +51,22 @@ async def test_many_workers_read_totals_that_include_workers_of_earlier_versions
 
 
 @pytest.mark.parametrize(
-    "wanted", [[1e9] * 30, [1e9] + [1.0] * 29, [900.0, 1e9] + [0.5] * 28, [300.0] * 3 + [1e9] + [1.0] * 26,
-               [5.0 * number for number in range(30)], [10.0] * 30],
-)  # fmt: skip
+    "wanted",
+    [
+        [1e9] * 30,
+        [1e9] + [1.0] * 29,
+        [900.0, 1e9] + [0.5] * 28,
+        [300.0] * 3 + [1e9] + [1.0] * 26,
+        [5.0 * number for number in range(30)],
+        [10.0] * 30,
+    ],
+)
 async def test_the_totals_lead_to_fair_parts(
     storage: RedisStorage, valkey: Server, monkeypatch: pytest.MonkeyPatch, wanted: list[float]
 ) -> None:
     monkeypatch.setattr(demands, "EXPIRATION_MS", 600_000)
-    rate, count = 1_000.0, len(wanted)
+    rate = 1_000.0
+    count = len(wanted)
     parts = [min(each, rate / count) if each == 1e9 else each for each in wanted]
     for _ in range(8):
         for node_id, amount in enumerate(wanted):

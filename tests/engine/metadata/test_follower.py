@@ -19,7 +19,8 @@ from tests.engine.metadata.test_topic_cache import AHEAD
 from tests.support.background import running
 from tests.support.waiting import until
 
-KEYS, SECURITY = MetaKeys("rb"), SecurityKeys("rb")
+KEYS = MetaKeys("rb")
+SECURITY = SecurityKeys("rb")
 TABLES = ("users", "acls", "quotas")
 NAMES = ("a", "b", "c d", "ü")
 SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 20))]
@@ -34,7 +35,9 @@ class Model:
     """What Redis must contain, as a dict. It keeps earlier states of both, and can return to them."""
 
     def __init__(self, valkey):
-        self.valkey, self.values, self.backups = valkey, {}, [({}, {})]
+        self.valkey = valkey
+        self.values = {}
+        self.backups = [({}, {})]
 
     def set(self, name, value):
         self.values = {key: each for key, each in (self.values | {name: value}).items() if each is not None}
@@ -53,12 +56,14 @@ class Model:
 
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_users_equal_the_model_after_each_read(storage, valkey, seed):
-    choices, model = random.Random(seed), Model(valkey)
+    choices = random.Random(seed)
+    model = Model(valkey)
     followers = [a_security(storage) for _ in range(3)]
     valkey.command("HSET", SECURITY.versions, "security", AHEAD)
     model.back_up()
     for _ in range(400):
-        event, follower = choices.random(), choices.choice(followers)
+        event = choices.random()
+        follower = choices.choice(followers)
         if event < 0.05:
             model.back_up()
         elif event < 0.12:
@@ -66,11 +71,14 @@ async def test_users_equal_the_model_after_each_read(storage, valkey, seed):
         elif event < 0.17:
             valkey.command("ZREMRANGEBYRANK", SECURITY.journal, 0, -choices.randint(2, 4))
         elif event < 0.7:
-            table, name, value = choices.choice(TABLES), choices.choice(NAMES), choices.choice((None, "", "1", "2"))
+            table = choices.choice(TABLES)
+            name = choices.choice(NAMES)
+            value = choices.choice((None, "", "1", "2"))
             await followers[0].change(**{table: {name: value}})
             model.set((table, name), None if value is None else value.encode())
         else:
-            before, reloads = set(follower.acls), follower.reloads
+            before = set(follower.acls)
+            reloads = follower.reloads
             await asyncio.gather(follower.load(), follower.load())
             found = {(table, name): value for table in TABLES for name, value in getattr(follower, table).items()}
             assert found == model.values
@@ -82,11 +90,14 @@ async def test_users_equal_the_model_after_each_read(storage, valkey, seed):
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_list_equals_the_model_unless_redis_went_back_since_it_was_due(storage, valkey, monkeypatch, seed):
     monkeypatch.setattr(list_copy, "whole_list_s", lambda size, readers: 1_000)
-    choices, model, now = random.Random(seed), Model(valkey), [0]
+    choices = random.Random(seed)
+    model = Model(valkey)
+    now = [0]
     copies = [ListCopy(storage, KEYS.groups, KEYS.changed_groups, KEYS.workers, lambda: now[0]) for _ in range(3)]
     unsure: set[ListCopy] = set()
     for _ in range(400):
-        event, copy = choices.random(), choices.choice(copies)
+        event = choices.random()
+        copy = choices.choice(copies)
         if event < 0.05:
             model.back_up()
         elif event < 0.08:
@@ -100,7 +111,8 @@ async def test_a_list_equals_the_model_unless_redis_went_back_since_it_was_due(s
             assert [await each.read() for each in copies] == [model.values] * len(copies)
             unsure.clear()
         elif event < 0.7:
-            name, value = choices.choice(NAMES), choices.choice((None, b"1", b"2", b"3"))
+            name = choices.choice(NAMES)
+            value = choices.choice((None, b"1", b"2", b"3"))
             await copy.store(name, value or b"")
             model.set(name, value)
         else:
@@ -110,7 +122,8 @@ async def test_a_list_equals_the_model_unless_redis_went_back_since_it_was_due(s
 
 
 async def test_a_change_arrives_without_its_notification_also_after_a_failed_read(storage, monkeypatch):
-    follower, failures = a_security(storage, metadata_refresh_ms=100), [KafkaError(ErrorCode.REQUEST_TIMED_OUT)]
+    follower = a_security(storage, metadata_refresh_ms=100)
+    failures = [KafkaError(ErrorCode.REQUEST_TIMED_OUT)]
     await a_security(storage).change(users={"alice": "1"})
     run = storage.run
 

@@ -91,7 +91,8 @@ async def test_a_running_process_that_becomes_too_old_logs_it_once_and_changes_n
 
 async def test_the_level_grows_only_when_all_workers_can_open_the_data(valkey: Any) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        workers, storage = engine.workers, engine.storage
+        workers = engine.workers
+        storage = engine.storage
         await workers.register("localhost", 9092)
         with pytest.raises(KafkaError, match=r"needs RedBroker 9\.8 or later in all workers\. fix: update .*9092"):
             await workers.raise_level(engine.durability, *LATER)

@@ -18,7 +18,8 @@ KEYS = MetaKeys("rb")
 @pytest.fixture
 def whole_reads(monkeypatch):
     """The copies that have read their whole list. Each list counts as large: an entry delays that by 1,000 s."""
-    reads, read_all = [], ListCopy._read_all
+    reads = []
+    read_all = ListCopy._read_all
     monkeypatch.setattr(module, "ENTRIES_PER_S", 0.001)
     monkeypatch.setattr(ListCopy, "_read_all", lambda self: reads.append(self) or read_all(self))
     return reads

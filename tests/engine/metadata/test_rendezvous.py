@@ -20,7 +20,8 @@ PARTITIONS = [f"topic-{i % 7}:{i // 7}" for i in range(700)]
 @given(st.sets(st.integers(1, 2**31 - 1), min_size=2, max_size=12), st.data())
 def test_only_the_partitions_of_a_worker_that_leaves_move(node_ids, data):
     gone = data.draw(st.sampled_from(sorted(node_ids)))
-    before, after = rendezvous(node_ids), rendezvous(node_ids - {gone})
+    before = rendezvous(node_ids)
+    after = rendezvous(node_ids - {gone})
     for partition in PARTITIONS:
         if before.owner(partition).node_id != gone:
             assert before.owner(partition) == after.owner(partition)

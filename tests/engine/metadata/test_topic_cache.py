@@ -66,7 +66,8 @@ async def assert_equals_redis(topics, storage):
 
 
 async def act(topics, choices):
-    name, number = choices.choice(NAMES), str(choices.randrange(50_000, 60_000))
+    name = choices.choice(NAMES)
+    number = str(choices.randrange(50_000, 60_000))
     actions = (
         lambda: topics.create(name, 1),
         lambda: topics.create(name, 2),
@@ -85,7 +86,8 @@ async def act(topics, choices):
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
 async def test_the_cache_equals_redis_whatever_happens_between_reloads(storage, seed):
     choices = random.Random(seed)
-    current, older = [worker(storage, Opened()) for _ in range(3)], older_worker(storage)
+    current = [worker(storage, Opened()) for _ in range(3)]
+    older = older_worker(storage)
     await storage.call(KEYS.versions, "HSET", KEYS.versions, "topics", AHEAD)
     backups = [await backup(storage)]
     for _ in range(400):
@@ -119,7 +121,8 @@ async def act_in_journal(topics):
 
 
 async def test_changes_of_older_workers_are_read(storage):
-    topics, older = worker(storage, Opened()), older_worker(storage)
+    topics = worker(storage, Opened())
+    older = older_worker(storage)
     await topics.create("first")
     for change in (older.create("old"), older.grow("old", 9), older.delete("first")):
         await topics.reload()
@@ -128,7 +131,8 @@ async def test_changes_of_older_workers_are_read(storage):
 
 
 async def test_a_version_that_a_failover_repeats_is_read_again(storage):
-    topics, other = worker(storage, Opened()), worker(storage, Opened())
+    topics = worker(storage, Opened())
+    other = worker(storage, Opened())
     await storage.call(KEYS.versions, "HSET", KEYS.versions, "topics", AHEAD)
     replica = await backup(storage)
     lost = await other.create("lost")
@@ -141,7 +145,9 @@ async def test_a_version_that_a_failover_repeats_is_read_again(storage):
 
 @pytest.mark.parametrize("change", ["create", "delete"])
 async def test_a_late_reply_does_not_undo_a_change_of_this_process(storage, monkeypatch, change):
-    topics, other, run = worker(storage, Opened()), worker(storage, Opened()), storage.run
+    topics = worker(storage, Opened())
+    other = worker(storage, Opened())
+    run = storage.run
     await other.create("others")
     await other.create("orders")
     if change == "create":
@@ -177,7 +183,8 @@ async def test_the_journal_is_bounded_and_a_process_behind_it_reads_everything(s
     await topics.create("first")
     await topics.reload()
     await worker(storage, Opened()).create("second")
-    keys, values = (KEYS.configs, KEYS.versions, KEYS.changes, KEYS.journal), (orjson.dumps({"plugin.x": "1"}),)
+    keys = (KEYS.configs, KEYS.versions, KEYS.changes, KEYS.journal)
+    values = (orjson.dumps({"plugin.x": "1"}),)
     await asyncio.gather(*(storage.run(script("set_configs"), keys, values) for _ in range(1_000)))
     assert await storage.call(KEYS.journal, "ZCARD", KEYS.journal) == 1_000
     await assert_equals_redis(topics, storage)
@@ -186,12 +193,17 @@ async def test_the_journal_is_bounded_and_a_process_behind_it_reads_everything(s
 class NoLoops(dict):
     """A dict that fails the test if anything goes through all its entries."""
 
-    __iter__ = keys = values = items = None
+    __iter__ = None
+    keys = None
+    values = None
+    items = None
 
 
 async def test_a_change_costs_every_process_the_same_with_many_topics(storage, monkeypatch):
     writer, reader = (worker(storage, Opened(), lambda: None) for _ in range(2))
-    run, replies, costs = storage.run, [], []
+    run = storage.run
+    replies = []
+    costs = []
 
     async def counted(*words: Any) -> Any:
         replies.append(reply := await run(*words))
@@ -209,10 +221,12 @@ async def test_a_change_costs_every_process_the_same_with_many_topics(storage, m
             for topics in (writer, reader):
                 patch.setattr(topics, "_topics", NoLoops(topics._topics))
             for change in (
-                writer.create("a.b.c.d.e.f", 1, validate_only=True), writer.create("a.b.c.d.e.f", 1),
-                writer.grow("a.b.c.d.e.f", 2), writer.configure("a.b.c.d.e.f", {"retention.ms": "5"}),
+                writer.create("a.b.c.d.e.f", 1, validate_only=True),
+                writer.create("a.b.c.d.e.f", 1),
+                writer.grow("a.b.c.d.e.f", 2),
+                writer.configure("a.b.c.d.e.f", {"retention.ms": "5"}),
                 writer.delete("a.b.c.d.e.f"),
-            ):  # fmt: skip
+            ):
                 await change
                 await asyncio.gather(writer.reload(), reader.reload())
         costs.append(sum(len(repr(reply[1:])) for reply in replies))

@@ -57,7 +57,8 @@ def log() -> Opened:
 def worker(storage: RedisStorage, log: Opened, *tier_problem: Any, **options: Any) -> Topics:
     """The topics of one process."""
     settings = Settings(**options)
-    durability, changes = Durability(settings, 0), Changes(storage, KEYS, settings)
+    durability = Durability(settings, 0)
+    changes = Changes(storage, KEYS, settings)
     return Topics(storage, KEYS, settings, durability, changes, log.open, log.drop, *tier_problem)
 
 
@@ -413,7 +414,8 @@ async def test_simultaneous_changes_are_all_stored(storage, topics, log):
 
 @pytest.mark.parametrize("change", ["create", "grow"])
 async def test_a_change_that_waits_for_replicas_does_not_hide_a_later_one(storage, topics, log, monkeypatch, change):
-    other, run_acked = worker(storage, log), storage.run_acked
+    other = worker(storage, log)
+    run_acked = storage.run_acked
     if change == "grow":
         await topics.create("orders", 1)
 
@@ -584,5 +586,8 @@ async def test_topics_are_stored_as_json(topics, storage):
     topic = await topics.create("orders", 2, {"retention.ms": "5"})
     stored = orjson.loads(await storage.call(KEYS.topics, "HGET", KEYS.topics, "orders"))
     assert stored == {
-        "id": topic.id.hex, "partitions": 2, "configs": {"retention.ms": "5"}, "created_ms": topic.created_ms,
-    }  # fmt: skip
+        "id": topic.id.hex,
+        "partitions": 2,
+        "configs": {"retention.ms": "5"},
+        "created_ms": topic.created_ms,
+    }

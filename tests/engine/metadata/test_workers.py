@@ -42,7 +42,8 @@ def age(valkey: Any, node_id: int, ms: int) -> None:
 
 
 async def test_an_address_keeps_its_small_node_id(storage):
-    first, second = workers(storage), workers(storage)
+    first = workers(storage)
+    second = workers(storage)
     assert await first.register("127.0.0.1", 9092, "zone-a") == 0
     assert await second.register("127.0.0.1", 9093) == 1
     await first.deregister()
@@ -103,7 +104,8 @@ async def test_addresses_that_exceed_the_limit_lose_their_node_id(storage, monke
 
 
 async def test_the_heartbeat_of_a_worker_removes_dead_ones(storage, valkey):
-    alive, dead = workers(storage), workers(storage)
+    alive = workers(storage)
+    dead = workers(storage)
     await alive.register("h", 1)
     await dead.register("h", 2)
     await alive.refresh()
@@ -123,7 +125,8 @@ async def test_the_heartbeat_of_a_worker_removes_dead_ones(storage, valkey):
 
 
 async def test_workers_see_when_the_certificates_of_others_end(storage):
-    encrypted, other = workers(storage), workers(storage)
+    encrypted = workers(storage)
+    other = workers(storage)
     encrypted.certificate_ends_s = lambda: 1_800_000_000.5
     await encrypted.register("h", 1)
     await other.register("h", 2)
@@ -179,13 +182,21 @@ def pass_time(valkey: Any, ms: int) -> None:
         for _, id in ipairs(redis.call('ZRANGE', KEYS[4], 0, -1)) do
           redis.call('ZINCRBY', KEYS[4], -ARGV[1], id)
         end""",
-        4, KEYS.missing, KEYS.absent, KEYS.workers, KEYS.beats, ms,
-    )  # fmt: skip
+        4,
+        KEYS.missing,
+        KEYS.absent,
+        KEYS.workers,
+        KEYS.beats,
+        ms,
+    )
 
 
 @pytest.mark.parametrize("story", STORIES)
 async def test_which_workers_are_missing(storage, valkey, story):
-    (steps, expected), started, alive, app = STORIES[story], {}, set(), workers(storage)
+    steps, expected = STORIES[story]
+    started = {}
+    alive = set()
+    app = workers(storage)
     for step in f"start 1, start 2, start 3, {steps}".split(", "):
         verb, _, port = step.partition(" ")
         if verb == "start":
@@ -212,7 +223,8 @@ async def test_which_workers_are_missing(storage, valkey, story):
 
 async def test_what_is_stored_about_missing_workers_has_a_limit(storage, valkey, monkeypatch):
     monkeypatch.setattr(module, "NODES_MAX", 3)
-    alive, others = workers(storage), [workers(storage) for _ in range(5)]
+    alive = workers(storage)
+    others = [workers(storage) for _ in range(5)]
     for port in range(10, 20):
         await alive.register("h", port)
         await alive.deregister()
@@ -227,7 +239,8 @@ async def test_what_is_stored_about_missing_workers_has_a_limit(storage, valkey,
 
 
 async def test_a_worker_that_was_removed_by_mistake_joins_again_with_its_id(storage, valkey, caplog):
-    slow, other = workers(storage), workers(storage)
+    slow = workers(storage)
+    other = workers(storage)
     await slow.register("h", 1)
     await other.register("h", 2)
     age(valkey, slow.node_id, TIMEOUT_MS + 1)
@@ -241,7 +254,8 @@ async def test_a_worker_that_was_removed_by_mistake_joins_again_with_its_id(stor
 
 
 async def test_workers_stay_after_redis_was_down_or_its_clock_was_set_forward(storage, valkey):
-    first, second = workers(storage), workers(storage)
+    first = workers(storage)
+    second = workers(storage)
     await first.register("h", 1)
     await second.register("h", 2)
     for node_id in (0, 1):
@@ -254,7 +268,8 @@ async def test_workers_stay_after_redis_was_down_or_its_clock_was_set_forward(st
 
 
 async def test_dead_workers_are_removed_after_the_clock_was_set_back(storage, valkey):
-    first, second = workers(storage), workers(storage)
+    first = workers(storage)
+    second = workers(storage)
     await first.register("h", 1)
     await second.register("h", 2)
     age(valkey, 1, -3_600_000)
@@ -264,7 +279,8 @@ async def test_dead_workers_are_removed_after_the_clock_was_set_back(storage, va
 
 
 async def test_the_newest_worker_of_an_address_replaces_the_others(storage, caplog):
-    old, new = workers(storage), workers(storage)
+    old = workers(storage)
+    new = workers(storage)
     await old.register("h", 1)
     with caplog.at_level("INFO"):
         assert await new.register("h", 1) == 0
@@ -283,7 +299,9 @@ async def test_the_newest_worker_of_an_address_replaces_the_others(storage, capl
 
 @pytest.mark.parametrize("end", ["stopped", "killed", "killed, and another worker has removed it"])
 async def test_a_replaced_worker_joins_again_when_the_newer_one_is_gone(storage, valkey, end):
-    old, new, other = workers(storage), workers(storage), workers(storage)
+    old = workers(storage)
+    new = workers(storage)
+    other = workers(storage)
     await old.register("h", 1, "zone")
     await new.register("h", 1, "zone")
     await old.refresh()
@@ -313,7 +331,8 @@ async def test_a_heartbeat_does_not_change_the_version(storage, valkey):
 
 
 async def test_a_client_sees_the_live_workers(storage, valkey):
-    worker, client = workers(storage), workers(storage)
+    worker = workers(storage)
+    client = workers(storage)
     await worker.register("h", 1, "zone")
     await client.refresh()
     assert client.live() == (Worker(0, "h", 1, "zone"),)
@@ -338,7 +357,8 @@ async def test_the_last_known_workers_stay_while_redis_is_unreachable(valkey):
 
 
 async def test_a_worker_that_left_is_reported_for_a_while_but_leads_nothing(storage, monkeypatch):
-    one, two = workers(storage), workers(storage)
+    one = workers(storage)
+    two = workers(storage)
     await one.register("h", 1)
     await two.register("h", 2)
     await one.refresh()
@@ -357,7 +377,8 @@ async def test_a_worker_that_left_is_reported_for_a_while_but_leads_nothing(stor
 
 
 async def test_a_running_worker_sends_heartbeats_and_sees_changes(storage, valkey):
-    one, two = workers(storage), workers(storage)
+    one = workers(storage)
+    two = workers(storage)
     await one.register("h", 1)
     async with running(one.run):
         before = float(valkey.command("ZSCORE", KEYS.beats, 0))
@@ -370,8 +391,10 @@ async def test_a_worker_without_redis_sends_its_clients_to_the_others(monkeypatc
     monkeypatch.setattr(module, "GONE_S", 0.0)
     with Server() as server:
         mine = Settings(storage_url=server.unix_url, worker_timeout_ms=400, worker_heartbeat_ms=50)
-        storage, elsewhere = await RedisStorage.open(mine), await RedisStorage.open(mine)
-        one, two = Workers(storage, KEYS, mine), Workers(elsewhere, KEYS, mine)
+        storage = await RedisStorage.open(mine)
+        elsewhere = await RedisStorage.open(mine)
+        one = Workers(storage, KEYS, mine)
+        two = Workers(elsewhere, KEYS, mine)
         await one.register("h", 1)
         await two.register("h", 2)
         async with anyio.create_task_group() as group:
@@ -417,7 +440,8 @@ async def test_without_workers_there_are_no_leaders(storage):
 
 
 async def test_all_workers_report_the_same_leaders(storage):
-    one, two = workers(storage), workers(storage)
+    one = workers(storage)
+    two = workers(storage)
     await one.register("h", 1)
     await two.register("h", 2)
     await one.refresh()
@@ -432,8 +456,11 @@ async def test_all_workers_report_the_same_leaders(storage):
 
 
 async def test_clients_of_a_listener_use_the_workers_that_have_it(storage):
-    inside, public = ("inside", "127.0.0.1", 1), ("public", "kafka.example.com", 2)
-    both, one, old = workers(storage), workers(storage), workers(storage)
+    inside = ("inside", "127.0.0.1", 1)
+    public = ("public", "kafka.example.com", 2)
+    both = workers(storage)
+    one = workers(storage)
+    old = workers(storage)
     await both.register("127.0.0.1", 1, None, [inside, public])
     await one.register("h", 1, None, [("inside", "h", 1)])
     await both.refresh()
@@ -451,7 +478,8 @@ async def test_clients_of_a_listener_use_the_workers_that_have_it(storage):
 
 
 async def test_topics_can_only_become_tiered_if_all_workers_use_the_same_bucket(storage):
-    first, second = workers(storage), workers(storage)
+    first = workers(storage)
+    second = workers(storage)
     assert first.tier_problem() == "There is no worker with a bucket. Set tier_url for all workers."
     first.tiered = 7
     await first.register("a", 1)
@@ -468,12 +496,14 @@ async def test_topics_can_only_become_tiered_if_all_workers_use_the_same_bucket(
 
 
 async def test_a_worker_of_a_later_version_can_register_more(storage, valkey):
-    one, later = workers(storage), workers(storage)
+    one = workers(storage)
+    later = workers(storage)
     await one.register("127.0.0.1", 9092)
     await later.register("127.0.0.1", 9093, listeners=(("tls", "127.0.0.1", 9094),))
     stored = orjson.loads(valkey.command("HGET", KEYS.workers, 1))
     stored["listeners"][0].append({"more": 1})
-    stored["features"]["zones"], stored["settings"] = ["a", "b"], {"zones": ["a", "b"]}
+    stored["features"]["zones"] = ["a", "b"]
+    stored["settings"] = {"zones": ["a", "b"]}
     valkey.command("HSET", KEYS.workers, 1, orjson.dumps(stored))
     valkey.command("HINCRBY", KEYS.versions, "workers", 1)
     await one.refresh()
@@ -490,13 +520,15 @@ async def test_a_worker_of_a_later_version_can_register_more(storage, valkey):
 @pytest.fixture
 def unpacked(monkeypatch):
     """The workers that were read from Redis."""
-    found, unpack = [], module._unpack
+    found = []
+    unpack = module._unpack
     monkeypatch.setattr(module, "_unpack", lambda stored: found.append(stored) or unpack(stored))
     return found
 
 
 async def test_only_the_workers_that_have_changed_are_read(storage, valkey, unpacked):
-    others, app = [workers(storage) for _ in range(10)], workers(storage)
+    others = [workers(storage) for _ in range(10)]
+    app = workers(storage)
     for port, each in enumerate(others):
         await each.register("127.0.0.1", port)
     for reader in (app, others[0]):
@@ -543,7 +575,9 @@ async def test_a_process_that_is_behind_the_history_reads_all_workers(storage, v
 
 async def test_other_tasks_run_while_a_worker_finds_its_partitions(storage, monkeypatch):
     monkeypatch.setattr(module, "KEYS_AT_ONCE", 10)
-    first, second, turns = workers(storage), workers(storage), []
+    first = workers(storage)
+    second = workers(storage)
+    turns = []
     await second.register("127.0.0.1", 2)
     await first.register("127.0.0.1", 1)
     topic = SimpleNamespace(name="t", partitions=100)
@@ -555,7 +589,8 @@ async def test_other_tasks_run_while_a_worker_finds_its_partitions(storage, monk
 
 
 async def test_a_worker_remembers_its_partitions_until_they_or_the_workers_change(storage, monkeypatch):
-    first, second = workers(storage), workers(storage)
+    first = workers(storage)
+    second = workers(storage)
     await second.register("127.0.0.1", 2)
     await first.register("127.0.0.1", 1)
     topic, grown = (SimpleNamespace(name="t", partitions=count) for count in (100, 200))

@@ -64,7 +64,8 @@ class Writer:
     """Sends one record after the other with acks=all, until the block ends or `stop` is called."""
 
     def __init__(self, name: str, url: str) -> None:
-        self.name, self.producer = name, Producer(storage_url=url)
+        self.name = name
+        self.producer = Producer(storage_url=url)
         self.acked: list[bytes] = []
         self.longest_s = 0.0
         self._acked = asyncio.Event()
@@ -84,7 +85,8 @@ class Writer:
         await self.producer.close()
 
     async def _run(self) -> None:
-        number, acked_s = 0, time.monotonic()
+        number = 0
+        acked_s = time.monotonic()
         while True:
             value = f"{self.name} {number}".encode()
             with contextlib.suppress(KafkaError):
@@ -93,7 +95,8 @@ class Writer:
                 self._acked.set()
             number += 1
             now = time.monotonic()
-            self.longest_s, acked_s = max(self.longest_s, now - acked_s), now
+            self.longest_s = max(self.longest_s, now - acked_s)
+            acked_s = now
 
     async def wait_for_more(self, records: int = 20) -> None:
         """Return when so many more records are acknowledged."""
@@ -206,7 +209,8 @@ def test_sentinels_that_disagree_are_named(voters: list[Voter]) -> None:
 
 
 def test_voters_that_have_a_cluster_are_rejected(voters: list[Voter], single: list[Server]) -> None:
-    old, new = Settings(storage_url=single[0].url), Quorum([single], voters, {}).settings
+    old = Settings(storage_url=single[0].url)
+    new = Quorum([single], voters, {}).settings
     adopted = asyncio.run(adopt(old, new, copies_min=2))
     assert asyncio.run(adopt(old, new, copies_min=2)).cluster_id == adopted.cluster_id, "it can be repeated"
     with a_master(1) as (other, _), pytest.raises(StorageError, match="is a voter of another cluster"):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from redbroker.engine.quorum.cluster_node import ClusterNode, read_myself, serves_slots
 
-MASTER, REPLICA, OTHER = "a" * 40, "b" * 40, "c" * 40
+MASTER = "a" * 40
+REPLICA = "b" * 40
+OTHER = "c" * 40
 
 
 def reply(of: str) -> bytes:

@@ -21,14 +21,16 @@ def records(master: Server) -> int:
 
 def test_the_master_changes_under_load_without_loss(quorum: Quorum) -> None:
     async def work() -> tuple[int, float]:
-        sent, longest_s = 0, 0.0
+        sent = 0
+        longest_s = 0.0
 
         async def write(producer: Producer) -> None:
             nonlocal sent, longest_s
             while True:
                 began = time.monotonic()
                 await producer.send("moved", b"%d" % sent)
-                sent, longest_s = sent + 1, max(longest_s, time.monotonic() - began)
+                sent = sent + 1
+                longest_s = max(longest_s, time.monotonic() - began)
 
         async with Producer(storage_url=quorum.url, acks=1) as producer:
             await producer.send("moved", b"first")

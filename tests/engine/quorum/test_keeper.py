@@ -54,7 +54,9 @@ class Writer:
     """Sends one record after the other with acks=all, and measures the longest pause."""
 
     def __init__(self, producer: Producer) -> None:
-        self.producer, self.sent, self.longest_s = producer, 0, 0.0
+        self.producer = producer
+        self.sent = 0
+        self.longest_s = 0.0
 
     async def write(self, records: int) -> None:
         for _ in range(records):
@@ -129,7 +131,8 @@ def test_the_copy_list_moves_if_its_slot_moves_to_another_master(quorum: Quorum)
     quorum.wait_in_sync()
     nodes = Cluster([server for shard in quorum.shards for server in shard], 2)
     slot = quorum.state().shards[0].slots[0][0]
-    source, target = quorum.master(0), quorum.master(1)
+    source = quorum.master(0)
+    target = quorum.master(1)
 
     def lists(master: Server) -> set[int]:
         return {key_slot(key) for key in master.command("KEYS", "rb-copies*")}
@@ -145,7 +148,8 @@ def test_the_copy_list_moves_if_its_slot_moves_to_another_master(quorum: Quorum)
 @pytest.mark.parametrize("quorum", ["servers"], indirect=True, scope="module")
 def test_a_new_leader_of_the_voters_keeps_the_master(quorum: Quorum) -> None:
     quorum.wait_in_sync()
-    master, before = quorum.master(), quorum.state().shards[0]
+    master = quorum.master()
+    before = quorum.state().shards[0]
 
     def term() -> int:
         return int(master.command("HGET", copies_key(), "term"))
@@ -198,7 +202,8 @@ def test_a_group_and_its_transactions_continue_when_masters_are_killed(quorum: Q
 class StoredAtOnce:
     """A reign whose voters store each change at once."""
 
-    term, ended = 1, False
+    term = 1
+    ended = False
 
     def __init__(self, state: QuorumState) -> None:
         self.state = state
@@ -216,7 +221,8 @@ async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypat
         await look(*arguments)
 
     monkeypatch.setattr(Observer, "_look", slow)
-    follow, orders = Orders.follow, []
+    follow = Orders.follow
+    orders = []
 
     async def counted(*arguments: Any) -> None:
         orders.append(arguments)
@@ -234,7 +240,8 @@ async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypat
 
 async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise this voter would lead, and do nothing."""
-    down, calls = "127.0.0.1:1", 0
+    down = "127.0.0.1:1"
+    calls = 0
 
     def decide(*_: object) -> list[Step]:
         nonlocal calls

@@ -63,11 +63,20 @@ PONG = b"*2\r\n$4\r\nPING\r\n:0\r\n"
 @pytest.mark.parametrize(
     "sent",
     [
-        b"PING\r\n", b"GET / HTTP/1.1\r\n\r\n", b"*0\r\n", b"*-1\r\n", b"*9\r\n", b"*" + b"9" * 5_000 + b"\r\n",
-        b"*1\r\n$99999999999\r\n", b"*1\r\n$-5\r\n", b"*1\r\n+PING\r\n", b"*" + b"0" * 100_000, b"\x16\x03\x01" * 5_000,
+        b"PING\r\n",
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"*0\r\n",
+        b"*-1\r\n",
+        b"*9\r\n",
+        b"*" + b"9" * 5_000 + b"\r\n",
+        b"*1\r\n$99999999999\r\n",
+        b"*1\r\n$-5\r\n",
+        b"*1\r\n+PING\r\n",
+        b"*" + b"0" * 100_000,
+        b"\x16\x03\x01" * 5_000,
         b"*1\r\n$1048577\r\n",
     ],
-)  # fmt: skip
+)
 async def test_what_is_no_command_closes_only_its_connection(sent: bytes) -> None:
     async with a_port() as port:
         assert await exchange(port, PING + sent) in (PONG, b"")

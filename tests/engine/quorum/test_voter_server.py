@@ -72,12 +72,23 @@ async def test_a_copied_folder_does_not_vote_for_another_voter(voter: VoterServe
 @pytest.mark.parametrize(
     "command",
     [
-        "VOTE c1 2 -1 1:a 0", f"VOTE c1 2 {2**62} 1:a 0", f"VOTE c1 2 {STEP_MAX + 1} 1:a 0", "VOTE c1 2 ٣ 1:a 0",
-        "VOTE c1 2 1_0 1:a 0", "VOTE c1 2 1 1:a nan", f"VOTE c1 2 1 {'a' * 65} 0", f"VOTE c1 2 {'9' * 5_000} 1:a 0",
-        "STORE c1 2 1 1:a 9 x", "STORE c1 2 1 1:a 9 {}", "STORE c1 2 1 1:a 9 []", f"STORE c1 2 1 1:a {2**53} x",
-        f"STORE c1 2 1 1:a 9 {'[' * 100_000}", "JOIN c1 2 x", f"JOIN {'c' * 65} 2 x",
+        "VOTE c1 2 -1 1:a 0",
+        f"VOTE c1 2 {2**62} 1:a 0",
+        f"VOTE c1 2 {STEP_MAX + 1} 1:a 0",
+        "VOTE c1 2 ٣ 1:a 0",
+        "VOTE c1 2 1_0 1:a 0",
+        "VOTE c1 2 1 1:a nan",
+        f"VOTE c1 2 1 {'a' * 65} 0",
+        f"VOTE c1 2 {'9' * 5_000} 1:a 0",
+        "STORE c1 2 1 1:a 9 x",
+        "STORE c1 2 1 1:a 9 {}",
+        "STORE c1 2 1 1:a 9 []",
+        f"STORE c1 2 1 1:a {2**53} x",
+        f"STORE c1 2 1 1:a 9 {'[' * 100_000}",
+        "JOIN c1 2 x",
+        f"JOIN {'c' * 65} 2 x",
     ],
-)  # fmt: skip
+)
 async def test_wrong_arguments_change_nothing(voter: VoterServer, command: str) -> None:
     await run(voter, "JOIN c1 2", STATE)
     before = await run(voter, "STATUS")

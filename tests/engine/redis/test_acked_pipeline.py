@@ -59,10 +59,12 @@ async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeo
     async with opened(master.url) as storage:
         loop = asyncio.get_running_loop()
         await storage.run_acked(ONCE, keys_of("warm"), [1, b""], replicas=1, timeout_ms=1000)
-        numbers, long = itertools.count(), list[Any]()
+        numbers = itertools.count()
+        long = list[Any]()
 
         async def short_calls() -> float:
-            start, keys = loop.time(), [keys_of(f"a{next(numbers)}") for _ in range(9)]
+            start = loop.time()
+            keys = [keys_of(f"a{next(numbers)}") for _ in range(9)]
             short = [storage.run_acked(ONCE, each, [1, b""], replicas=1, timeout_ms=100) for each in keys]
             long.append(storage.run_acked(ONCE, keys_of(f"long{len(long)}"), [1, b""], replicas=1, timeout_ms=60_000))
             assert await asyncio.gather(*short) == [(1, 0)] * 9
@@ -165,7 +167,8 @@ async def test_acks_all_waits_for_a_replica_that_was_down_when_the_worker_starte
     """The worker starts after a failover, before the old master is back."""
     with a_cluster(3, 1, binary=binary) as cluster:
         old = cluster.master_of(0)
-        new, witness = cluster.replica_of(old), cluster.master_of(SLOTS - 1)
+        new = cluster.replica_of(old)
+        witness = cluster.master_of(SLOTS - 1)
         with stopped(old):
             new.command("CLUSTER", "FAILOVER", "TAKEOVER")
             alone = [new.port]

@@ -23,7 +23,8 @@ from tests.support.servers import Server
 from tests.support.storages import opened
 from tests.support.waiting import at_best_within, until
 
-ONE, TWO = b"rb:{one:0}:tail", b"rb:{two:0}:tail"
+ONE = b"rb:{one:0}:tail"
+TWO = b"rb:{two:0}:tail"
 
 
 @contextlib.asynccontextmanager

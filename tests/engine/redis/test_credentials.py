@@ -104,7 +104,8 @@ async def test_a_changed_password_file_is_used_for_open_connections(
 
 
 async def test_a_connection_that_is_lost_meanwhile_does_not_delay_the_others(valkey: Server) -> None:
-    provider, address = Provider("default", "old"), Address("127.0.0.1", valkey.port)
+    provider = Provider("default", "old")
+    address = Address("127.0.0.1", valkey.port)
     access = parse_target(Settings(storage_url=valkey.url, credential_provider=provider)).access
     lost, kept = [await open_connection(address, access, timeout_s=10) for _ in range(2)]
     lost.abort(ConnectionError("as a test"))
@@ -146,7 +147,8 @@ async def test_a_provider_that_fails_or_blocks_is_reported_and_asked_again(
 async def test_a_provider_that_hangs_is_asked_again_in_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SLOW_S", "FIRST_S", "RETRY_S", "HUNG_S"):
         monkeypatch.setattr(credentials, name, 0.02)
-    free, provider = threading.Event(), Provider("user", "token")
+    free = threading.Event()
+    provider = Provider("user", "token")
     monkeypatch.setattr(credentials, "THREADS_MAX", 2)
     read = Credentials(provider)
     monkeypatch.setattr(provider, "get_credentials", free.wait)
@@ -224,7 +226,8 @@ async def test_a_rejected_login_is_reported() -> None:
         with pytest.raises(StorageError, match="rejected the login of the credential_provider") as rejected:
             await RedisStorage.open(settings)
         assert "hidden" not in rejected.value.message
-        address, access = Address("127.0.0.1", server.port), parse_target(settings).access
+        address = Address("127.0.0.1", server.port)
+        access = parse_target(settings).access
         assert not await accepts_anyone(address, replace(access, credentials=Credentials(Provider("other"))))
 
 

@@ -102,9 +102,14 @@ class FakeVoter:
     """A voter whose leader is voter 1. The master in its state has the version as its port."""
 
     def __init__(self, number: int) -> None:
-        self.number, self.cluster_id, self.version = number, "c", 1
-        self.current, self.old, self.hangs = True, False, False
-        self.asked = self.states_sent = 0
+        self.number = number
+        self.cluster_id = "c"
+        self.version = 1
+        self.current = True
+        self.old = False
+        self.hangs = False
+        self.asked = 0
+        self.states_sent = 0
 
     async def run(self, name: str, arguments: list[bytes]) -> Any:
         if name != "STATUS":
@@ -150,7 +155,8 @@ async def test_while_all_is_well_one_follower_is_asked_and_sends_no_state() -> N
         assert (leader.asked, second.asked + third.asked) == (1, 42)
         assert min(second.asked, third.asked) > 1
         assert [each.states_sent for each in (leader, second, third)] == [1, 1, 1]
-        second.version = third.version = 2
+        second.version = 2
+        third.version = 2
         assert (await discover(target, KNOWN)).masters[0].address.port == 2
 
 
@@ -168,6 +174,8 @@ async def test_all_voters_are_asked_if_a_follower_may_be_behind(name: str, value
 @pytest.mark.usefixtures("patient")
 async def test_a_process_does_not_alternate_between_the_voters_of_two_clusters() -> None:
     async with three_voters() as (target, (leader, second, third)):
-        leader.version, second.version, third.cluster_id = 2, 2, "other"
+        leader.version = 2
+        second.version = 2
+        third.cluster_id = "other"
         for _ in range(20):
             assert (await discover(target, KNOWN)).masters[0].address.port == 2

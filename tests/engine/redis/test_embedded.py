@@ -102,12 +102,14 @@ async def test_data_survives_a_restart_and_no_process_is_left(server):
     with client(server) as connection:
         assert connection.get("k") == "v"
         assert connection.config_get("appendfsync", "maxmemory-policy") == {
-            "appendfsync": "everysec", "maxmemory-policy": "noeviction",
-        }  # fmt: skip
+            "appendfsync": "everysec",
+            "maxmemory-policy": "noeviction",
+        }
 
 
 async def test_the_last_process_stops_the_server(server, folder):
-    second, pid = EmbeddedServer(folder), process_id(server)
+    second = EmbeddedServer(folder)
+    pid = process_id(server)
     await second.start()
     assert process_id(second) == pid
     await server.leave()
@@ -161,7 +163,8 @@ async def test_the_server_of_a_killed_process_is_used_by_the_next(folder):
 
 
 async def test_a_server_that_dies_is_restarted_by_one_process(server, folder):
-    second, pid = EmbeddedServer(folder), process_id(server)
+    second = EmbeddedServer(folder)
+    pid = process_id(server)
     await second.start()
     async with anyio.create_task_group() as group:
         group.start_soon(server.watch)
@@ -254,7 +257,8 @@ async def test_after_a_failed_rewrite_the_next_one_waits(server, monkeypatch):
 
 
 async def test_a_server_that_hangs_is_reported(server, folder, monkeypatch):
-    second, pid = EmbeddedServer(folder), process_id(server)
+    second = EmbeddedServer(folder)
+    pid = process_id(server)
     os.kill(pid, signal.SIGSTOP)
     monkeypatch.setattr(embedded, "ANSWER_S_MAX", 0.2)
     try:
@@ -294,7 +298,9 @@ async def test_a_path_that_is_too_long_for_a_socket_works(long_folder):
     server = EmbeddedServer(long_folder)
     await server.start()
     async with anyio.create_task_group() as group:
-        link, pid, holder = server.socket.lstat(), process_id(server), server._holder
+        link = server.socket.lstat()
+        pid = process_id(server)
+        holder = server._holder
         group.start_soon(server.watch)
         os.kill(pid, signal.SIGKILL)
         await until(lambda: server._holder not in (None, holder))
@@ -309,7 +315,8 @@ async def test_a_path_that_is_too_long_for_a_socket_works(long_folder):
 async def test_the_socket_of_an_earlier_version_is_used_and_later_replaced(long_folder, monkeypatch):
     monkeypatch.setattr(EmbeddedServer, "_link", lambda self, **_: None)
     command = EmbeddedServer._command
-    old, new = EmbeddedServer(long_folder), EmbeddedServer(long_folder)
+    old = EmbeddedServer(long_folder)
+    new = EmbeddedServer(long_folder)
     monkeypatch.setattr(
         EmbeddedServer, "_command", lambda self, binary: [*command(self, binary), "--unixsocket", str(self.socket)]
     )
@@ -326,7 +333,8 @@ async def test_the_socket_of_an_earlier_version_is_used_and_later_replaced(long_
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a file of another user")
 async def test_the_link_of_another_user_is_not_followed(long_folder, folder):
-    own, server = EmbeddedServer(folder), EmbeddedServer(long_folder)
+    own = EmbeddedServer(folder)
+    server = EmbeddedServer(long_folder)
     await own.start()
     server.socket.symlink_to(own.socket)
     os.lchown(server.socket, 65534, 65534)

@@ -27,13 +27,26 @@ def test_a_connection_to_another_machine_must_be_encrypted_and_verified() -> Non
 
 @pytest.mark.parametrize(
     ("name", "version", "update"),
-    [("redis", "7.0.15", "redis 7.2.16"), ("redis", "7.4.9", "redis 7.4.11"), ("redis", "8.0.6", "redis 8.2.9"),
-     ("redis", "8.6.3", "redis 8.6.6"), ("redis", "8.6.6", ""), ("redis", "8.8.1", "redis 8.8.2"),
-     ("redis", "8.10.0", "redis 8.10.1"), ("redis", "8.12.0", ""), ("redis", "9.0.0", ""),
-     ("valkey", "8.1.7", "valkey 8.1.9"), ("valkey", "8.1.9", ""), ("valkey", "9.0.4", "valkey 9.0.5"),
-     ("valkey", "8.0.9", "valkey 8.0.10"), ("valkey", "9.1.1", "valkey 9.1.2"), ("valkey", "9.1.2", ""),
-     ("other", "1.0.0", ""), ("redis", "", "")],
-)  # fmt: skip
+    [
+        ("redis", "7.0.15", "redis 7.2.16"),
+        ("redis", "7.4.9", "redis 7.4.11"),
+        ("redis", "8.0.6", "redis 8.2.9"),
+        ("redis", "8.6.3", "redis 8.6.6"),
+        ("redis", "8.6.6", ""),
+        ("redis", "8.8.1", "redis 8.8.2"),
+        ("redis", "8.10.0", "redis 8.10.1"),
+        ("redis", "8.12.0", ""),
+        ("redis", "9.0.0", ""),
+        ("valkey", "8.1.7", "valkey 8.1.9"),
+        ("valkey", "8.1.9", ""),
+        ("valkey", "9.0.4", "valkey 9.0.5"),
+        ("valkey", "8.0.9", "valkey 8.0.10"),
+        ("valkey", "9.1.1", "valkey 9.1.2"),
+        ("valkey", "9.1.2", ""),
+        ("other", "1.0.0", ""),
+        ("redis", "", ""),
+    ],
+)
 def test_versions_with_serious_holes_are_found(name: str, version: str, update: str) -> None:
     info = {"redis_version": "7.2.4", "server_name": name, f"{name}_version": version}
     found = list(check_version("s", info))

@@ -50,7 +50,8 @@ async def test_a_replica_without_persistence_is_a_risk():
 async def test_an_unreachable_master_is_a_risk_and_the_others_are_checked(is_away: Callable[[Server], None]):
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
         async with opened(cluster.url, storage_timeout_ms=500) as storage:
-            settings, away = storage.settings, cluster.nodes[1]
+            settings = storage.settings
+            away = cluster.nodes[1]
             is_away(away)
             found = await inspect(storage, settings)
             assert {each.server for each in found} == {node.address for node in cluster.nodes}

@@ -130,7 +130,8 @@ async def test_a_cluster_has_no_other_database_for_the_cache(cluster: Cluster) -
 async def test_an_app_says_and_counts_that_its_data_are_gone(
     server: Server, is_used_again: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app, registry = RedBroker(server.url), CollectorRegistry()
+    app = RedBroker(server.url)
+    registry = CollectorRegistry()
     mails = app.queue("mails", value=int)
     app.metrics(registry)
     async with app:

@@ -53,7 +53,9 @@ class SpreadTopic:
     """A topic with a record in each partition."""
 
     def __init__(self, log: Log, topic: Topic, masters: list[Server]) -> None:
-        self.log, self.topic, self.masters = log, topic, masters
+        self.log = log
+        self.topic = topic
+        self.masters = masters
         self.took_s = 0.0
 
     def of(self, server: Server) -> list[int]:
@@ -169,7 +171,8 @@ async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: 
         assert await spread.answered_without(hanging) == spread.others(hanging)
         assert HANG_S - TICK_S <= spread.took_s < HANG_MAX_S
         for _ in range(ATTEMPTS):  # on a busy machine, the others can be late, too
-            took_s, missed = [], 0
+            took_s = []
+            missed = 0
             until_s = time.monotonic() + 2 * TIMEOUT_S  # meanwhile its connection is closed, and the next one hangs
             while time.monotonic() < until_s:
                 assert spread.fails_at_once(hanging)
@@ -312,7 +315,9 @@ class SlowNetwork:
     """Forwards connections to a server. `hold` stops those that are open; `release` delivers what was sent there."""
 
     def __init__(self, server: Server) -> None:
-        self._server, self._open, self._held = server, [], []
+        self._server = server
+        self._open = []
+        self._held = []
         self._listener = socket.socket()
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)  # the rest remains at the sender
         self._listener.bind(("127.0.0.1", 0))
@@ -342,7 +347,8 @@ class SlowNetwork:
             target.shutdown(socket.SHUT_WR)
 
     def hold(self) -> None:
-        self._held, self._open = self._open, []
+        self._held = self._open
+        self._open = []
         for gate, _ in self._held:
             gate.clear()
 

@@ -114,10 +114,15 @@ async def test_a_proxy_may_reject_scripts_without_keys_or_with_flags(valkey: Ser
 
 @pytest.mark.parametrize(
     ("word", "named", "refused"),
-    [(b"EVAL", "EVAL", True), (b"EVALSHA", "EVALSHA", True), (b"WAIT", "WAIT", True),
-     (b"SSUBSCRIBE", "SSUBSCRIBE", False),
-     (b"'SPUBLISH'", "SPUBLISH in scripts", True), (b"struct.", "cjson and struct in scripts", True)],
-)  # fmt: skip
+    [
+        (b"EVAL", "EVAL", True),
+        (b"EVALSHA", "EVALSHA", True),
+        (b"WAIT", "WAIT", True),
+        (b"SSUBSCRIBE", "SSUBSCRIBE", False),
+        (b"'SPUBLISH'", "SPUBLISH in scripts", True),
+        (b"struct.", "cjson and struct in scripts", True),
+    ],
+)
 async def test_what_a_proxy_rejects_is_named_with_its_reply(
     valkey: Server, caplog: pytest.LogCaptureFixture, word: bytes, named: str, refused: bool
 ) -> None:
@@ -135,10 +140,12 @@ async def test_what_a_proxy_rejects_is_named_with_its_reply(
 
 @pytest.mark.parametrize(
     ("section", "field", "reason"),
-    [(b"server", b"redis_version:6.2.6", "Redis 7.0 or any Valkey is needed"),
-     (b"server", b"upstash_version:1.19.8\r\nredis_version:8.2.0", "Upstash. It is only eventually consistent"),
-     (b"crdt", b"crdt_config_version:1", "an Active-Active database")],
-)  # fmt: skip
+    [
+        (b"server", b"redis_version:6.2.6", "Redis 7.0 or any Valkey is needed"),
+        (b"server", b"upstash_version:1.19.8\r\nredis_version:8.2.0", "Upstash. It is only eventually consistent"),
+        (b"crdt", b"crdt_config_version:1", "an Active-Active database"),
+    ],
+)
 async def test_an_unsuitable_service_is_refused_for_what_it_is(
     valkey: Server, section: bytes, field: bytes, reason: str
 ) -> None:

@@ -42,8 +42,10 @@ def test_settings_of_a_copy() -> None:
         ("note", "a:1", "repl-backlog-size is 1 MB"),
     ]
     assert [finding.sentence for finding in check_new_copy("a:1", INFO | {"role": "master"}, wrong)] == [
-        "it starts as a master", "repl-diskless-load is flush-before-load", "repl-backlog-size is 1 MB",
-    ]  # fmt: skip
+        "it starts as a master",
+        "repl-diskless-load is flush-before-load",
+        "repl-backlog-size is 1 MB",
+    ]
     valkey = {"redis_version": "7.2.4", "server_name": "valkey"}
     assert check_copy("a:1", valkey, right, a_state(redis_cluster=True)) == []
 
@@ -59,12 +61,19 @@ def a_report(voters: dict[int, str], silent_ms: dict[int, int]) -> QuorumReport:
         (VOTERS, {1: 0, 2: 0, 3: 0}, []),
         (VOTERS, {1: 0, 2: 0}, ["voter 3 is missing (no answer)"]),
         (VOTERS, {1: 0, 2: 0, 3: SILENT_MS_MAX}, ["voter 3 does not accept the changes of voter 1"]),
-        (VOTERS, {1: 0}, ["1 of 3 voters respond, and none leads", "voter 2 is missing (no answer)",
-                          "voter 3 is missing (no answer)"]),
+        (
+            VOTERS,
+            {1: 0},
+            [
+                "1 of 3 voters respond, and none leads",
+                "voter 2 is missing (no answer)",
+                "voter 3 is missing (no answer)",
+            ],
+        ),
         (VOTERS | {4: "d:1"}, {1: 0, 2: 0, 3: 0, 4: 0}, ["there are 4 voters"]),
         (VOTERS | {2: "a:1"}, {1: 0, 2: 0, 3: 0}, ["2 of 3 voters are on the host a"]),
     ],
-)  # fmt: skip
+)
 def test_voters(voters: dict[int, str], silent_ms: dict[int, int], found: list[str]) -> None:
     assert [finding.sentence for finding in check_voters(a_report(voters, silent_ms))] == found
 

@@ -150,7 +150,8 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
     binary: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with a_cluster(3, 1, binary=binary) as cluster:
-        rich, poor = cluster.master_of(0), cluster.master_of(SLOTS - 1)
+        rich = cluster.master_of(0)
+        poor = cluster.master_of(SLOTS - 1)
         first_slots = range(SLOTS // 3)
         here = next(n for n in range(100) if slot_of(n) in first_slots)
         there = next(n for n in range(100) if slot_of(n) not in first_slots)
@@ -204,7 +205,8 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
 @pytest.mark.parametrize("binary", SLOW_BINARIES)
 async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
     with a_cluster(3, 1, binary=binary) as cluster:
-        master, witness = cluster.master_of(0), cluster.master_of(SLOTS - 1)
+        master = cluster.master_of(0)
+        witness = cluster.master_of(SLOTS - 1)
         second = cluster.add_replica(master)
         wait_until(lambda: second.info("master_link_status") == "up", what="the replica has its copy")
         here = next(n for n in range(100) if slot_of(n) < SLOTS // 3)

@@ -47,7 +47,8 @@ async def check_rejected_while_hanging(engine: Engine, replica: Server) -> None:
     """Check that no append is acknowledged while a replica hangs. Later, none is written."""
     await accepted(engine)
     with stopped(replica):
-        end, codes = await read_to(engine), []
+        end = await read_to(engine)
+        codes = []
         async with asyncio.timeout(15):
             while ErrorCode.NOT_ENOUGH_REPLICAS not in codes:
                 codes.append(await put(engine, timeout_ms=300))
@@ -254,9 +255,12 @@ async def test_a_temporary_replica_does_not_lower_the_high_watermark() -> None:
 
 
 def test_the_newest_connection_of_each_replica_counts() -> None:
-    a, b = names_of(["10.0.0.1", "a.example"], [1]), names_of(["10.0.0.2"], [1, 2])
+    a = names_of(["10.0.0.1", "a.example"], [1])
+    b = names_of(["10.0.0.2"], [1, 2])
     assert a == ((b"10.0.0.1", b"1"), (b"a.example", b"1"))
-    one, two, tool = [b"a.example", b"1", b"100"], [b"10.0.0.2", b"2", b"90"], [b"10.0.0.9", b"0", b"500"]
+    one = [b"a.example", b"1", b"100"]
+    two = [b"10.0.0.2", b"2", b"90"]
+    tool = [b"10.0.0.9", b"0", b"500"]
     assert count_acked([one, two], 2, (a, b)) == 2
     assert [count_acked([one, two], count, (a, b)) for count in (1, 0)] == [1, 0]
     assert [count_acked([tool, one, two], count, (a, b)) for count in (3, 2, 1)] == [2, 1, 0]

@@ -195,7 +195,8 @@ async def test_a_replica_that_stays_away_delays_only_rare_writes_and_only_for_a_
     monkeypatch: pytest.MonkeyPatch, answer: object, every_s: float, delayed: int
 ) -> None:
     monkeypatch.setattr(replicas_in_sync, "read_info", AsyncMock(side_effect=[answer] * 1_000))
-    in_sync, waited = await with_one_that_has_left(), []
+    in_sync = await with_one_that_has_left()
+    waited = []
     for offset in range(1, 50):
         await asyncio.sleep(every_s)
         in_sync.listed([])

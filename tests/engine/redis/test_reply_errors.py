@@ -43,14 +43,21 @@ def test_the_position_in_the_script_is_removed_from_errors() -> None:
         ("NOPERM this user has no permissions to run the 'set' command", "run SET"),
         ("NOPERM User u has no permissions to run the 'config|get' command", "run CONFIG GET"),
         ("NOPERM No permissions to access a key", "use a key that RedBroker needs"),
-        ("ERR ACL failure in script: User u has no permissions to run the 'xadd' command script: on @user_script:1.",
-         "run XADD"),
-        ("ERR The user executing the script can't run this command or subcommand script: b1, on @user_script:1.",
-         "run a command in a script of RedBroker"),
-        ("ERR The user executing the script can't access at least one of the keys mentioned in the command arguments",
-         "use a key that RedBroker needs"),
+        (
+            "ERR ACL failure in script: User u has no permissions to run the 'xadd' command script: on @user_script:1.",
+            "run XADD",
+        ),
+        (
+            "ERR The user executing the script can't run this command or subcommand script: b1, on @user_script:1.",
+            "run a command in a script of RedBroker",
+        ),
+        (
+            "ERR The user executing the script can't access at least one of the keys mentioned in the command"
+            " arguments",
+            "use a key that RedBroker needs",
+        ),
     ],
-)  # fmt: skip
+)
 def test_a_missing_right_is_named_with_the_command_that_prints_all(text: str, what: str) -> None:
     code, sentence = translate(text)
     assert code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED

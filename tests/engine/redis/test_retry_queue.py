@@ -85,7 +85,8 @@ class FaultyServer:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
-        own, parser = self.connections, hiredis.Reader()
+        own = self.connections
+        parser = hiredis.Reader()
         with contextlib.suppress(ConnectionError), contextlib.closing(writer):
             while data := await reader.read(65_536):
                 parser.feed(data)

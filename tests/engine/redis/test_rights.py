@@ -89,9 +89,14 @@ async def test_apps_cannot_read_the_users_of_the_kafka_port() -> None:
 
 @pytest.mark.parametrize(
     ("rule", "named"),
-    [("-xtrim", r"\+xtrim"), ("-eval", r"\+eval"), ("resetkeys", r"~rb:\*"), ("resetchannels", r"&rb:\*"),
-     ("-@all +ping +eval +info", r"\+del .* and \d+ more")],
-)  # fmt: skip
+    [
+        ("-xtrim", r"\+xtrim"),
+        ("-eval", r"\+eval"),
+        ("resetkeys", r"~rb:\*"),
+        ("resetchannels", r"&rb:\*"),
+        ("-@all +ping +eval +info", r"\+del .* and \d+ more"),
+    ],
+)
 async def test_a_missing_right_is_named_before_anything_is_written(redis7: Server, rule: str, named: str) -> None:
     printed = command("doctor", "--redis-acl", "app").out.split()
     redis7.command(*printed, ">secret", *rule.split())

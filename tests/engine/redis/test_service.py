@@ -140,7 +140,8 @@ async def test_the_wait_of_a_new_master_does_not_confirm_a_write_of_the_old_one(
 async def test_a_waiting_consumer_notices_a_shorter_log(service: Service) -> None:
     await five_on_both(service)
     async with log_at(service) as log:
-        lost, channel = await write(log, 10), log.partitions.get(TOPIC, 0).keys.tail
+        lost = await write(log, 10)
+        channel = log.partitions.get(TOPIC, 0).keys.tail
         log._announcements.watch(channel)
         await until(lambda: log._announcements.subscription(channel))
         assert (await get(log, TOPIC, 15, epoch=lost.leader_epoch)).batches == []
@@ -153,7 +154,8 @@ async def test_a_waiting_consumer_notices_a_shorter_log(service: Service) -> Non
 
 async def test_two_versions_do_not_raise_the_epoch_in_turn(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     own = library()
-    version, other = own.name[-9:-1], hashlib.sha1(b"later").hexdigest()[:8].encode()
+    version = own.name[-9:-1]
+    other = hashlib.sha1(b"later").hexdigest()[:8].encode()
     later = own._replace(name=own.name.replace(version, other), source=own.source.replace(version, other))
 
     async def epochs() -> list[int]:

@@ -36,12 +36,29 @@ def test_every_form_of_url_is_parsed() -> None:
 
 @pytest.mark.parametrize(
     "url",
-    ["localhost:6379", "http://h", "redis://,", "redis://h:port", "redis://h:70000", "redis://h/x", "redis://h/1/2",
-     "unix://relative", "redis+sentinel://h:1", "redis://user:hidden@h:x",
-     "redis://h?pasword=hidden", "redis://u:12?hidden@h", "redis://u:12?=hidden@h",
-     "redis://:hidden?x@h", "redis://h/hidden?x@h", "user:hidden@h",
-     "redis://h:6,379", "redis://h:1;h:2", "redis://$HOST:1", "redis://::1"],
-)  # fmt: skip
+    [
+        "localhost:6379",
+        "http://h",
+        "redis://,",
+        "redis://h:port",
+        "redis://h:70000",
+        "redis://h/x",
+        "redis://h/1/2",
+        "unix://relative",
+        "redis+sentinel://h:1",
+        "redis://user:hidden@h:x",
+        "redis://h?pasword=hidden",
+        "redis://u:12?hidden@h",
+        "redis://u:12?=hidden@h",
+        "redis://:hidden?x@h",
+        "redis://h/hidden?x@h",
+        "user:hidden@h",
+        "redis://h:6,379",
+        "redis://h:1;h:2",
+        "redis://$HOST:1",
+        "redis://::1",
+    ],
+)
 def test_a_wrong_url_is_rejected_without_showing_its_password(url: str) -> None:
     with pytest.raises(StorageError, match="storage_url") as rejected:
         target(url)
@@ -65,9 +82,12 @@ def test_user_and_password_file_complete_the_url(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("url", "sentence"),
-    [("redis://:hidden@h", "storage_password_file is set, too"), ("redis://other@h", "different users"),
-     ("redis+sentinel://h/m?sentinel_password=hidden", "storage_sentinel_password_file is set, too")],
-)  # fmt: skip
+    [
+        ("redis://:hidden@h", "storage_password_file is set, too"),
+        ("redis://other@h", "different users"),
+        ("redis+sentinel://h/m?sentinel_password=hidden", "storage_sentinel_password_file is set, too"),
+    ],
+)
 def test_two_passwords_or_users_are_rejected(url: str, sentence: str) -> None:
     file = "storage_sentinel_password_file" if "sentinel" in url else "storage_password_file"
     with pytest.raises(StorageError, match=sentence) as rejected:

@@ -28,7 +28,8 @@ async def test_new_certificates_are_used_without_a_restart(tmp_path: Path, caplo
     def change_authority(name: str) -> None:
         (tmp_path / name).mkdir()
         authority = Authority(tmp_path / name)
-        own, client = authority.issue("server", "127.0.0.1"), authority.issue("client")
+        own = authority.issue("server", "127.0.0.1")
+        client = authority.issue("client")
         for file, source in ((ca, authority.ca), (cert, client.cert), (key, client.key)):
             file.write_bytes(source.read_bytes())
         values = ("tls-cert-file", str(own.cert), "tls-key-file", str(own.key), "tls-ca-cert-file", str(authority.ca))
@@ -51,7 +52,8 @@ async def test_new_certificates_are_used_without_a_restart(tmp_path: Path, caplo
 
 async def test_a_cluster_may_report_addresses_that_its_certificates_lack(tmp_path: Path) -> None:
     """As some managed services do. The certificate must then be valid for a host of `storage_url`."""
-    authority, server = Authority(tmp_path), TlsServer()
+    authority = Authority(tmp_path)
+    server = TlsServer()
     server.options += ("--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1", "--tls-cluster", "yes")
 
     def use_certificate(*names: str) -> None:

@@ -18,7 +18,9 @@ ASKED = Address("asked", 7000)
 
 
 def test_slots_and_replicas_are_combined_by_master() -> None:
-    one, two, spare = [b"h1", 1, b"a"], [b"", 2, b"b"], [b"h3", 3, b"c"]
+    one = [b"h1", 1, b"a"]
+    two = [b"", 2, b"b"]
+    spare = [b"h3", 3, b"c"]
     c = Replica(Address("h3", 3), ((b"h3", b"3"),))
     topology = read_cluster_slots([[0, 5, one, spare], [6, 9, two], [10, 12, one, spare]], ASKED, 4, None)
     assert topology.masters == (
@@ -65,12 +67,15 @@ def test_cluster_nodes_reports_unreachable_replicas() -> None:
     def node(name: str, flags: str, master: str = "-", slots: str = "") -> str:
         return f"{name} 127.0.0.1:1@2,,shard-id=x {flags} {master} 0 0 1 connected{slots}\n"
 
-    a, b = node("a", "myself,master", slots=" 0-5"), node("b", "master", slots=" 6-9 [3->-c]")
-    of_a, of_b = node("c", "slave,fail", "a"), node("d", "slave", "b")
+    a = node("a", "myself,master", slots=" 0-5")
+    b = node("b", "master", slots=" 6-9 [3->-c]")
+    of_a = node("c", "slave,fail", "a")
+    of_b = node("d", "slave", "b")
     others = node("e", "master,fail") + node("f", "master") + node("g", "handshake", "a")
     assert read_cluster_nodes(b"") == Shards()
     names = dict.fromkeys("abcdef", ((b"127.0.0.1", b"1"),))
-    full, cut = ((of_b + a + b + of_a).encode(), (a + b + of_b + others).encode())
+    full = (of_b + a + b + of_a).encode()
+    cut = (a + b + of_b + others).encode()
     assert read_cluster_nodes(full) == Shards((("a", "c"), ("b", "d")), names={node: names[node] for node in "abcd"})
     assert read_cluster_nodes(cut) == Shards(
         (("a",), ("b", "d")), dead_masters=("e",), names={node: names[node] for node in "abdef"}

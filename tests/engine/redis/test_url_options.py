@@ -58,11 +58,25 @@ def theirs(words: dict[str, Any]) -> tuple[object, ...]:
 
 @pytest.mark.parametrize(
     "url",
-    ["redis://", "redis:///2", "redis://:p@:7000/1", "REDIS://h/", "redis://[::1]:1?db=3", "redis://u:p%2F%23%3F%40@h",
-     "redis://h?username=u&password=a%26b+c@d/e", "redis://u:p@h?username=v&password=q", "redis://h?db=&password=",
-     "rediss://:p@h:1?ssl_cert_reqs=none", "redis://h/1?socket_timeout=0.5&protocol=3&decode_responses=True",
-     "unix:///run/user@1/a%20b.sock?db=2&password=p", "unix://u:p@/s", "valkey://u:p@h/4", "valkeys://h", "unix:/s"],
-)  # fmt: skip
+    [
+        "redis://",
+        "redis:///2",
+        "redis://:p@:7000/1",
+        "REDIS://h/",
+        "redis://[::1]:1?db=3",
+        "redis://u:p%2F%23%3F%40@h",
+        "redis://h?username=u&password=a%26b+c@d/e",
+        "redis://u:p@h?username=v&password=q",
+        "redis://h?db=&password=",
+        "rediss://:p@h:1?ssl_cert_reqs=none",
+        "redis://h/1?socket_timeout=0.5&protocol=3&decode_responses=True",
+        "unix:///run/user@1/a%20b.sock?db=2&password=p",
+        "unix://u:p@/s",
+        "valkey://u:p@h/4",
+        "valkeys://h",
+        "unix:/s",
+    ],
+)
 def test_as_in_redis_py_and_valkey_py(url: str) -> None:
     is_valkey = url.startswith(("valkey", "unix:/s"))
     assert ours(url) == theirs(parse_url(url, False) if is_valkey else redis.connection.parse_url(url))
@@ -70,10 +84,16 @@ def test_as_in_redis_py_and_valkey_py(url: str) -> None:
 
 @pytest.mark.parametrize(
     "url",
-    ["redis+socket:///run/s", "redis+socket://:p@/run/s?virtual_host=3", "redis://:p@h:1//",
-     "rediss://u:p@h/2?ssl_cert_reqs=CERT_NONE", "sentinel://:p@a:1/2;sentinel://:p@b:2/2?master_name=m",
-     "sentinel://a:1?ssl_cert_reqs=none;sentinel://b:2?ssl_cert_reqs=none&master_name=m", "redis://a:1/3;redis://b:2"],
-)  # fmt: skip
+    [
+        "redis+socket:///run/s",
+        "redis+socket://:p@/run/s?virtual_host=3",
+        "redis://:p@h:1//",
+        "rediss://u:p@h/2?ssl_cert_reqs=CERT_NONE",
+        "sentinel://:p@a:1/2;sentinel://:p@b:2/2?master_name=m",
+        "sentinel://a:1?ssl_cert_reqs=none;sentinel://b:2?ssl_cert_reqs=none&master_name=m",
+        "redis://a:1/3;redis://b:2",
+    ],
+)
 def test_as_in_celery(url: str) -> None:
     connection = kombu.Connection(re.sub("[?&]master_name=m", "", url))  # there, it is a transport option
     kind = connection.transport.Channel
@@ -92,14 +112,17 @@ def test_every_option_of_redis_py_is_known() -> None:
 
 @pytest.mark.parametrize(
     ("url", "level", "words"),
-    [("redis://h?socket_timeout=1&protocol=3", "INFO", "ignored: socket_timeout, protocol."),
-     ("redis://h/1?db=2", "WARNING", "two databases"), ("redis://:6379", "WARNING", "localhost"),
-     ("rediss://h?ssl_cert_reqs=CERT_NONE", "WARNING", "ssl_cert_reqs in storage_url weakens"),
-     ("rediss://h?ssl_check_hostname=False", "WARNING", "ssl_check_hostname in storage_url weakens"),
-     ("rediss://h?ssl_exclude_verify_flags=[VERIFY_X509_STRICT]", "WARNING", "weakens"),
-     ("rediss://h?ssl_ciphers=ALL:%40SECLEVEL%3D0", "WARNING", "weakens"),
-     ("rediss://h?ssl_validate_ocsp=1", "WARNING", "ssl_validate_ocsp in storage_url is ignored")],
-)  # fmt: skip
+    [
+        ("redis://h?socket_timeout=1&protocol=3", "INFO", "ignored: socket_timeout, protocol."),
+        ("redis://h/1?db=2", "WARNING", "two databases"),
+        ("redis://:6379", "WARNING", "localhost"),
+        ("rediss://h?ssl_cert_reqs=CERT_NONE", "WARNING", "ssl_cert_reqs in storage_url weakens"),
+        ("rediss://h?ssl_check_hostname=False", "WARNING", "ssl_check_hostname in storage_url weakens"),
+        ("rediss://h?ssl_exclude_verify_flags=[VERIFY_X509_STRICT]", "WARNING", "weakens"),
+        ("rediss://h?ssl_ciphers=ALL:%40SECLEVEL%3D0", "WARNING", "weakens"),
+        ("rediss://h?ssl_validate_ocsp=1", "WARNING", "ssl_validate_ocsp in storage_url is ignored"),
+    ],
+)
 def test_it_is_logged_once(url: str, level: str, words: str, caplog: pytest.LogCaptureFixture) -> None:
     target(url), target(url)
     [record] = caplog.records
@@ -122,18 +145,25 @@ def test_doctor_names_the_option_that_weakens_tls() -> None:
 
 @pytest.mark.parametrize(
     ("url", "words"),
-    [("redis://:hidden@h?sockt_timeout=1", "option sockt_timeout; did you mean socket_timeout?"),
-     ("redis://h?key_prefix=hidden", "option key_prefix"), ("redis://h?password=a&hidden=b", "& as %26"),
-     ("redis://h?password=hidden&sockt_timeout=1", "did you mean socket_timeout?"),
-     ("redis://h?ssl_cert_reqs=none", "ssl_cert_reqs, but no TLS"), ("unix:///s?virtual_host=hidden", "virtual_host"),
-     ("rediss://h?ssl_cert_reqs=hidden", "ssl_cert_reqs: write required or none"),
-     ("rediss://h?ssl_cert_reqs=required&ssl_cert_reqs=none", "different values of ssl_cert_reqs"),
-     ("rediss://h?ssl_min_version=hidden", "ssl_min_version"), ("rediss://h?ssl_ca_data=hidden", "ssl_ca_data"),
-     ("rediss://h?ssl_ca_certs=/missing", "ssl_ca_certs"), ("rediss://h?ssl_keyfile=/b", "storage_tls_key_file"),
-     ("sentinel://:hidden@a;sentinel://:hidden@b", "?master_name=NAME"),
-     ("sentinel://a/1;sentinel://:hidden@b/1", "different logins"), ("redis://a;redis://b/1", "or databases"),
-     ("redis://h?credential_provider=missing.Provider", "credential_provider cannot be used")],
-)  # fmt: skip
+    [
+        ("redis://:hidden@h?sockt_timeout=1", "option sockt_timeout; did you mean socket_timeout?"),
+        ("redis://h?key_prefix=hidden", "option key_prefix"),
+        ("redis://h?password=a&hidden=b", "& as %26"),
+        ("redis://h?password=hidden&sockt_timeout=1", "did you mean socket_timeout?"),
+        ("redis://h?ssl_cert_reqs=none", "ssl_cert_reqs, but no TLS"),
+        ("unix:///s?virtual_host=hidden", "virtual_host"),
+        ("rediss://h?ssl_cert_reqs=hidden", "ssl_cert_reqs: write required or none"),
+        ("rediss://h?ssl_cert_reqs=required&ssl_cert_reqs=none", "different values of ssl_cert_reqs"),
+        ("rediss://h?ssl_min_version=hidden", "ssl_min_version"),
+        ("rediss://h?ssl_ca_data=hidden", "ssl_ca_data"),
+        ("rediss://h?ssl_ca_certs=/missing", "ssl_ca_certs"),
+        ("rediss://h?ssl_keyfile=/b", "storage_tls_key_file"),
+        ("sentinel://:hidden@a;sentinel://:hidden@b", "?master_name=NAME"),
+        ("sentinel://a/1;sentinel://:hidden@b/1", "different logins"),
+        ("redis://a;redis://b/1", "or databases"),
+        ("redis://h?credential_provider=missing.Provider", "credential_provider cannot be used"),
+    ],
+)
 def test_an_error_names_the_option(url: str, words: str) -> None:
     with pytest.raises(StorageError) as raised:
         target(url, storage_tls_key_file="/a")
@@ -143,9 +173,13 @@ def test_an_error_names_the_option(url: str, words: str) -> None:
 @pytest.mark.parametrize("sign", [*"/#?@%&=;:, ", "?x=", "&x=", "://"])
 def test_no_password_is_shown(sign: str, caplog: pytest.LogCaptureFixture) -> None:
     for form in (
-        "valkeys://u:{}@h?protocol=3", "redis://h?password={}", "redis://h?password={}&typo=1",
-        "rediss://h?ssl_password={}", "redis+socket://:{}@/s", "sentinel://:{0}@a;sentinel://:{0}@b?master_name=m",
-    ):  # fmt: skip
+        "valkeys://u:{}@h?protocol=3",
+        "redis://h?password={}",
+        "redis://h?password={}&typo=1",
+        "rediss://h?ssl_password={}",
+        "redis+socket://:{}@/s",
+        "sentinel://:{0}@a;sentinel://:{0}@b?master_name=m",
+    ):
         for password in (f"Zq7{sign}Zq7", quote(f"Zq7{sign}Zq7", safe="")):
             settings = Settings(storage_url=form.format(password))
             try:
@@ -158,7 +192,9 @@ def test_no_password_is_shown(sign: str, caplog: pytest.LogCaptureFixture) -> No
 @pytest.mark.needs("redis-server", "openssl")
 async def test_the_options_of_tls_with_a_server(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
-    own, client, locked = authority.issue("server", "other.example"), authority.issue("client"), tmp_path / "locked"
+    own = authority.issue("server", "other.example")
+    client = authority.issue("client")
+    locked = tmp_path / "locked"
     key = pem.load_pem_private_key(client.key.read_bytes(), None)
     locked.write_bytes(key.private_bytes(pem.Encoding.PEM, pem.PrivateFormat.PKCS8, pem.BestAvailableEncryption(b"p")))
     with TlsServer() as server:
@@ -166,7 +202,8 @@ async def test_the_options_of_tls_with_a_server(tmp_path: Path) -> None:
         files = ("tls-cert-file", str(own.cert), "tls-key-file", str(own.key), "tls-ca-cert-file", str(authority.ca))
         server.command("CONFIG", "SET", *files, "tls-auth-clients", "yes")
         url = f"{server.tls_url}?ssl_certfile={client.cert}&ssl_keyfile={locked}&ssl_password=p&"
-        trusted, any_name = f"ssl_ca_certs={authority.ca}", "ssl_check_hostname=false"
+        trusted = f"ssl_ca_certs={authority.ca}"
+        any_name = "ssl_check_hostname=false"
         data = f"ssl_ca_data={quote(authority.ca.read_text())}"
         for options in ("ssl_cert_reqs=none", f"{trusted}&{any_name}", f"{data}&{any_name}"):
             async with opened(url + options) as storage:

@@ -28,13 +28,20 @@ class Member:
     def __init__(
         self, engine: Engine, topic: Topic, name: str = "ann", partitions: Sequence[int] = (0,), **options: Any
     ) -> None:
-        self.engine, self.topic, self.name = engine, topic, name
+        self.engine = engine
+        self.topic = topic
+        self.name = name
         self.partitions = [(topic, number) for number in partitions]
         self.settings = engine.settings
         self.reader = ShareReader(
-            engine.shares, engine.log, GROUP, name, lambda: ShareRules.of(self.settings),
-            engine.dead_letters.copy, **options,
-        )  # fmt: skip
+            engine.shares,
+            engine.log,
+            GROUP,
+            name,
+            lambda: ShareRules.of(self.settings),
+            engine.dead_letters.copy,
+            **options,
+        )
 
     async def read(self, most: int = 100, **options: Any) -> list[Any]:
         """The values that the member receives, or the error of a partition."""

@@ -77,10 +77,13 @@ async def test_a_letter_says_where_its_record_is(engine: Engine, topic: Topic, w
     await reject_all(engine, topic, 3)
     first, _, last = await letters(engine, 3)
     assert dict(first.headers) == {
-        "__dlq.errors.topic": b"jobs", "__dlq.errors.partition": b"0", "__dlq.errors.offset": b"0",
-        "__dlq.errors.group": GROUP.encode(), "__dlq.errors.delivery.count": b"1",
+        "__dlq.errors.topic": b"jobs",
+        "__dlq.errors.partition": b"0",
+        "__dlq.errors.offset": b"0",
+        "__dlq.errors.group": GROUP.encode(),
+        "__dlq.errors.delivery.count": b"1",
         "__dlq.errors.message": b"Offset rejected by client.",
-    }  # fmt: skip
+    }
     assert (last.key, last.value) == ((b"k2", b"2") if with_records else (None, None))
     await until_finished(engine, topic)
 

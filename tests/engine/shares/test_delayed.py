@@ -32,12 +32,14 @@ def a_record(number: int) -> bytes:
 
 
 async def add(engine: Engine, topic: Topic, number: int, delay_ms: int = 0, id: str = "", unique: str = "") -> bool:
-    due_ms, id = int(time.time() * 1000) + delay_ms if delay_ms else 0, id or new_id()
+    due_ms = int(time.time() * 1000) + delay_ms if delay_ms else 0
+    id = id or new_id()
     return await engine.delayed.add(topic, 0, GROUP, a_record(number), due_ms, id=id, unique=unique) == id
 
 
 async def test_the_next_records_are_listed(engine: Engine, topic: Topic) -> None:
-    now_ms, member = int(time.time() * 1000), Member(engine, topic)
+    now_ms = int(time.time() * 1000)
+    member = Member(engine, topic)
     assert await engine.delayed.next(topic, 0, 5) == []
     assert await member.read() == []
     await add(engine, topic, 0)  # it is due, so it leaves the list
@@ -60,11 +62,13 @@ async def test_the_next_records_are_listed(engine: Engine, topic: Topic) -> None
     indirect=True,
 )
 async def test_records_arrive_at_their_time_and_once(engine: Engine, topic: Topic) -> None:
-    ann, ben = Member(engine, topic), Member(engine, topic, "ben")
+    ann = Member(engine, topic)
+    ben = Member(engine, topic, "ben")
     assert await ann.read() == await ben.read() == []
 
     async def latest_of_thirty() -> float:
-        waiting, due_s = asyncio.create_task(collect([ann, ben], 30)), []
+        waiting = asyncio.create_task(collect([ann, ben], 30))
+        due_s = []
         for number in range(30):
             due_s.append(time.monotonic() + 0.3 + number / 100)
             assert await add(engine, topic, number, 300 + 10 * number)
@@ -79,7 +83,8 @@ async def test_records_arrive_at_their_time_and_once(engine: Engine, topic: Topi
 
 
 async def test_records_that_no_member_appends_are_late(engine: Engine, topic: Topic) -> None:
-    share, ann = engine.shares.of(topic, 0, GROUP), Member(engine, topic)
+    share = engine.shares.of(topic, 0, GROUP)
+    ann = Member(engine, topic)
     for delay_ms in (0, 50, 60_000):
         await add(engine, topic, 1, delay_ms)
     await asyncio.sleep(0.1)
@@ -91,7 +96,8 @@ async def test_records_that_no_member_appends_are_late(engine: Engine, topic: To
 
 
 async def test_a_repeated_call_adds_nothing(engine: Engine, topic: Topic) -> None:
-    ann, id = Member(engine, topic), new_id()
+    ann = Member(engine, topic)
+    id = new_id()
     for _ in range(2):
         assert await add(engine, topic, 1, id=id, unique="one")
     assert await ann.next() == [1]
@@ -104,7 +110,9 @@ async def test_a_repeated_call_adds_nothing(engine: Engine, topic: Topic) -> Non
 async def test_other_records_do_not_wait_for_one_that_cannot_be_appended(
     engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ann, calls, append_due = Member(engine, topic), 0, engine.log.append_due
+    ann = Member(engine, topic)
+    calls = 0
+    append_due = engine.log.append_due
 
     async def failing(topic: Topic, number: int) -> int:
         nonlocal calls
@@ -124,7 +132,9 @@ async def test_other_records_do_not_wait_for_one_that_cannot_be_appended(
 
 async def test_a_call_can_be_repeated_after_its_record_was_appended(engine: Engine, topic: Topic) -> None:
     """Its first reply was lost, and meanwhile the record is finished and its unique key has another record."""
-    ann, id, other = Member(engine, topic), new_id(), new_id()
+    ann = Member(engine, topic)
+    id = new_id()
+    other = new_id()
     assert await add(engine, topic, 1, id=id)
     assert await add(engine, topic, 2, id=other, unique="invoice")
     assert sorted(await ann.next()) == [1, 2]
@@ -150,7 +160,8 @@ async def test_a_unique_key_is_free_when_its_record_is_finished(engine: Engine, 
 
 
 async def test_a_waiting_record_can_be_cancelled(engine: Engine, topic: Topic) -> None:
-    added, id = new_id(), new_id()
+    added = new_id()
+    id = new_id()
     assert await add(engine, topic, 1, 60_000, id=added, unique="invoice")
     assert await engine.delayed.count(topic, 0) == 1
     assert await engine.delayed.cancel(topic, 0, GROUP, "invoice", id=id)
@@ -162,7 +173,8 @@ async def test_a_waiting_record_can_be_cancelled(engine: Engine, topic: Topic) -
 
 
 async def test_a_record_in_the_log_can_be_cancelled_until_a_member_handles_it(engine: Engine, topic: Topic) -> None:
-    ann, delayed = Member(engine, topic), engine.delayed
+    ann = Member(engine, topic)
+    delayed = engine.delayed
 
     async def cancel() -> bool:
         return await delayed.cancel(topic, 0, GROUP, "invoice", id=new_id())
@@ -212,7 +224,8 @@ async def test_only_schedules_that_are_due_are_read(engine: Engine, topic: Topic
     assert await engine.delayed.due_schedules(topic) == (mock.ANY, None, {})
     now_ms = await engine.delayed.now_ms(topic)
     assert abs(now_ms - time.time() * 1000) < 5000
-    later, due = Schedule("UTC 1h", now_ms + 3_600_000, a_record(1)), Schedule("UTC 1s", now_ms, a_record(2))
+    later = Schedule("UTC 1h", now_ms + 3_600_000, a_record(1))
+    due = Schedule("UTC 1s", now_ms, a_record(2))
     assert await engine.delayed.schedule(topic, "later", later)
     assert await engine.delayed.schedule(topic, "due", due)
     assert await engine.delayed.find_schedule(topic, "later") == later
@@ -241,7 +254,8 @@ async def test_a_thousand_records_that_are_due_together_arrive_once(engine: Engi
 
 async def test_large_records_that_are_due_together_are_appended_in_several_calls(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
-        topic, batch = await engine.topics.create("jobs", 1), build_batch([Record(0, 1000, None, bytes(200_000))])
+        topic = await engine.topics.create("jobs", 1)
+        batch = build_batch([Record(0, 1000, None, bytes(200_000))])
         for _ in range(7):
             await engine.delayed.add(topic, 0, GROUP, batch, 0, id=new_id())
         assert [await engine.log.append_due(topic, 0) for _ in range(4)] == [3, 3, 1, 0]
@@ -284,7 +298,8 @@ async def test_a_full_redis_takes_no_new_records_but_lets_members_work(valkey: S
 
 async def test_a_repeated_call_writes_so_that_wait_covers_the_first_one(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        topic, batch = await engine.topics.ensure("jobs", 1), build_batch([(0, 0, None, b"x", ())])
+        topic = await engine.topics.ensure("jobs", 1)
+        batch = build_batch([(0, 0, None, b"x", ())])
         add = partial(engine.delayed.add, topic, 0, "jobs", batch, 1 << 42, id=new_id(), unique="u")
         cancel = partial(engine.delayed.cancel, topic, 0, "jobs", "u", id=new_id())
         await add()

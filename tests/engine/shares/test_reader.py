@@ -25,7 +25,8 @@ from tests.support.waiting import until
 
 
 async def test_members_share_the_records_of_a_partition(engine: Engine, topic: Topic) -> None:
-    ann, ben = Member(engine, topic), Member(engine, topic, "ben")
+    ann = Member(engine, topic)
+    ben = Member(engine, topic, "ben")
     await put(engine, topic, *range(10))
     await put(engine, topic, *range(10, 20))
     assert await ann.read(3) == [0, 1, 2]
@@ -45,7 +46,8 @@ async def test_a_read_of_one_record_looks_at_all_partitions_that_are_due(engine:
 
 
 async def test_released_records_come_back_with_one_attempt_more(engine: Engine, topic: Topic) -> None:
-    ann, ben = Member(engine, topic), Member(engine, topic, "ben")
+    ann = Member(engine, topic)
+    ben = Member(engine, topic, "ben")
     await put(engine, topic, *range(10))
     await put(engine, topic, *range(10, 20))
     await ann.read()
@@ -56,7 +58,8 @@ async def test_released_records_come_back_with_one_attempt_more(engine: Engine, 
 
 
 async def test_a_release_and_a_new_record_end_the_wait(engine: Engine, topic: Topic) -> None:
-    ann, ben = Member(engine, topic), Member(engine, topic, "ben")
+    ann = Member(engine, topic)
+    ben = Member(engine, topic, "ben")
     await put(engine, topic, 0, 1)
     await ann.read()
     waiting = asyncio.create_task(ben.next())
@@ -81,7 +84,8 @@ async def test_records_of_a_member_that_died_come_back_when_the_lock_ends(engine
 
 async def test_an_acknowledgement_ends_the_wait_for_a_full_partition(engine: Engine, topic: Topic) -> None:
     await put(engine, topic, *range(110))
-    ann, ben = Member(engine, topic), Member(engine, topic, "ben")
+    ann = Member(engine, topic)
+    ben = Member(engine, topic, "ben")
     ann.settings = ben.settings = engine.settings.model_copy(update={"group_share_partition_max_record_locks": 100})
     assert len(await ann.read(200)) == 100
     waiting = asyncio.create_task(ben.next())
@@ -137,7 +141,8 @@ async def test_a_late_acknowledgement_fails_until_retention_deletes_the_record(e
     await put(engine, topic, 0)
     assert await ann.read() == [0]
     await ann.say("accept", 0, 0)
-    share, limits = engine.shares.of(topic, 0, GROUP), ShareLimits.of(engine.settings)
+    share = engine.shares.of(topic, 0, GROUP)
+    limits = ShareLimits.of(engine.settings)
     assert await share.acknowledge("ben", limits, [Acknowledgement("accept", 0, 0)]) == [0]
     await engine.log.trim([(topic, 0, 1)])
     assert await share.acknowledge("ben", limits, [Acknowledgement("accept", 0, 0)]) == []
@@ -187,7 +192,8 @@ async def test_the_last_attempt_is_alone_unless_records_fail_one_by_one(
     engine: Engine, topic: Topic, one_by_one: bool
 ) -> None:
     await put(engine, topic, *range(6))
-    share, limits = engine.shares.of(topic, 0, GROUP), ShareLimits(attempts_max=3, one_by_one=one_by_one)
+    share = engine.shares.of(topic, 0, GROUP)
+    limits = ShareLimits(attempts_max=3, one_by_one=one_by_one)
     sizes = []
     for _ in range(3):
         found = await share.acquire("ann", limits, end=6, most=6, begin=0)
@@ -205,7 +211,8 @@ async def test_records_that_cannot_be_read_are_returned_for_a_while(
     await put(engine, topic, *range(5))
     assert await ann.read() == [*range(5)]
     await ann.say("release", 0, 4)
-    read, failures = engine.log.read, 0
+    read = engine.log.read
+    failures = 0
 
     async def failing(reads: Any, **options: Any) -> Any:
         nonlocal failures
@@ -226,7 +233,8 @@ async def test_records_that_cannot_be_read_are_returned_for_a_while(
 async def test_a_process_that_is_always_late_waits_before_it_asks(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings, pauses = Settings(storage_url=valkey.url, **SETTINGS), list[float]()
+    settings = Settings(storage_url=valkey.url, **SETTINGS)
+    pauses = list[float]()
 
     def uniform(least: float, most: float) -> float:
         if most <= PAUSE_S_MAX:  # there are others
@@ -237,7 +245,8 @@ async def test_a_process_that_is_always_late_waits_before_it_asks(
     async with Engine.open(settings) as one, Engine.open(settings) as other:
         topic = await one.topics.create("jobs", 1)
         await other.topics.reload()
-        ann, ben = Member(one, topic), Member(other, topic, "ben")
+        ann = Member(one, topic)
+        ben = Member(other, topic, "ben")
         assert await ben.read() == []
         for number in range(3):
             await put(one, topic, number)
@@ -265,13 +274,15 @@ async def test_a_deleted_topic_is_an_error(engine: Engine, topic: Topic) -> None
 async def test_an_acknowledgement_applies_to_the_records_that_the_member_still_holds(
     engine: Engine, topic: Topic
 ) -> None:
-    ann, ben = Member(engine, topic), Member(engine, topic, "ben")
+    ann = Member(engine, topic)
+    ben = Member(engine, topic, "ben")
     await put(engine, topic, *range(10))
     assert len(await ann.read()) == 10
     await ann.say("release", 2)
     await ann.say("release", 5, 6)
     assert await ben.next() == [2, 5, 6]  # in a cluster, the announcement can come after the reply
-    share, limits = engine.shares.of(topic, 0, GROUP), ShareLimits.of(ann.settings)
+    share = engine.shares.of(topic, 0, GROUP)
+    limits = ShareLimits.of(ann.settings)
     said = [Acknowledgement("accept", 0, 7), Acknowledgement("accept", 9, 9)]
     assert await share.acknowledge("ann", limits, said, strict=True) == [0]
     assert (await share.describe()).in_flight == 10
@@ -341,7 +352,8 @@ async def test_members_share_many_records_at_once(engine: Engine, topic: Topic) 
 
 async def test_no_record_is_lost_if_the_group_goes_back(engine: Engine, topic: Topic) -> None:
     """A failover can lose the last locks, and a command can move the group. This member has read the next records."""
-    ann, share = Member(engine, topic, keep=True), engine.shares.of(topic, 0, GROUP)
+    ann = Member(engine, topic, keep=True)
+    share = engine.shares.of(topic, 0, GROUP)
     for number in range(8):
         await put(engine, topic, number)
     assert await ann.read(5) == [*range(5)]
@@ -354,7 +366,8 @@ async def test_no_record_is_lost_if_the_group_goes_back(engine: Engine, topic: T
 
 
 async def test_announced_records_are_locked_only_up_to_an_open_transaction(engine: Engine, topic: Topic) -> None:
-    ann, writer = Member(engine, topic), LogWriter(engine.log, topic, 7)
+    ann = Member(engine, topic)
+    writer = LogWriter(engine.log, topic, 7)
     ann.settings = engine.settings.model_copy(update={"group_share_isolation_level": "read_committed"})
     assert await ann.read() == []
     await ann.reader.wait(ann.partitions, 0)

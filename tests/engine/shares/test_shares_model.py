@@ -28,7 +28,8 @@ from tests.support.waiting import StepRunner
 
 GROUP = "workers"
 MEMBERS = ("ann", "ben", "cai")
-LONG, ENDED = 1_000_000, 0
+LONG = 1_000_000
+ENDED = 0
 """The duration of a lock."""
 topics = itertools.count(1)
 
@@ -73,7 +74,9 @@ def test_each_record_is_acquired_until_it_is_finished(
             self.topic = runner.run(engine.topics.create(f"t{next(topics)}", 1))
             self.share = engine.shares.of(self.topic, 0, GROUP)
             self.limits = ShareLimits(LONG, attempts_max, in_flight_max, dead_letters, one_by_one)
-            self.start = self.next = self.end = 0
+            self.start = 0
+            self.next = 0
+            self.end = 0
             self.flying: dict[int, State] = {}  # the records that are not finished
             self.deleted: dict[int, State] = {}  # records in flight that retention has deleted
             self.cancelled: set[int] = set()
@@ -88,12 +91,16 @@ def test_each_record_is_acquired_until_it_is_finished(
             self.end += count
 
         @rule(
-            member=st.sampled_from(MEMBERS), most=st.integers(1, 15), whole=st.booleans(),
-            lock_ms=st.sampled_from([LONG, LONG, ENDED]), new_first=st.booleans(),
-        )  # fmt: skip
+            member=st.sampled_from(MEMBERS),
+            most=st.integers(1, 15),
+            whole=st.booleans(),
+            lock_ms=st.sampled_from([LONG, LONG, ENDED]),
+            new_first=st.booleans(),
+        )
         def acquire(self, member: str, most: int, whole: bool, lock_ms: int, new_first: bool) -> None:
             limits = self.limits._replace(lock_ms=lock_ms)
-            before, first = dict(self.flying), self.next
+            before = dict(self.flying)
+            first = self.next
             options = {"end": self.end, "most": most, "whole": whole, "new_first": new_first}
             result = runner.run(self.share.acquire(member, limits, **options))
             if new_first and first < self.end and len(before) + len(self.deleted) < limits.in_flight_max:
@@ -150,7 +157,8 @@ def test_each_record_is_acquired_until_it_is_finished(
             offset = data.draw(st.integers(max(0, self.next - 8), min(self.end - 1, self.next + 8)))
             [bounds] = runner.run(engine.log.bounds([(self.topic, 0)]))
             assert runner.run(self.share.change(action, offset, bounds.leader_epoch + 1)) == "changed"
-            known, expected = self.flying.get(offset), "finished"
+            known = self.flying.get(offset)
+            expected = "finished"
             if offset >= self.start and offset in self.cancelled:
                 expected = "done" if action == "cancel" else "finished"
             elif offset >= self.next:

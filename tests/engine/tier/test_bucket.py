@@ -290,7 +290,8 @@ async def test_a_slow_upload_takes_longer_than_a_silence(
     s3: S3Server, bad: BadBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SILENCE_S", 0.3)
-    bucket, data = Bucket(s3.url), bytes(10 * 65536)
+    bucket = Bucket(s3.url)
+    data = bytes(10 * 65536)
     bad.fail("slow", delay_s=0.05)
     await bucket.put("log/1", data)
     assert len(bad.requests) == 1

@@ -52,7 +52,9 @@ def test_every_recorded_object_is_found(steps: list[tuple[str, int]], random: ob
     """Model of the bucket: Redis records a chain. Other objects are left by workers that died, and by retention."""
     recorded: list[LogObject] = []
     left: list[LogObject] = []
-    end, epoch = 0, 1  # the first offset that is not copied, and the leader epoch
+    # the first offset that is not copied, and the leader epoch
+    end = 0
+    epoch = 1
     for number, (step, size) in enumerate(steps):
         new = made(end, end + size - 1, epoch, f"{number:08x}")
         if step == "copy":
@@ -65,7 +67,8 @@ def test_every_recorded_object_is_found(steps: list[tuple[str, int]], random: ob
         elif step == "restart" and recorded:  # Redis forgets the last object, and writes other records there
             lost = recorded.pop()
             left.append(lost)
-            end, epoch = lost.first_offset, epoch + 1
+            end = lost.first_offset
+            epoch = epoch + 1
         elif step == "expire" and recorded:  # not deleted yet
             left.append(recorded.pop(0))
         elif step == "trim" and recorded:  # deleted at once

@@ -29,9 +29,15 @@ async def problems(
     bucket = engine.tier.bucket
     assert bucket is not None
     checking = Checking(
-        engine.storage, engine.settings, engine.topics, bucket, engine.cluster_id,
-        read=read, delete=fix, copy_again=fix,
-    )  # fmt: skip
+        engine.storage,
+        engine.settings,
+        engine.topics,
+        bucket,
+        engine.cluster_id,
+        read=read,
+        delete=fix,
+        copy_again=fix,
+    )
     return [(each.kind, each.first_offset, each.last_offset) for each in (await checking.run(topics)).problems]
 
 
@@ -44,7 +50,8 @@ def offsets(path: str) -> tuple[int, int]:
 async def add(engine: Engine, path: str, **changes: Any) -> str:
     """Put an object beside this one, with another name."""
     folder, _, name = path.rpartition("/")
-    found, bucket = LogObject.read(name), engine.tier.bucket
+    found = LogObject.read(name)
+    bucket = engine.tier.bucket
     assert found is not None
     assert bucket is not None
     added = f"{folder}/{found._replace(token='0' * 8, **changes)}"
@@ -75,7 +82,8 @@ async def test_records_that_the_bucket_has_lost(engine: Engine) -> None:
     assert engine.tier.bucket is not None
     await engine.tier.bucket.delete([paths[1]])
     await add(engine, paths[0])
-    lost, unknown = ("lost", *offsets(paths[1])), ("unknown", *offsets(paths[0]))
+    lost = ("lost", *offsets(paths[1]))
+    unknown = ("unknown", *offsets(paths[0]))
     assert await problems(engine, topic, fix=True) == [unknown, lost]
     await clean(engine, topic)
     assert len(await in_bucket(engine)) == len(paths), "while records are missing, nothing is deleted"
@@ -111,7 +119,8 @@ async def test_wrong_bytes_are_found_by_reading_all(engine: Engine) -> None:
 
 async def test_an_object_that_no_copy_has_recorded_is_deleted_a_day_later(engine: Engine) -> None:
     topic, paths = await a_topic(engine)
-    added, before = await add(engine, paths[1]), await in_bucket(engine)
+    added = await add(engine, paths[1])
+    before = await in_bucket(engine)
     assert await problems(engine) == [("unneeded", *offsets(paths[1]))]
     await clean(engine, topic)
     assert added in await in_bucket(engine), "without --fix, nothing changes"
@@ -166,7 +175,9 @@ async def test_workers_find_lost_records_and_unneeded_objects_by_themselves(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     topic, paths = await a_topic(engine)
-    bucket, partition, stats = engine.tier.bucket, engine.log.partitions.get(topic, 0), engine.tier.stats
+    bucket = engine.tier.bucket
+    partition = engine.log.partitions.get(topic, 0)
+    stats = engine.tier.stats
     assert bucket is not None
     checking = Checking(engine.storage, engine.settings, engine.topics, bucket, engine.cluster_id, delete=True)
     await add(engine, paths[0])

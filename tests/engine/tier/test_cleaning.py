@@ -57,7 +57,8 @@ async def test_objects_are_deleted_an_hour_after_their_records(engine: Engine) -
 
 async def test_objects_in_use_and_their_topic_stay_whatever_waste_says(engine: Engine) -> None:
     topic = await copied_topic(engine, 30)
-    before, keys = await in_bucket(engine), engine.log.partitions.get(topic, 0).keys
+    before = await in_bucket(engine)
+    keys = engine.log.partitions.get(topic, 0).keys
     for name in await engine.storage.call(keys.objects, "ZRANGE", keys.objects, 0, -1):
         await engine.storage.call(keys.waste, "ZADD", keys.waste, 1, name)
     deleted_topics = MetaKeys("rb").waste
@@ -70,7 +71,8 @@ async def test_objects_in_use_and_their_topic_stay_whatever_waste_says(engine: E
 async def test_nothing_is_deleted_if_the_clocks_differ(engine: Engine) -> None:
     topic = await copied_topic(engine, 30)
     await engine.log.trim([(topic, 0, 60)])
-    before, own = await in_bucket(engine), engine.tier.cleaning
+    before = await in_bucket(engine)
+    own = engine.tier.cleaning
     assert own is not None
     own._now_s = lambda: time.time() + 2 * CLOCKS_MAX_MS / 1000
     with pytest.raises(KafkaError, match="differ by 120 s; fix: synchronize them"):
@@ -94,7 +96,8 @@ async def test_all_objects_of_a_deleted_topic_are_deleted_and_those_of_the_next_
 
 async def test_an_upload_that_ends_after_its_topic_was_deleted_leaves_nothing(engine: Engine) -> None:
     topic = await copied_topic(engine, 30)
-    late, bucket = await in_bucket(engine), engine.tier.bucket
+    late = await in_bucket(engine)
+    bucket = engine.tier.bucket
     assert bucket is not None
     await engine.topics.delete("t")
     await clean(engine)
@@ -192,9 +195,14 @@ async def test_whatever_happens_the_bucket_has_exactly_what_the_log_needs(
             await engine.topics.configure("t", {"remote.storage.enable": "false" if now().tiered else "true"})
 
         steps: list[Callable[[], Awaitable[Any]]] = [
-            lambda: put(engine, now(), 6, size=400), lambda: copy(engine, now()), lambda: copy(engine, now()),
-            engine.janitor.trim, trim, switch, lambda: clean(engine, now()),
-        ]  # fmt: skip
+            lambda: put(engine, now(), 6, size=400),
+            lambda: copy(engine, now()),
+            lambda: copy(engine, now()),
+            engine.janitor.trim,
+            trim,
+            switch,
+            lambda: clean(engine, now()),
+        ]
         before = 0
         for _ in range(25):
             await asyncio.gather(*(step() for step in random.sample(steps, 3)))
@@ -218,7 +226,8 @@ async def test_a_worker_deletes_by_itself_what_is_due(engine: Engine) -> None:
     await copied_topic(engine, 30, name="deleted")
     await engine.topics.delete("deleted")
     await engine.log.trim([(kept, 0, 60)])
-    partition, cleaning = engine.log.partitions.get(kept, 0), engine.tier.cleaning
+    partition = engine.log.partitions.get(kept, 0)
+    cleaning = engine.tier.cleaning
     assert cleaning is not None
     for key in (MetaKeys("rb").waste, partition.keys.waste):
         for entry in await engine.storage.call(key, "ZRANGE", key, 0, -1):

@@ -49,7 +49,8 @@ async def restore(storage: Storage, tokens: bytes) -> None:
 
 
 async def test_the_owner_replaces_its_token_again_and_again(storage: Storage, bucket: Bucket) -> None:
-    first, seen = owner(storage, bucket), set()
+    first = owner(storage, bucket)
+    seen = set()
     for _ in range(20):
         await first.check()
         assert first.owned

@@ -24,12 +24,16 @@ class Slow:
 
     def __init__(self, engine: Engine, delay_s: float = 0.0) -> None:
         assert engine.tier.bucket is not None
-        self._get, self._delay_s = engine.tier.bucket.get, delay_s
+        self._get = engine.tier.bucket.get
+        self._delay_s = delay_s
         engine.tier.bucket.get = self.get  # type: ignore[method-assign]
-        self.requests = self.now = self.most = 0
+        self.requests = 0
+        self.now = 0
+        self.most = 0
 
     async def get(self, path: str, start: int, end: int) -> memoryview:
-        self.requests, self.now = self.requests + 1, self.now + 1
+        self.now = self.now + 1
+        self.requests = self.requests + 1
         self.most = max(self.most, self.now)
         try:
             await asyncio.sleep(self._delay_s)

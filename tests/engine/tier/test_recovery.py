@@ -181,7 +181,8 @@ async def test_a_streams_group_continues_at_its_offsets(valkey: Any, bucket: str
 async def later_snapshot(url: str, bucket: str) -> None:
     """What a worker does that runs meanwhile."""
     async with Engine.connect(Settings(storage_url=url)) as storage:
-        keys, store = MetaKeys("rb"), Bucket(bucket)
+        keys = MetaKeys("rb")
+        store = Bucket(bucket)
         cluster_id = (await storage.call(keys.cluster, "GET", keys.cluster) or b"").decode()
         owner = Owner(storage, keys, store, cluster_id)
         await owner.claim()
@@ -227,7 +228,8 @@ async def test_a_recovery_can_be_killed_at_each_step(
     async with tiered_engine(valkey.url, bucket) as engine:  # a worker that was started after the loss
         await write_snapshot(engine)
         new_id = engine.cluster_id
-    killed = refused = 0
+    killed = 0
+    refused = 0
     for calls in range(first, 200, 3):
         valkey.flush()
         valkey.command("SET", "rb:{meta}:cluster", new_id)

@@ -130,7 +130,8 @@ async def test_an_app_lets_a_worker_restore_evicted_names(engine: Engine, valkey
 
 async def test_names_before_a_lost_object_stay_missing(engine: Engine) -> None:
     topic = await copied_topic(engine, 50)
-    names, [_, lost, *_] = await objects(engine, topic), await in_bucket(engine)
+    names = await objects(engine, topic)
+    [_, lost, *_] = await in_bucket(engine)
     assert engine.tier.bucket is not None
     await engine.tier.bucket.delete([f"{engine.cluster_id}/log/{lost}"])
     await lose(engine, topic, "objects")
@@ -193,7 +194,8 @@ async def test_a_long_list_of_objects_is_stored_once_also_by_several_processes(e
     topic = await engine.topics.create("t", configs=TIERED)
     await lose(engine, topic)
     names = [LogObject(10 * n, 10 * n + 9, n, 1 + n // 1000, n * 100, f"{n:08x}") for n in range(2_500)]
-    name, before = TopicPartition("t", 0), Logged(5, -1, 10, 10)
+    name = TopicPartition("t", 0)
+    before = Logged(5, -1, 10, 10)
     results = await asyncio.gather(
         *(store(engine.storage, "rb", name, topic.id, 0, restored(names, before), before) for _ in range(3))
     )

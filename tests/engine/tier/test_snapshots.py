@@ -49,8 +49,9 @@ async def test_a_snapshot_has_all_but_secrets(engine: Engine) -> None:
         "quotas": {"quota": "1"},
     }
     assert {name: orjson.loads(each["t:1"])[:3] for name, each in found.groups.items()} == {
-        "g": [7, -1, "\u2028"], "ü:}": [7, -1, "\u2028"],
-    }  # fmt: skip
+        "g": [7, -1, "\u2028"],
+        "ü:}": [7, -1, "\u2028"],
+    }
 
 
 async def test_only_a_change_writes_a_snapshot_also_after_a_clock_was_ahead(engine: Engine) -> None:

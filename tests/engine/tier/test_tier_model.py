@@ -116,11 +116,19 @@ class Janitor:
     """Copies the partition. Each of its requests waits until `advance` lets it arrive."""
 
     def __init__(self, engine: Engine, pressure: Pressure, late: list[Callable[[], Awaitable[Any]]]) -> None:
-        self._engine, self._late = engine, late
+        self._engine = engine
+        self._late = late
         self._copying = Copying(
-            self, engine.log.partitions, self, engine.cluster_id, engine.settings, pressure, TierStats(),  # type: ignore[arg-type]
-            may_write, engine.janitor.retention.run,
-        )  # fmt: skip
+            self,
+            engine.log.partitions,
+            self,
+            engine.cluster_id,
+            engine.settings,
+            pressure,
+            TierStats(),  # type: ignore[arg-type]
+            may_write,
+            engine.janitor.retention.run,
+        )
         self._request: tuple[Callable[[], Awaitable[Any]], asyncio.Future[Any]] | None = None
         self._task: asyncio.Task[bool] | None = None
         self._dead = False
@@ -157,7 +165,8 @@ class Janitor:
         if self._task is None:
             self._task = asyncio.create_task(self._copying.copy(self._engine.log.partitions.get(topic, 0)))
         elif self._request is not None:
-            (request, arrived), self._request = self._request, None
+            request, arrived = self._request
+            self._request = None
             try:
                 arrived.set_result(await request())
             except KafkaError as error:
@@ -165,7 +174,8 @@ class Janitor:
         while self._request is None and not self._task.done():  # noqa: ASYNC110 - either ends it
             await asyncio.sleep(0)
         if self._task.done():
-            task, self._task = self._task, None
+            task = self._task
+            self._task = None
             self.has_copied = task.exception() is None and task.result()
         return self._task is not None
 
@@ -178,7 +188,9 @@ class Janitor:
         self._dead = True
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
-        self._task, self._request, self._dead = None, None, False
+        self._task = None
+        self._request = None
+        self._dead = False
 
 
 def new_reader(worker: Engine) -> TierReader:
@@ -231,8 +243,15 @@ class TierModel(RuleBasedStateMachine):
         partition = one.log.partitions.get(self.topic, 0)
         keys = partition.keys
         self.names = (
-            keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.janitor, *keys.transactional, *keys.tier
-        )  # fmt: skip
+            keys.log,
+            keys.state,
+            keys.epochs,
+            keys.producers,
+            keys.times,
+            keys.janitor,
+            *keys.transactional,
+            *keys.tier,
+        )
         self.pressure = Pressure(one.storage, one.settings)
         self.janitors = [Janitor(engine, self.pressure, self.late) for engine in self.place.workers]
         self.retention = [
@@ -290,9 +309,12 @@ class TierModel(RuleBasedStateMachine):
         for hours in batches:
             times = self.times(hours)
             batch = build_batch(
-                self.records(times, 200), producer_id=producer, producer_epoch=0,
-                base_sequence=expected.sequences[producer], transactional=True,
-            )  # fmt: skip
+                self.records(times, 200),
+                producer_id=producer,
+                producer_epoch=0,
+                base_sequence=expected.sequences[producer],
+                transactional=True,
+            )
             offsets.append(self.wait(self._append(batch, times, b"write %d id-%d" % (number, producer))))
             expected.open[producer] = number, offsets
             expected.sequences[producer] += len(times)
@@ -370,21 +392,26 @@ class TierModel(RuleBasedStateMachine):
     # --- what removes records ----------------------------------------------------------------------------------------
 
     @rule(
-        worker=st.integers(0, 1), hour=st.sampled_from([0, 0, 2, 4, HOURS]),
-        local_hour=st.sampled_from([HOURS + 1, 3, 0]), local_bytes=st.sampled_from([-2, 0, 1_000, 5_000]),
-    )  # fmt: skip
+        worker=st.integers(0, 1),
+        hour=st.sampled_from([0, 0, 2, 4, HOURS]),
+        local_hour=st.sampled_from([HOURS + 1, 3, 0]),
+        local_bytes=st.sampled_from([-2, 0, 1_000, 5_000]),
+    )
     def expire(self, worker: int, hour: int, local_hour: int, local_bytes: int) -> None:
         """Records older than `hour` expire. Redis keeps those younger than `local_hour`, and `local_bytes`."""
         now_ms = int(time.time() * 1000)
         ages_ms = [now_ms - self.began_ms - each * HOUR_MS for each in (hour, max(hour, local_hour))]
         configs = {
-            "remote.storage.enable": "true", "retention.ms": str(ages_ms[0] if hour else -1),
-            "local.retention.ms": str(ages_ms[1]), "local.retention.bytes": str(local_bytes),
-        }  # fmt: skip
+            "remote.storage.enable": "true",
+            "retention.ms": str(ages_ms[0] if hour else -1),
+            "local.retention.ms": str(ages_ms[1]),
+            "local.retention.bytes": str(local_bytes),
+        }
         partition = self.place.workers[worker].log.partitions.get(replace(self.topic, configs=configs), 0)
         while self.wait(self.retention[worker].step(partition))[1]:
             pass
-        old_start, start = self.expected.start, self.bounds().log_start_offset
+        old_start = self.expected.start
+        start = self.bounds().log_start_offset
         assert start >= old_start
         for each in self.expected.entries:
             if old_start <= each.first < start:
@@ -445,12 +472,14 @@ class TierModel(RuleBasedStateMachine):
         return bounds
 
     def check(self) -> None:
-        expected, bounds = self.expected, self.bounds()
+        expected = self.expected
+        bounds = self.bounds()
         assert (bounds.log_start_offset, bounds.high_watermark) == (expected.start, expected.end)
         assert bounds.last_stable_offset == expected.stable
         one, other = self.place.workers
         other.log.partitions.tier = new_reader(other)  # as after a restart, it has nothing in memory
-        middle, last = (expected.start + expected.end) // 2, max(expected.start, expected.end - 15)
+        middle = (expected.start + expected.end) // 2
+        last = max(expected.start, expected.end - 15)
         self.wait(self._check_reads(one, expected.start, 100_000, slices=True))
         self.wait(self._check_reads(other, middle, 5_000, slices=True))
         self.wait(self._check_reads(one, last, 1, slices=False))
@@ -462,7 +491,8 @@ class TierModel(RuleBasedStateMachine):
 
     @rule(hour=st.integers(0, HOURS))
     def find_times(self, hour: int) -> None:
-        worker, target_ms = self.place.workers[hour % 2], self.began_ms + hour * HOUR_MS
+        worker = self.place.workers[hour % 2]
+        target_ms = self.began_ms + hour * HOUR_MS
         times = self.expected.times()
         wanted = next((each for each in times if each[1] >= target_ms), None)
         assert self.wait(worker.log.find_time([(self.topic, 0, target_ms)])) == [wanted]
@@ -492,7 +522,8 @@ class TierModel(RuleBasedStateMachine):
         self, engine: Engine, offset: int, nbytes: int, slices: bool, *, committed: bool
     ) -> list[ReadResult]:
         """As a consumer does. With `slices`, as Kafka's Fetch: records may arrive later."""
-        results, end = list[ReadResult](), self.expected.stable if committed else self.expected.end
+        results = list[ReadResult]()
+        end = self.expected.stable if committed else self.expected.end
         while offset < end:
             read = Read(self.topic, 0, offset, nbytes, committed=committed, recent=slices)
             [result] = await engine.log.read([read], max_bytes=nbytes, allow_arriving=slices)
@@ -513,7 +544,8 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
     monkeypatch.setattr(reading, "FIRST_BYTES", log_object.HEAD_BYTES + 1_000)
     monkeypatch.setattr(parts, "PART_BLOCKS", 2)
     monkeypatch.setattr(HeldUp, "run", lambda _: asyncio.Event().wait())  # it aborts transactions without a coordinator
-    loop, folder = asyncio.new_event_loop(), tmp_path / "bucket"
+    loop = asyncio.new_event_loop()
+    folder = tmp_path / "bucket"
     never = {"retention_check_ms": 10**9, "retention_bytes_check_ms": 10**9, "compaction_check_ms": 10**9}
     never |= {"tier_upload_ms": 10**9, "tier_object_bytes": 2_000}
     with Server("--enable-debug-command", "local") as server, contextlib.closing(loop):
@@ -545,10 +577,13 @@ def compare(place: Place, examples: int) -> None:
     run_state_machine_as_test(
         Model,
         settings=settings(
-            max_examples=examples, stateful_step_count=STEPS, suppress_health_check=list(HealthCheck), phases=phases,
+            max_examples=examples,
+            stateful_step_count=STEPS,
+            suppress_health_check=list(HealthCheck),
+            phases=phases,
             database=None,
         ),
-    )  # fmt: skip
+    )
 
 
 def test_each_offset_is_read_with_the_bytes_written(place: Place) -> None:

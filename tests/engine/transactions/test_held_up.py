@@ -81,7 +81,8 @@ async def test_a_transaction_that_redis_has_lost_is_aborted(
 
 @pytest.mark.parametrize("name", ["shop", "shop\0 1\n}"])
 async def test_an_open_transaction_continues(engine: Engine, name: str) -> None:
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine, name)
+    topic = await engine.topics.create("orders", 1, {})
+    producer = TransactionalProducer(engine, name)
     await producer.begin()
     await producer.write(topic)
     await producer.commit_offset("billing", Commit("orders", 0, 1))

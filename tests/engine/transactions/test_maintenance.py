@@ -120,7 +120,8 @@ async def test_many_short_time_outs_cost_little(valkey: Server, monkeypatch: pyt
         for number in range(5):
             await TransactionalProducer(engine, f"shop-{number}").begin(timeout_ms=1)
         await until(lambda: len(engine.transactions.maintained) == 5)
-        checks, get = [], engine.transactions.get
+        checks = []
+        get = engine.transactions.get
 
         def noted(name: str, **options: Any) -> Any:
             checks.append(name)

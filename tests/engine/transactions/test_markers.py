@@ -130,11 +130,13 @@ async def test_markers_are_sent_together_but_not_too_many(
 ) -> None:
     monkeypatch.setattr(markers, "AT_ONCE", at_once)
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
-        topic, producer = await engine.topics.create("orders", 20, {}), TransactionalProducer(engine)
+        topic = await engine.topics.create("orders", 20, {})
+        producer = TransactionalProducer(engine)
         await producer.begin()
         for partition in range(topic.partitions):
             await producer.write(topic, partition)
-        events, run = [], engine.storage.run
+        events = []
+        run = engine.storage.run
 
         def noted(script: Any, *words: Any, **options: Any) -> Any:
             reply = run(script, *words, **options)
@@ -161,7 +163,8 @@ async def test_a_new_producer_aborts_the_open_transaction_when_redis_is_full(
 @needs_server
 async def test_an_open_transaction_cannot_expire(engine: Engine, valkey: Server) -> None:
     """With the policy volatile-lru, Redis would delete it when memory is full."""
-    topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+    topic = await engine.topics.create("orders", 1, {})
+    producer = TransactionalProducer(engine)
     for _ in range(2):
         await producer.begin()
         assert valkey.command("TTL", "rb:{x:shop}:transaction") > 0

@@ -41,7 +41,8 @@ async def test_the_transaction_of_an_expired_member_is_aborted(valkey: Server, i
 async def test_a_member_cannot_abort_a_transaction_without_its_group(valkey: Server) -> None:
     """Members choose their ids, so they could otherwise abort what others write."""
     async with Connection(valkey.unix_url) as connection:
-        topic, writer = await orders(connection), await begun(connection, transactional_id_of("g", "other"))
+        topic = await orders(connection)
+        writer = await begun(connection, transactional_id_of("g", "other"))
         await writer.write(topic, 0, b"a")
         await abort_of_members(connection.engine.transactions, "g", ["other"])
         assert (await writer.state()).state == ONGOING

@@ -32,10 +32,14 @@ from tests.support.worker import a_batch
 
 PARTITIONS = 3
 TRANSACTIONS = 25
-FATAL = frozenset({
-    ErrorCode.PRODUCER_FENCED, ErrorCode.INVALID_PRODUCER_EPOCH, ErrorCode.INVALID_TXN_STATE,
-    ErrorCode.INVALID_PRODUCER_ID_MAPPING,
-})  # fmt: skip
+FATAL = frozenset(
+    {
+        ErrorCode.PRODUCER_FENCED,
+        ErrorCode.INVALID_PRODUCER_EPOCH,
+        ErrorCode.INVALID_TXN_STATE,
+        ErrorCode.INVALID_PRODUCER_ID_MAPPING,
+    }
+)
 """After these errors, the client begins again."""
 ORDERS = TopicPartition("orders", 0)
 
@@ -44,7 +48,9 @@ async def visible(engine: Engine, topic: Topic, partition: int = 0) -> list[byte
     """The records that a consumer with read_committed returns. Fails if it skips a marker, or reads one in vain."""
     result = await read_partition(engine, topic, partition, committed=True)
     assert not result.more
-    found, aborted, skipped = [], sorted(result.aborted, key=lambda each: each.first_offset), set[int]()
+    found = []
+    aborted = sorted(result.aborted, key=lambda each: each.first_offset)
+    skipped = set[int]()
     for each in result.batches:
         header = read_header(each.batch)
         while aborted and aborted[0].first_offset <= each.base_offset:
@@ -61,7 +67,10 @@ class Client:
     """A producer that sends each request to any of the workers, and again after each error that allows it."""
 
     def __init__(self, engines: list[Engine], topic: Topic, dice: random.Random, protocol: int) -> None:
-        self.engines, self.topic, self.dice, self.protocol = engines, topic, dice, protocol
+        self.engines = engines
+        self.topic = topic
+        self.dice = dice
+        self.protocol = protocol
         self.producer: ProducerEpoch | None = None
         self.sequences = [0] * PARTITIONS
         self.number = 0
@@ -86,12 +95,16 @@ class Client:
         self.sequences = [0] * PARTITIONS
 
     async def write(self, partition: int, value: bytes) -> None:
-        producer, places = self.producer, [(self.topic, partition)]
+        producer = self.producer
+        places = [(self.topic, partition)]
         assert producer is not None
         batch = a_batch(
-            value, producer_id=producer.id, producer_epoch=producer.epoch, base_sequence=self.sequences[partition],
+            value,
+            producer_id=producer.id,
+            producer_epoch=producer.epoch,
+            base_sequence=self.sequences[partition],
             transactional=True,
-        )  # fmt: skip
+        )
         add = self.protocol == 2
         if not add:
             self.number = await self._ask(lambda engine: engine.transactions.add("shop", producer, places))
@@ -101,8 +114,9 @@ class Client:
             append = Append(self.topic, partition, batch, read_header(batch), words)
             [result] = await engine.log.append([append], acks=-1, timeout_ms=1_000)
             if isinstance(result, KafkaError) and result.code in (
-                ErrorCode.INVALID_TXN_STATE, ErrorCode.CONCURRENT_TRANSACTIONS,
-            ):  # fmt: skip
+                ErrorCode.INVALID_TXN_STATE,
+                ErrorCode.CONCURRENT_TRANSACTIONS,
+            ):
                 result = await engine.transactional_writes.again("shop", append, result, 1_000, add=add)
             if not isinstance(result, Appended):
                 raise result
@@ -271,7 +285,8 @@ async def test_all_copies_must_have_a_repeated_change_too() -> None:
     """WAIT only covers writes of its own connection, so each repetition writes."""
     async with replicated() as (_, replica, engine, client):
         await client.commit_offset(1)
-        transaction, group = TransactionKeys("rb", "shop").transaction, GroupKeys("rb", "g")
+        transaction = TransactionKeys("rb", "shop").transaction
+        group = GroupKeys("rb", "g")
         version = await engine.storage.call(transaction, "HGET", transaction, "version")
         calls: list[Any] = [
             ("swap_transaction", (transaction,), (version, "token", b"{}", 60_000, 0)),
@@ -295,7 +310,8 @@ async def test_looking_at_transactions_replaces_none_in_the_cache(monkeypatch: p
     monkeypatch.setattr(transactions, "CACHED_MAX", 4)
     server_ms = 1_900_000_000_000
     async with Engine.in_memory(Settings(), lambda: server_ms) as engine:
-        topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+        topic = await engine.topics.create("orders", 1, {})
+        producer = TransactionalProducer(engine)
         await producer.begin()
         await producer.write(topic)
         for number in range(8):
@@ -423,7 +439,8 @@ async def test_the_next_transaction_at_another_worker_writes_the_markers_of_a_ki
         assert known is not None
         assert known.state == PREPARE_COMMIT
         ending.cancel()
-    written.producer, written.sequences = known.producer, {}
+    written.producer = known.producer
+    written.sequences = {}
     await written.write(topic, 0, b"coffee")
     assert await seen(engine) == ([b"tea"], 7)
     await written.end()
@@ -447,7 +464,8 @@ async def test_a_single_address_that_has_hash_slots_is_tried_once() -> None:
         async with engine_on(cluster) as engine:
             assert not engine.transactions._one_server
             engine.transactions._one_server = True
-            topic, producer = await engine.topics.create("orders", 1, {}), TransactionalProducer(engine)
+            topic = await engine.topics.create("orders", 1, {})
+            producer = TransactionalProducer(engine)
             await producer.begin()
             scripts = Scripts(engine)
             for value in (b"tea", b"coffee"):

@@ -25,7 +25,8 @@ async def test_a_worker_that_remembers_the_last_transaction_finds_the_present_on
     """In the first protocol, both have the same epoch. The coordinator is another worker. Batches stay in order."""
     async with engine_on(valkey) as coordinator, engine_on(valkey) as leader:
         topic = await coordinator.topics.create("orders", 1, {})
-        transactions, writes = coordinator.transactions, leader.transactional_writes
+        transactions = coordinator.transactions
+        writes = leader.transactional_writes
         producer = await transactions.init_producer("shop", 60_000)
         sent: list[Append] = []
 

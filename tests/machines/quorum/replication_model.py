@@ -84,7 +84,8 @@ class Server:
     def start(self) -> None:
         """Start with the data in the file."""
         self.starts += 1
-        self.running, self.paused = True, False
+        self.running = True
+        self.paused = False
         if not (self.wakes_as_master and self.is_master):
             self.follow("")
         self._begin_history()
@@ -98,12 +99,16 @@ class Server:
     def promote(self) -> None:
         """REPLICAOF NO ONE."""
         if not self.is_master:
-            self.is_master, self.follows, self.link = True, "", None
+            self.is_master = True
+            self.follows = ""
+            self.link = None
             self._begin_history()
 
     def follow(self, master: str) -> None:
         """REPLICAOF. Without a master, it waits for an order."""
-        self.is_master, self.follows, self.link = False, master, None
+        self.is_master = False
+        self.follows = master
+        self.link = None
         self.links = {}
 
     def _begin_history(self) -> None:
@@ -136,7 +141,8 @@ class Server:
         elif self.link.copying is not None:
             if chance < 0.4:
                 self.replace_log(self.link.copying)
-                self.link.copying, self.links = None, {}
+                self.link.copying = None
+                self.links = {}
         elif chance < 0.5:
             for write in master.log[len(self.log) : len(self.log) + self.random.randint(1, 5)]:
                 self.write(write)

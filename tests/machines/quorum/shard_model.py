@@ -73,7 +73,8 @@ class Leader:
     def __init__(self, world: World) -> None:
         self.world = world
         world.term += 1
-        self.term, self.shard = world.term, world.shard
+        self.term = world.term
+        self.shard = world.shard
         self.seen: dict[str, Seen | None] = dict.fromkeys(COPIES)
         self.joining = world.rules.joining()
         self.steps = 0
@@ -103,7 +104,8 @@ class Leader:
         if isinstance(step, Store):
             world.messages.append(partial(world.store, self, step, (self.term, self.steps)))
             if world.rules.state_comes_first:
-                self.waits_for, self.patience = step, 30
+                self.waits_for = step
+                self.patience = 30
             else:
                 self.shard = step.shard
             return
@@ -121,7 +123,8 @@ class World:
 
     def __init__(self, seed: int, rules: Rules, *, cluster: bool = False) -> None:
         """`cluster`: the servers are a Redis Cluster, where a restarted master is a master again."""
-        self.random, self.rules = random.Random(seed), rules
+        self.random = random.Random(seed)
+        self.rules = rules
         self.durable = cluster or seed % 2 == 0
         self.copies_min = 1 if seed % 3 == 0 else 2
         self.servers = {name: Server(name, self.random, wakes_as_master=cluster) for name in COPIES}
@@ -148,7 +151,8 @@ class World:
         """What the observer sees (`redbroker/engine/quorum/observer.py`). 1 %: it takes the server for dead."""
         if not server.responds or self.random.random() < self.lag / 5:
             return None
-        offset, copy_list = len(server.log), server.copy_list
+        offset = len(server.log)
+        copy_list = server.copy_list
         if not server.is_master:
             connected = server.link is not None and server.link.copying is None
             return Seen(
@@ -201,7 +205,8 @@ class World:
         if not self.pending:
             return
         write = self.random.choice(self.pending)
-        server, copy_list = write.server, write.server.copy_list
+        server = write.server
+        copy_list = write.server.copy_list
         if not server.responds or copy_list.replication_id != write.replication_id:
             return
         if server.run_id != write.run_id or not server.is_master or server.replication_id != write.replication_id:
@@ -231,7 +236,8 @@ class World:
             self.acknowledged &= {write for write in self.servers[step.shard.master].log if isinstance(write, int)}
         self.shard = step.shard
         if leader.waits_for is step:
-            leader.shard, leader.waits_for = step.shard, None
+            leader.shard = step.shard
+            leader.waits_for = None
 
     def begin_order(self, order: Order) -> None:
         """WATCH. A paused server wakes with the order in its queue."""
@@ -249,7 +255,9 @@ class World:
 
     def end_order(self, order: Order, watched: CopyList, was_master: bool) -> None:
         """EXEC. It does nothing if the copy list has changed. A master only writes its list, without WATCH."""
-        server, what, checks = self.servers[order.what.copy], order.what, self.rules.checks
+        server = self.servers[order.what.copy]
+        what = order.what
+        checks = self.rules.checks
         if not server.responds or server.run_id != order.run_id:
             return
         changed = server.copy_list != watched and "watch" in checks
@@ -316,7 +324,8 @@ class World:
 
     def kill_or_start(self) -> None:
         """Kill a server, or start a killed one. Some are back at once."""
-        server, chance = self.random.choice(self.all), self.random.random()
+        server = self.random.choice(self.all)
+        chance = self.random.random()
         if server.running and chance < 0.6:
             lost = 0 if self.durable or chance < 0.3 else self.random.randint(0, LOST_WRITES_MAX)
             server.stop(len(server.log) if server.name == self.bad_disk else lost)

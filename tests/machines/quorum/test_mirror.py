@@ -16,9 +16,15 @@ SHARD = Shard("a", ("a", "b", "c"), {"a": "a1", "b": "b1", "c": "c1"}, epoch=5)
 
 def a_master(copy: str = "a", *replicas: str, run: int = 1, listed: str = "abc", epoch: int = 5) -> Seen:
     return Seen(
-        f"{copy}{run}", is_master=True, offset=100, replication_id=f"of {copy}{run}", on_time=frozenset(replicas),
-        acked=dict.fromkeys(replicas, 100), list_of=(epoch, TERM), listed=frozenset(listed),
-    )  # fmt: skip
+        f"{copy}{run}",
+        is_master=True,
+        offset=100,
+        replication_id=f"of {copy}{run}",
+        on_time=frozenset(replicas),
+        acked=dict.fromkeys(replicas, 100),
+        list_of=(epoch, TERM),
+        listed=frozenset(listed),
+    )
 
 
 def a_replica(copy: str, run: int = 1, master: str = "a") -> Seen:

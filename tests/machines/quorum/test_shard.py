@@ -75,7 +75,8 @@ def test_the_copy_with_the_highest_offset_becomes_the_master() -> None:
 
 
 def test_a_copy_that_has_followed_a_foreign_server_is_not_promoted() -> None:
-    foreign, complete = a_replica("b1", 999), replace(a_replica("c1"), epoch=4)
+    foreign = a_replica("b1", 999)
+    complete = replace(a_replica("c1"), epoch=4)
     [step] = decide(SHARD, 2, TERM, {"a": None, "b": foreign, "c": complete}, JoiningCopies())
     assert isinstance(step, Store)
     assert step.shard.master == "c"
@@ -104,7 +105,8 @@ def test_copies_min_copies_stay_in_sync() -> None:
 
 
 def test_a_copy_joins_the_copy_list_and_then_the_state() -> None:
-    shard, joining = Shard("a", SHARD.copies, {"a": "a1", "b": "b1"}, epoch=4), JoiningCopies()
+    shard = Shard("a", SHARD.copies, {"a": "a1", "b": "b1"}, epoch=4)
+    joining = JoiningCopies()
     seen = {"a": a_master(*"ab"), "b": a_replica("b1"), "c": a_replica("c2")}
     [order] = decide(shard, 2, TERM, seen, joining)
     assert order == Lead("a", frozenset("abc"))
@@ -217,7 +219,8 @@ def test_a_restarted_empty_copy_never_becomes_the_master() -> None:
 
 
 def test_the_copy_with_a_backup_continues_when_all_others_are_there() -> None:
-    empty, backup = Seen("new", is_master=False, empty=True), Seen("new", is_master=False)
+    empty = Seen("new", is_master=False, empty=True)
+    backup = Seen("new", is_master=False)
     assert decide(SHARD, 2, TERM, {"a": empty, "b": backup, "c": None}, JoiningCopies()) == []
     [step] = decide(SHARD, 2, TERM, {"a": empty, "b": backup, "c": empty}, JoiningCopies())
     assert isinstance(step, Store)

@@ -51,7 +51,8 @@ class Candidate:
     """One term of one process. It does what `claim` and `Reign` do (`redbroker/engine/quorum/reign.py`)."""
 
     def __init__(self, world: World, name: str, term: int, known: Iterable[int]) -> None:
-        self.world, self.name = world, name
+        self.world = world
+        self.name = name
         self.leadership = world.rules.leadership(term)
         self.asked: set[int] = set()
         self.own: set[int] = set()
@@ -73,7 +74,8 @@ class Candidate:
 
     def receive(self, message: Message) -> bool:
         """Handle a reply. Returns False if a newer leader is active."""
-        leadership, reply = self.leadership, message.reply
+        leadership = self.leadership
+        reply = message.reply
         if isinstance(reply, Rejected):
             self.world.highest_term = max(self.world.highest_term, reply.term)
             return not message.version
@@ -92,7 +94,8 @@ class Candidate:
 
     def change(self) -> None:
         """Add a number to the state, and sometimes add or remove a voter."""
-        leadership, world = self.leadership, self.world
+        leadership = self.leadership
+        world = self.world
         if not leadership.elected or not leadership.stored or leadership.state is None:
             return
         world.changes += 1
@@ -108,7 +111,8 @@ class World:
     """Everything. One seed is one schedule of events."""
 
     def __init__(self, seed: int, rules: Rules) -> None:
-        self.random, self.rules = random.Random(seed), rules
+        self.random = random.Random(seed)
+        self.rules = rules
         first = QuorumState("cluster", {1: "", 2: "", 3: ""}, ())
         self.loss = self.random.choice((0.02, 0.1, 0.2))
         self.elections = self.random.choice((0.002, 0.01, 0.03))
@@ -118,7 +122,9 @@ class World:
         """Pairs of a process and a voter that cannot reach each other."""
         self.candidates: list[Candidate | None] = [None] * PROCESSES
         self.messages: list[Message] = []
-        self.highest_term = self.terms = self.changes = 0
+        self.highest_term = 0
+        self.terms = 0
+        self.changes = 0
         self.stored: list[int] = []
         """The changes that a majority has stored."""
         self.acknowledged: set[int] = set()
@@ -179,7 +185,8 @@ class World:
             if not candidate.receive(message):
                 self.candidates[process] = None
         elif message.voter not in self.stopped:
-            voter, term = self.voters[message.voter], candidate.leadership.term
+            voter = self.voters[message.voter]
+            term = candidate.leadership.term
             reply: Entry | Rejected | None
             if message.version:
                 reply = voter.store(term, candidate.name, message.version, message.state, 0)
@@ -189,7 +196,8 @@ class World:
 
     def fail(self) -> None:
         """A process or a voter stops or starts, or a connection is cut or repaired."""
-        fault, voter = self.random.random(), self.random.choice(list(self.voters))
+        fault = self.random.random()
+        voter = self.random.choice(list(self.voters))
         if fault < 0.2:
             self.candidates[self.random.randrange(PROCESSES)] = None
         elif fault < 0.6:

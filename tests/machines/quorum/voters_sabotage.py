@@ -33,7 +33,8 @@ class OneVoterIsEnough(Leadership):
     def accept_vote(self, voter: int, entry: Entry) -> None:
         super().accept_vote(voter, entry)
         if self.state is not None and not self.elected:
-            self.elected, self.version = True, entry.version + 1
+            self.elected = True
+            self.version = entry.version + 1
 
 
 class ReliesOnWhatItRead(Leadership):
@@ -57,7 +58,9 @@ class ChangesAnyVoters(Leadership):
     """Adds and removes several voters at once, and uses ids again."""
 
     def change(self, state: QuorumState) -> None:
-        self.state, self.version, self._stored = state, self.version + 1, set()
+        self.state = state
+        self.version = self.version + 1
+        self._stored = set()
 
 
 FOUND_BY_CHANCE = {

@@ -49,7 +49,8 @@ class Story:
     def __init__(self, **rules: int) -> None:
         self.group: Any = None
         self.topics = {"clicks": Topic(UUID(int=1), 2)} | dict.fromkeys(("by-user", "counts"), Topic(UUID(int=2), 3))
-        self.rules, self.now_ms = {"initial_rebalance_delay_ms": 0, "assignment_interval_ms": 0, **rules}, 1_000_000
+        self.rules = {"initial_rebalance_delay_ms": 0, "assignment_interval_ms": 0, **rules}
+        self.now_ms = 1_000_000
         self.later = LaterVersion()
 
     def apply(self, event: Any) -> Any:
@@ -199,7 +200,8 @@ class AnyOrder(RuleBasedStateMachine):
         elif not lost:
             if response.assigned == thread.running != thread.wanted:
                 thread.reported = None  # Kafka Streams finishes the change that it has begun, and reports it
-            thread.epoch, thread.wanted = response.member_epoch, response.assigned or thread.wanted
+            thread.epoch = response.member_epoch
+            thread.wanted = response.assigned or thread.wanted
 
     def pick(self, number: int) -> str:
         return list(self.threads)[number % len(self.threads)]
@@ -252,8 +254,10 @@ class AnyOrder(RuleBasedStateMachine):
         opened = Counter((each.process, task) for each in threads.values() for role in each.running for task in role)
         assert set(active.values()) <= {1}
         for name, thread in threads.items():
-            assert all(opened[thread.process, task] == sum(task in role for role in thread.running)
-                       for task in thread.running.active | thread.running.standby)  # fmt: skip
+            assert all(
+                opened[thread.process, task] == sum(task in role for role in thread.running)
+                for task in thread.running.active | thread.running.standby
+            )
             for subtopology, number in thread.running.active:
                 topic = "clicks" if subtopology == "0" else "by-user"
                 owner, since, *_ = self.story.group.owners()[f"{topic}:{number}"].split()

@@ -148,8 +148,12 @@ async def test_many_new_topics_are_assigned_together(
     """An assignment costs time for every partition. With one for each new topic, the time would grow as a square."""
     monkeypatch.setattr(module, "TOPICS_AT_ONCE", 2)
     await asyncio.gather(*(there.topics.create(f"t{number}", 1) for number in range(12)))
-    source, assigned, added = Source(running_kafka.address, {}), [], []
-    mirror, read_from, create = Mirror(here, source, ["*"]), source.read_from, here.topics.create
+    source = Source(running_kafka.address, {})
+    assigned = []
+    added = []
+    mirror = Mirror(here, source, ["*"])
+    read_from = source.read_from
+    create = here.topics.create
 
     async def counted(positions: Any) -> None:
         assigned.append(len(positions))
@@ -215,8 +219,9 @@ async def test_a_finished_mirror_has_the_same_records_offsets_and_configs(
         assert old.compacted and isinstance(bounds, Bounds) and bounds.log_start_offset == 150
         offsets = await here.offsets.fetch("billing")
         assert {at: each.offset for at, each in offsets.items()} == {
-            TopicPartition("orders", 0): 700, TopicPartition("paid", 0): 12,
-        }  # fmt: skip
+            TopicPartition("orders", 0): 700,
+            TopicPartition("paid", 0): 12,
+        }
 
 
 async def test_producers_wait_until_the_mirror_is_finished(
@@ -388,7 +393,9 @@ async def test_nothing_is_skipped_after_an_error(
     orders = await there.topics.create("orders", 3)
     for partition in range(3):
         await put(there, orders, partition, 10)
-    dice, claim, append = random.Random(3), here.log.claim, here.log.append
+    dice = random.Random(3)
+    claim = here.log.claim
+    append = here.log.append
 
     async def failing_claim(*args: Any) -> Any:
         if dice.random() < 0.3:
@@ -534,7 +541,8 @@ async def test_one_partition_or_group_that_fails_in_kafka_stops_no_other(
     for name in ("bad", "good"):
         await put(there, await there.topics.create(name, 1), count=5)
         await there.offsets.commit(name, [Commit("good", 0, 5)])
-    offsets, committed = Source._offsets, Source._committed_by
+    offsets = Source._offsets
+    committed = Source._committed_by
 
     async def without_bad(self: Source, partitions: Any, which: Any) -> Any:
         found = await offsets(self, partitions, which)
@@ -631,7 +639,8 @@ async def test_offsets_of_a_finished_topic_lead_to_no_local_records(
 async def test_topics_can_have_more_partitions_on_either_side(
     running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
 ) -> None:
-    orders, paid = await there.topics.create("orders", 1), await there.topics.create("paid", 1)
+    orders = await there.topics.create("orders", 1)
+    paid = await there.topics.create("paid", 1)
     await put(there, orders, count=10)
     await finish(valkey, running_kafka)
     await here.topics.reload()
@@ -669,7 +678,8 @@ async def test_two_mirrors_that_are_killed_again_and_again_copy_each_record_once
 ) -> None:
     orders = await there.topics.create("orders", 2)
     words = [sys.executable, "-m", "redbroker", "mirror", "run", running_kafka.address, "--storage", valkey.unix_url]
-    dice, running = random.Random(7), list[subprocess.Popen[bytes]]()
+    dice = random.Random(7)
+    running = list[subprocess.Popen[bytes]]()
     for _ in range(5):
         while len(running) < 2:
             running.append(start(words))

@@ -56,7 +56,8 @@ async def test_a_log_can_begin_and_continue_far_away(engine: Engine) -> None:
 
 async def test_only_the_newest_claim_can_append(engine: Engine) -> None:
     topic = await engine.topics.create("orders", 1, {"mirror.source": "kafka:9092 id"})
-    old, new = PartitionCopy(engine, topic, 0), PartitionCopy(engine, topic, 0)
+    old = PartitionCopy(engine, topic, 0)
+    new = PartitionCopy(engine, topic, 0)
     await old.claim()
     await old.store([Record(0, 1, None, b"a")])
     await new.claim()

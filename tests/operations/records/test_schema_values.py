@@ -50,7 +50,8 @@ def stored(valkey: Server, registry: HttpRegistry, monkeypatch: pytest.MonkeyPat
     }
 
     async def fill() -> None:
-        app, failing = RedBroker(), []
+        app = RedBroker()
+        failing = []
         app.topic("dead", partitions=1)
 
         @app.topic("orders", partitions=1).subscribe(group="billing", dlq="dead")
@@ -89,8 +90,10 @@ def test_commands_print_bytes_without_the_registry(
     registry: HttpRegistry, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("REDBROKER_SCHEMA_REGISTRY_TIMEOUT_MS", "200")
-    raw, registry.fault = command("consume", "orders", "--raw").out, fault
-    printed, letter = command("consume", "orders"), command("dlq", "show", "dead", "0:0")
+    raw = command("consume", "orders", "--raw").out
+    registry.fault = fault
+    printed = command("consume", "orders")
+    letter = command("dlq", "show", "dead", "0:0")
     assert (printed.code, printed.out, letter.code) == (0, raw, 0)
     assert registry.failed <= 2
     for each in (printed, letter):

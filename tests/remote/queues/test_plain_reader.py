@@ -38,7 +38,8 @@ class Service:
     """A job fails if it is "bad". If it is a number, it takes so many seconds."""
 
     def __init__(self, url: str, name: str = "", **options: Any) -> None:
-        self.app, self.began = RedBroker(url), list[tuple[str, int]]()
+        self.app = RedBroker(url)
+        self.began = list[tuple[str, int]]()
         self.queue = self.app.queue(name or uuid4().hex, value=str, **options)
 
         @self.queue.worker
@@ -60,17 +61,22 @@ class Service:
 
 
 async def test_jobs_from_before_the_first_member_run_once_and_are_deleted_later(url: str) -> None:
-    web, name, options = RedBroker(url), uuid4().hex, {"partitions": 3, "priorities": True}
-    jobs, texts = web.queue(name, value=str, **options), [f"job {number}" for number in range(600)]
+    web = RedBroker(url)
+    name = uuid4().hex
+    options = {"partitions": 3, "priorities": True}
+    jobs = web.queue(name, value=str, **options)
+    texts = [f"job {number}" for number in range(600)]
     async with web:
         await asyncio.gather(*(jobs.send(each, priority="low" if "7" in each else "normal") for each in texts))
-    first, second = Service(url, name, **options), Service(url, name, **options)
+    first = Service(url, name, **options)
+    second = Service(url, name, **options)
     async with first.app, second.app:
         await until(lambda: len(first.began + second.began) >= 600, 60)
         await first.finishes(0)
         assert sorted(first.began + second.began) == sorted((each, 1) for each in texts)
     async with web:
-        engine, last = web.connection.engine, await web.send(name, "unfinished", partition=0)
+        engine = web.connection.engine
+        last = await web.send(name, "unfinished", partition=0)
         place = engine.topics.all()[name], 0
         for keep_ms, starts in ((3_600_000, [0]), (0, range(1, last.offset + 1))):  # Kafka reports the last ones late
             await store_of(jobs.sender, name).delete_finished(*place, keep_ms, int(time.time() * 1000) + 1_000)
@@ -78,7 +84,8 @@ async def test_jobs_from_before_the_first_member_run_once_and_are_deleted_later(
 
 
 async def test_a_job_and_a_pause_can_be_longer_than_the_lock(url: str) -> None:
-    service, letters = Service(url, lock="15s", retry=Retry(attempts=2, backoff_s=18)), list[Any]()
+    service = Service(url, lock="15s", retry=Retry(attempts=2, backoff_s=18))
+    letters = list[Any]()
     service.app.topic(f"{service.queue.name}.dlq", value=str).subscribe(group=uuid4().hex)(lambda v: letters.append(v))
     async with service.app:
         await asyncio.gather(*map(service.queue.send, ("bad", "18")))
@@ -122,7 +129,8 @@ async def test_after_a_lost_connection_the_member_continues(url: str) -> None:
 
 
 async def test_what_needs_redbroker_is_refused(url: str, request: pytest.FixtureRequest) -> None:
-    service, other = Service(url), RedBroker(url)
+    service = Service(url)
+    other = RedBroker(url)
     async with service.app:
         for options in ({"delay": 1}, {"unique": "u"}, {"result": True}, {"every": "1h", "unique": "u"}):
             with pytest.raises(ValueError, match="the brokers are Apache Kafka"):

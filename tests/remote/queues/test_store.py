@@ -29,9 +29,11 @@ from tests.support.worker_process import WorkerProcess
 
 def app_of(teams: Teams, user: str) -> RedBroker:
     return RedBroker(
-        f"kafka://{teams.servers.addresses['sasl_ssl']}", kafka_username=user,
-        kafka_password_file=teams.file(user, PASSWORDS[user]), kafka_tls_ca_file=str(teams.servers.authority.ca),
-    )  # fmt: skip
+        f"kafka://{teams.servers.addresses['sasl_ssl']}",
+        kafka_username=user,
+        kafka_password_file=teams.file(user, PASSWORDS[user]),
+        kafka_tls_ca_file=str(teams.servers.authority.ca),
+    )
 
 
 def test_a_team_has_all_of_a_queue_with_its_prefix_and_nothing_of_others(tmp_path: Path) -> None:
@@ -45,7 +47,9 @@ def test_a_team_has_all_of_a_queue_with_its_prefix_and_nothing_of_others(tmp_pat
 
 
 async def use_all(teams: Teams) -> None:
-    alice, bob, began = app_of(teams, "alice"), app_of(teams, "bob"), list[str]()
+    alice = app_of(teams, "alice")
+    bob = app_of(teams, "bob")
+    began = list[str]()
     jobs = alice.queue("a.jobs", value=str, priorities=True, retry=Retry(attempts=2, backoff_s=0.05))
     jobs.every("1s", "tick", unique="tick")
 
@@ -113,7 +117,8 @@ async def test_a_job_whose_last_process_has_died_becomes_a_dead_letter(
         await asyncio.gather(service.queue.send(0), service.queue.send(1))
         share = engine.shares.of(engine.topics.all()["numbers"], 0, "numbers")
         await share.acquire("dead", ShareLimits(lock_ms=1_000), end=1, most=1, begin=0)
-    read, reads = RemoteLog.read, itertools.count()
+    read = RemoteLog.read
+    reads = itertools.count()
 
     async def slow_read(*args, **options):
         """First the quota is used up, and then the bucket is slow."""
@@ -152,7 +157,8 @@ async def test_locks_are_renewed_while_states_wait_and_large_results_all_arrive(
 @pytest.mark.virtual_time
 async def test_a_fast_result_is_found_soon_and_a_slow_one_needs_few_polls() -> None:
     now_s = asyncio.get_running_loop().time
-    began_s, polls_s = now_s(), [0.0]
+    began_s = now_s()
+    polls_s = [0.0]
     while polls_s[-1] < 10:
         await next_poll(polls_s[-1])
         polls_s.append(now_s() - began_s)
@@ -172,7 +178,9 @@ async def test_a_job_with_a_huge_id_runs_like_others(valkey: Server, monkeypatch
 @pytest.mark.virtual_time
 async def test_a_locked_job_of_a_deleted_topic_ends(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     redirect(monkeypatch, valkey, None)
-    service, call, asked = Service(valkey.url), QueueCalls.call, []
+    service = Service(valkey.url)
+    call = QueueCalls.call
+    asked = []
 
     async def after_deletion(calls, queue, name, arguments):
         if name == "begin_unique":

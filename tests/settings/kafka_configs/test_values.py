@@ -36,15 +36,27 @@ def error(name: str, value: Any) -> str:
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("retention.ms", "-2"), ("retention.ms", "soon"), ("retention.ms", "9223372036854775808"), ("retention.ms", ""),
-        ("max.message.bytes", "2147483648"), ("segment.bytes", "1048575"), ("min.insync.replicas", "0"),
-        ("cleanup.policy", "keep"), ("cleanup.policy", "delete,delete"), ("compression.type", "brotli"),
-        ("message.timestamp.type", "logappendtime"), ("min.cleanable.dirty.ratio", "1.5"),
-        ("min.cleanable.dirty.ratio", "nan"), ("preallocate", "yes"), ("remote.storage.enable", "yes"),
-        ("compression.gzip.level", "0"), ("compression.zstd.level", "23"),
-        ("leader.replication.throttled.replicas", "0-1"), ("retention.ms", None),
+        ("retention.ms", "-2"),
+        ("retention.ms", "soon"),
+        ("retention.ms", "9223372036854775808"),
+        ("retention.ms", ""),
+        ("max.message.bytes", "2147483648"),
+        ("segment.bytes", "1048575"),
+        ("min.insync.replicas", "0"),
+        ("cleanup.policy", "keep"),
+        ("cleanup.policy", "delete,delete"),
+        ("compression.type", "brotli"),
+        ("message.timestamp.type", "logappendtime"),
+        ("min.cleanable.dirty.ratio", "1.5"),
+        ("min.cleanable.dirty.ratio", "nan"),
+        ("preallocate", "yes"),
+        ("remote.storage.enable", "yes"),
+        ("compression.gzip.level", "0"),
+        ("compression.zstd.level", "23"),
+        ("leader.replication.throttled.replicas", "0-1"),
+        ("retention.ms", None),
     ],
-)  # fmt: skip
+)
 def test_the_error_for_a_wrong_value_names_the_config(name, value):
     assert name in error(name, value)
 
@@ -52,12 +64,15 @@ def test_the_error_for_a_wrong_value_names_the_config(name, value):
 @pytest.mark.parametrize(
     ("name", "value", "stored"),
     [
-        ("cleanup.policy", "compact, delete", "compact,delete"), ("preallocate", "TRUE", "true"),
-        ("retention.ms", " +05 ", "5"), ("compression.gzip.level", "-1", "-1"),
+        ("cleanup.policy", "compact, delete", "compact,delete"),
+        ("preallocate", "TRUE", "true"),
+        ("retention.ms", " +05 ", "5"),
+        ("compression.gzip.level", "-1", "-1"),
         ("min.cleanable.dirty.ratio", "1", "1.0"),
-        ("leader.replication.throttled.replicas", "0:1,1:2", "0:1,1:2"), ("retention.bytes", "-7", "-7"),
+        ("leader.replication.throttled.replicas", "0:1,1:2", "0:1,1:2"),
+        ("retention.bytes", "-7", "-7"),
     ],
-)  # fmt: skip
+)
 def test_values_are_normalised(name, value, stored):
     assert parse_config(name, value) == stored
 
@@ -65,11 +80,14 @@ def test_values_are_normalised(name, value, stored):
 @pytest.mark.parametrize(
     ("name", "value", "stored"),
     [
-        ("retention.ms", 1000, "1000"), ("preallocate", True, "true"), ("min.cleanable.dirty.ratio", 0.25, "0.25"),
-        ("min.cleanable.dirty.ratio", 1, "1.0"), ("cleanup.policy", ["compact", "delete"], "compact,delete"),
+        ("retention.ms", 1000, "1000"),
+        ("preallocate", True, "true"),
+        ("min.cleanable.dirty.ratio", 0.25, "0.25"),
+        ("min.cleanable.dirty.ratio", 1, "1.0"),
+        ("cleanup.policy", ["compact", "delete"], "compact,delete"),
         ("cleanup.policy", ("compact",), "compact"),
     ],
-)  # fmt: skip
+)
 def test_values_can_have_python_types(name, value, stored):
     assert parse_configs({name: value}) == {name: stored}
 
@@ -81,10 +99,13 @@ def test_values_can_have_python_types(name, value, stored):
         (True, "retention.ms = True is wrong: expected a whole number."),
         (b"5", "retention.ms = b'5' is wrong: expected a string, a number, a boolean or a list of strings."),
         ([5], "retention.ms = [5] is wrong: expected a string, a number, a boolean or a list of strings."),
-        (date(2026, 1, 1), "retention.ms = datetime.date(2026, 1, 1) is wrong: expected a string, a number,"
-                            " a boolean or a list of strings."),
+        (
+            date(2026, 1, 1),
+            "retention.ms = datetime.date(2026, 1, 1) is wrong: expected a string, a number,"
+            " a boolean or a list of strings.",
+        ),
     ],
-)  # fmt: skip
+)
 def test_the_error_for_a_wrong_type_names_the_expected_ones(value, reason):
     assert error("retention.ms", value) == reason
 
@@ -175,7 +196,8 @@ def test_changed_settings_appear_as_static_broker_configs():
 def test_a_group_is_described_with_the_settings_of_the_worker():
     """Kafka has no broker config for some of them, so their source is the group config itself."""
     static = static_configs(Settings(group_share_auto_offset_reset="earliest", group_share_delivery_count_limit=9))
-    own, rules = {"share.isolation.level": "read_committed"}, {"group.share.renewals": "false"}
+    own = {"share.isolation.level": "read_committed"}
+    rules = {"group.share.renewals": "false"}
     described = {each.name: each for each in describe_group(own, rules, static)}
     assert described["share.renew.acknowledge.enable"][1:3] == ("false", ConfigSource.DYNAMIC_DEFAULT_BROKER)
     sources = {
@@ -215,6 +237,8 @@ def test_synonyms_begin_with_the_requested_config():
 def test_configs_get_milliseconds_and_bytes() -> None:
     configs = {"retention.ms": "7d", "retention.bytes": "512MiB", "segment.bytes": "1GB", "cleanup.policy": "7d"}
     assert without_units(configs) == {
-        "retention.ms": "604800000", "retention.bytes": "536870912", "segment.bytes": "1000000000",
+        "retention.ms": "604800000",
+        "retention.bytes": "536870912",
+        "segment.bytes": "1000000000",
         "cleanup.policy": "7d",
-    }  # fmt: skip
+    }

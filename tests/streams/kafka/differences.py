@@ -19,7 +19,8 @@ def adjusted(topology: str, records: list[Any], expected: list[Any]) -> tuple[li
     if kind in WINDOWS:
         # Stream time belongs to the task here. In Kafka, records that an operation skips do not change its time.
         kept = [key is not None and (kind != "sliding" or value is not None) for _, key, value, _ in records]
-        records, expected = list(compress(records, kept)), list(compress(expected, kept))
+        records = list(compress(records, kept))
+        expected = list(compress(expected, kept))
     if kind == "sliding":
         # A window that begins after one record and ends at another comes out twice.
         expected = [[output for output, _ in groupby(step)] for step in expected]
@@ -27,7 +28,8 @@ def adjusted(topology: str, records: list[Any], expected: list[Any]) -> tuple[li
         # Final results are in the order of time, then key. Kafka compares the start before the key.
         expected = [sorted(step, key=lambda output: (output[0][2], output[0][0])) for step in expected]
         size = _first_reopened(expected)
-        records, expected = records[:size], expected[:size]
+        records = records[:size]
+        expected = expected[:size]
     return records, expected
 
 

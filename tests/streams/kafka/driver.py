@@ -45,10 +45,12 @@ class Driver:
     """All tasks of one app, whose results are those of `flow`."""
 
     def __init__(self, engine: Engine, app: RedBroker, flow: Flow) -> None:
-        self._engine, self._app = engine, app
+        self._engine = engine
+        self._app = app
         self._found: list[Output] = []
         self._internal: deque[ConsumerRecord] = deque()
-        self._offset, self._prepared = 0, ""
+        self._offset = 0
+        self._prepared = ""
         self._tasks: dict[str, Task] = {}  # by topic
         self._shared = any(each.operation == "global_join" for each in app.topology.nodes)  # tasks read each other
         flow._add("capture", lambda task: Capture(self._found))

@@ -14,7 +14,8 @@ Record = tuple[str, str | None, str | None, int]
 SEEDS = {"one": (1893, 67, 3901, 1192, 110, 0), "two": (967, 3720, 1475, 99, 0, 1)}
 """Random sequences with one topic, and with two. In these, records meet each limit exactly, and are 1 ms late."""
 STEPS = 40
-SIZE, GRACES = 10, (0, 4, 30)
+SIZE = 10
+GRACES = (0, 4, 30)
 """Windows in ms. The random timestamps meet their ends."""
 
 JOINS = ("inner", "left", "outer")
@@ -97,7 +98,8 @@ PUBLISHED: dict[str, list[Record]] = {
 def random_records(seed: int, *topics: str) -> list[Record]:
     """Return records in and out of order, late, and around the ends of windows."""
     rng = random.Random(f"{seed} {topics}")
-    now, records = 0, []
+    now = 0
+    records = []
     for step in range(STEPS):
         kind = rng.random()
         if kind < 0.15:
@@ -178,7 +180,10 @@ FAMILIES: dict[str, dict[str, list[str]]] = {
             f"table-table join={join}{arguments}": ["disorder", *TWO]
             for join in JOINS
             for arguments in (
-                "", " left_history=300000 right_history=300000", " left_history=300000", " right_history=300000"
+                "",
+                " left_history=300000 right_history=300000",
+                " left_history=300000",
+                " right_history=300000",
             )
         },
         **{name: ["order", "two-0", "two-1"] for name in chains("table-table", JOINS)},
@@ -210,7 +215,7 @@ FAMILIES: dict[str, dict[str, list[str]]] = {
         **{f"session gap=300000 grace=0 emit={emit} result=count": ["sessions"] for emit in EMISSIONS},
         "session gap=300000 grace=300000 emit=update result=count": ["sessions-merged"],
     },
-}  # fmt: skip
+}
 WINDOWS = ("tumbling size=10", "hopping size=10 advance=5", "hopping size=10 advance=4", "sliding difference=5")
 for kind in (*WINDOWS, "session gap=5"):
     for name in windows(kind):

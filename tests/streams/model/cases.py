@@ -32,10 +32,14 @@ THEMES = "deploy", "outage", "reset", "clock", "failure", "mixed"
 KEYS = "k0", "k1", "k2", "k3"
 MINUTE_MS = 60_000
 AHEAD_MS = {
-    "a minute behind": -MINUTE_MS, "2 minutes ahead": 2 * MINUTE_MS, "12 minutes ahead": 12 * MINUTE_MS,
-    "59 minutes ahead": 59 * MINUTE_MS, "62 minutes ahead": 62 * MINUTE_MS,
-}  # fmt: skip
-BEHIND, FAR_AHEAD = ("as first", "a minute behind"), ("12 minutes ahead", "59 minutes ahead")
+    "a minute behind": -MINUTE_MS,
+    "2 minutes ahead": 2 * MINUTE_MS,
+    "12 minutes ahead": 12 * MINUTE_MS,
+    "59 minutes ahead": 59 * MINUTE_MS,
+    "62 minutes ahead": 62 * MINUTE_MS,
+}
+BEHIND = ("as first", "a minute behind")
+FAR_AHEAD = ("12 minutes ahead", "59 minutes ahead")
 UNREADABLE = "junk", "62 minutes ahead"
 """These fail before any function gets them."""
 OF_ONE_STREAM: list[type[Part]] = [Copy, Total, Window, Window]
@@ -140,11 +144,14 @@ class Drawing:
         self.dice = dice
         themes = dice.sample(THEMES[:-1], dice.randint(2, 3)) if theme == "mixed" else [theme]
         self.live = dice.random() < (0.8 if "outage" in themes else 0.3)
-        self.wants_idle, self.is_alone = "outage" in themes, "failure" in themes
+        self.wants_idle = "outage" in themes
+        self.is_alone = "failure" in themes
         kinds = ALL + {
-            "outage": [Window, Join] * 4, "reset": [Lookup, GlobalLookup, Rows, Groups], "clock": [Window] * 8,
+            "outage": [Window, Join] * 4,
+            "reset": [Lookup, GlobalLookup, Rows, Groups],
+            "clock": [Window] * 8,
             "failure": [Window, Groups, Groups, Rows],
-        }.get(theme, [])  # fmt: skip
+        }.get(theme, [])
         names = dice.choice([(False, False), (False, False), (True, True), (True, False)])
         app = [self.part(dice.choice(kinds), "one", *names)]
         if not self.is_alone and dice.random() < (0.6 if "deploy" in themes else 0.2):
@@ -195,7 +202,8 @@ class Drawing:
         return kind(label, store_named=store_named, topic_named=topic_named, **arguments)
 
     def change(self, app: App) -> Change:
-        dice, (part, *others) = self.dice, app
+        dice = self.dice
+        part, *others = app
         named = all(each.store_named and each.topic_named for each in app)
 
         def changed(**arguments: Any) -> App:
@@ -209,9 +217,10 @@ class Drawing:
         if not self.is_alone:
             found += [
                 (f"another {name}", changed(**{name: value}), "always" * is_harmless(part, name, value))
-                for name in part.ARGUMENTS for value in dict.fromkeys(self.values(type(part), name))
+                for name in part.ARGUMENTS
+                for value in dict.fromkeys(self.values(type(part), name))
                 if value != getattr(part, name)
-            ]  # fmt: skip
+            ]
             for has_names in False, True:
                 kinds = OF_ONE_STREAM + [type(part)] * 3 * (type(part) in (*OF_ONE_STREAM, Groups))
                 new = self.part(dice.choice(kinds), "new", has_names, has_names)
@@ -225,11 +234,13 @@ class Drawing:
     # --- records -------------------------------------------------------------------------------------------------
 
     def events(self, themes: list[str]) -> list[Event]:
-        dice, keys = self.dice, KEYS[: self.dice.choice([2, 3, 4])]
+        dice = self.dice
+        keys = KEYS[: self.dice.choice([2, 3, 4])]
         topics = sorted({topic for each in self.parts for topic in each.topics} - {"g"})
         events = []
         for _ in range(dice.randint(12, 20) + dice.choice([0, 0, 15]) * ("clock" in themes)):
-            topic, gap_ms = dice.choice(topics), dice.choice([50, 100, 300, 600])
+            topic = dice.choice(topics)
+            gap_ms = dice.choice([50, 100, 300, 600])
             flaw = "deleted" if topic not in STREAMS and dice.random() < 0.15 else ""
             events.append(Event(topic, dice.choice(keys), dice.choice(keys), gap_ms, flaw))
         for flaws in [self.wrong_times()] * ("clock" in themes) + [self.failures()] * ("failure" in themes):

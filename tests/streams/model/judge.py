@@ -46,9 +46,10 @@ def judge(case: Case, seen: Seen) -> None:
 def input_of(seen: Seen, life: Life) -> list[Written]:
     topics = life.versions[-1].topics
     return [
-        each for each in seen.records
+        each
+        for each in seen.records
         if each.topic in topics and each.id not in life.missed and each.flaw not in UNREADABLE
-    ]  # fmt: skip
+    ]
 
 
 def fails(part: Part, records: Iterable[Written]) -> bool:
@@ -74,7 +75,8 @@ def id_of(record: Record) -> int:
 
 def judge_part(case: Case, seen: Seen, life: Life) -> list[Written]:
     """Compare the results of a part. Returns the records that have others, because they were late."""
-    part, records = life.versions[-1], input_of(seen, life)
+    part = life.versions[-1]
+    records = input_of(seen, life)
     outputs = [((each.key or b"").decode(), orjson.loads(each.value or b"null")) for each in seen.topics[part.label]]
     found: Facts = defaultdict(Counter)
     for number, fact in min(life.versions, key=lambda each: getattr(each, "final", 0)).facts(outputs):
@@ -96,7 +98,8 @@ def judge_part(case: Case, seen: Seen, life: Life) -> list[Written]:
     for record in seen.records:
         if isinstance(part, Lookup) and record.topic not in STREAMS:  # its pairs are facts of the other record, too
             continue
-        own, choices = found[record.id], [each[record.id] for each in right]
+        own = found[record.id]
+        choices = [each[record.id] for each in right]
         least = reduce(and_, choices) | reduce(and_, (each[record.id] for each in newest))
         if all(ALONE in each[record.id] for each in newest[:-1]) and not own and is_waiting(record, seen, life):
             least[ALONE] = 1
@@ -177,7 +180,8 @@ def judge_late(case: Case, seen: Seen, records: Sequence[Written], late: Sequenc
 def judge_failures(case: Case, seen: Seen, records: Sequence[Written]) -> None:
     """Each failure is counted and logged. Its dead letter is the record as its producer wrote it."""
     life = next(iter(seen.lives.values()))  # only an app with one part has functions that fail
-    part, own = life.versions[-1], input_of(seen, life)
+    part = life.versions[-1]
+    own = input_of(seen, life)
     late = set(map(id_of, seen.topics.get(f"{part.label}-late", ())))
     own = [each for each in own if each.id not in late]
     certain = [[each] for each in records if each.flaw in UNREADABLE]
@@ -226,7 +230,9 @@ def dead_letters(
     `waited`: these can have waited in a join behind an internal topic, or in this topic before there was a `dlq`. Then
     the letter has their new key and value.
     """
-    letters, dead, results = seen.topics[DEAD], Counter[Written](), 0
+    letters = seen.topics[DEAD]
+    dead = Counter[Written]()
+    results = 0
     assert seen.counts["dead"] == len(letters), f"{len(letters)} dead letters, but {seen.counts}"
     for letter in letters:
         if inside := [each for each in waited if is_moved(each, letter)]:

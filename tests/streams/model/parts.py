@@ -16,7 +16,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from redbroker import hopping, session, sliding, tumbling
 
-STREAMS, TABLES = ("a", "b"), ("t", "u", "g")
+STREAMS = ("a", "b")
+TABLES = ("t", "u", "g")
 IDLE_MS = 2_500
 ALONE = "alone"
 
@@ -114,7 +115,8 @@ class Part:
 
     def stream(self, source: Source, topic: str = "a") -> Any:
         """Except in joins, its values differ from those of the producer, and from those of other parts."""
-        label, records = self.label, source(topic)
+        label = self.label
+        records = source(topic)
         if self.filtered:
             records = records.filter(lambda value: True).map(lambda value: value)
         if not self.has_partners:
@@ -169,9 +171,13 @@ class Window(Part):
     """All records of each key and window."""
 
     ARGUMENTS: ClassVar = {
-        **Part.ARGUMENTS, "kind": ("tumbling", "tumbling", "hopping", "session", "sliding"), "size_ms": (600, 1_000),
-        "grace_ms": (1_200, 5_000), "final": (False, True, True), "idle_ms": (None, IDLE_MS),
-    }  # fmt: skip
+        **Part.ARGUMENTS,
+        "kind": ("tumbling", "tumbling", "hopping", "session", "sliding"),
+        "size_ms": (600, 1_000),
+        "grace_ms": (1_200, 5_000),
+        "final": (False, True, True),
+        "idle_ms": (None, IDLE_MS),
+    }
     kind: str = "tumbling"
     size_ms: int = 1_000
     grace_ms: int = 1_200
@@ -239,9 +245,14 @@ class Join(Paired):
     """Two streams. `swapped`: b is the left one."""
 
     ARGUMENTS: ClassVar = {
-        **Part.ARGUMENTS, "how": ("inner", "left", "outer"), "before_ms": (900, 2_000), "after_ms": (900, 2_000),
-        "grace_ms": (1_200, 5_000), "swapped": (False, True), "idle_ms": (None, IDLE_MS),
-    }  # fmt: skip
+        **Part.ARGUMENTS,
+        "how": ("inner", "left", "outer"),
+        "before_ms": (900, 2_000),
+        "after_ms": (900, 2_000),
+        "grace_ms": (1_200, 5_000),
+        "swapped": (False, True),
+        "idle_ms": (None, IDLE_MS),
+    }
     topics: ClassVar = ("a", "b")
     before_ms: int = 900
     after_ms: int = 900
@@ -252,17 +263,25 @@ class Join(Paired):
     def declare(self, source: Source) -> Any:
         left, right = (self.stream(source, each) for each in ("ba" if self.swapped else "ab"))
         return left.join(
-            right, pair, how=self.how, before=span(self.before_ms), after=span(self.after_ms),
-            grace=span(self.grace_ms), idle=span(self.idle_ms), name=self.store,
-        )  # fmt: skip
+            right,
+            pair,
+            how=self.how,
+            before=span(self.before_ms),
+            after=span(self.after_ms),
+            grace=span(self.grace_ms),
+            idle=span(self.idle_ms),
+            name=self.store,
+        )
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
         left, right = ([each for each in records if each.topic == name] for name in ("ba" if self.swapped else "ab"))
         pairs = [
-            (one, other) for one in left for other in right
+            (one, other)
+            for one in left
+            for other in right
             if self.key_of(one) == self.key_of(other)
             and -self.before_ms <= other.time_ms - one.time_ms <= self.after_ms
-        ]  # fmt: skip
+        ]
         yield from (self.of_pair(*both) for both in pairs)
         for each in {"inner": [], "left": left, "outer": left + right}[self.how]:
             if not any(each in both for both in pairs):
@@ -335,9 +354,11 @@ class Groups(Part):
 
         rows = source("t").filter(lambda row: True) if self.filtered else source("t")
         return rows.group_by(lambda row: row["group"], name=self.through("t")).aggregate(
-            dict, lambda row, counts: counted(row, counts, 1), lambda row, counts: counted(row, counts, -1),
+            dict,
+            lambda row, counts: counted(row, counts, 1),
+            lambda row, counts: counted(row, counts, -1),
             store=self.store,
-        )  # fmt: skip
+        )
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
         return (([each], (each.group, self.label, 1)) for each in rows_of(records, "t").values())

@@ -37,9 +37,13 @@ from tests.support.apps import instance_of
 from tests.support.virtual_time import WALL_S
 from tests.system.faults.stream_clients import read
 
-URL, NAME, DEAD = f"redis://{MASTER}:{PORT}", "app", "dead"
+URL = f"redis://{MASTER}:{PORT}"
+NAME = "app"
+DEAD = "dead"
 HOUR_MS = 3_600_000
-OUTAGE_S, SESSION_S, WAIT_S = 2 * IDLE_MS / 1000, 6, 90
+OUTAGE_S = 2 * IDLE_MS / 1000
+SESSION_S = 6
+WAIT_S = 90
 PAUSE_S = 0.03
 """Between two records. So each is in its topic before the next one, also for a task that reads several."""
 END = -1
@@ -106,14 +110,19 @@ class World(logging.Handler):
 
     def __init__(self, case: Case) -> None:
         super().__init__(logging.WARNING)
-        self.case, self.machine, self.wall_s = case, Machine(), WALL_S
+        self.case = case
+        self.machine = Machine()
+        self.wall_s = WALL_S
         self.network = Network(self.machine, Random(1))
-        self.app, self.seen, self.happened = case.app, Seen(on_failure=case.on_failure), Counter[str]()
+        self.app = case.app
+        self.seen = Seen(on_failure=case.on_failure)
+        self.happened = Counter[str]()
         self.seen.lives = {each.label: Life([each]) for each in case.app}
         self.written: list[Written] = []
         self._running: list[Running] = []
         self._killed: list[Running] = []
-        self._ids, self._time_ms = itertools.count(), 0
+        self._ids = itertools.count()
+        self._time_ms = 0
         self._outputs = [DEAD]
         self._before: dict[str, list[int]] = {}  # how many records each output had at the reset
         self._delivery: asyncio.Task[None] | None = None  # of the last record
@@ -209,10 +218,13 @@ class World(logging.Handler):
 
     async def start(self, app: App | None = None) -> None:
         """Start a process, and raise if it is refused."""
-        parts, process = app or self.app, self._process(NAME)
+        parts = app or self.app
+        process = self._process(NAME)
         for topic in {topic for part in parts for topic in part.topics}:
             await self._create(topic)
-        declared, started, stop = self._declared(parts), asyncio.Event(), asyncio.Event()
+        declared = self._declared(parts)
+        started = asyncio.Event()
+        stop = asyncio.Event()
 
         async def run() -> None:
             async with declared:
@@ -249,7 +261,8 @@ class World(logging.Handler):
 
     async def outage(self, what: str, events: Sequence[Event]) -> None:
         """Redis hangs, is down, or is silent for the app alone; or the app pauses. That takes longer than `idle`."""
-        network, [running] = self.network, self._running
+        network = self.network
+        [running] = self._running
         paused = {"hangs": network.server, "pauses": running.process}.get(what)
         if paused is not None:
             paused.is_paused = True
@@ -259,7 +272,9 @@ class World(logging.Handler):
         else:
             network.troubles[NAME] = Trouble(loses_replies=True)
         await asyncio.gather(self._send(events), asyncio.sleep(OUTAGE_S))
-        network.server.is_paused = running.process.is_paused = network.is_down = False
+        network.server.is_paused = False
+        running.process.is_paused = False
+        network.is_down = False
         if network.troubles.pop(NAME, Trouble()).loses_replies:
             network.reset()
         await self.write([])
@@ -273,7 +288,8 @@ class World(logging.Handler):
 
     def _process(self, name: str) -> Process:
         process = Process(self.machine, name)
-        process.connect, process.wall_s = self.network.connect, self.wall_s
+        process.connect = self.network.connect
+        process.wall_s = self.wall_s
         return process
 
     def _declared(self, parts: App) -> RedBroker:
@@ -350,7 +366,8 @@ class World(logging.Handler):
         self.happened[f"goes on: {change.what}"] += 1
         while len(self._running) > 1:
             await self._stop(self._running.pop(0))
-        self.app, lives = change.app, self.seen.lives
+        self.app = change.app
+        lives = self.seen.lives
         for life in lives.values():
             life.is_removed = all(each.label != life.versions[0].label for each in self.app)
         for part in self.app:
@@ -376,7 +393,9 @@ class World(logging.Handler):
         to_ms = 0 if to is None else self.written[to].timestamp_ms
         await reset_application(OverRedis(self._engine), NAME, Position.parse("start" if to is None else f"@{to_ms}"))
         begun = set()
-        self.seen.records, self.seen.warnings, self.seen.is_later = [], [], self.wall_s > WALL_S
+        self.seen.records = []
+        self.seen.warnings = []
+        self.seen.is_later = self.wall_s > WALL_S
         for each in self.written:
             if each.timestamp_ms >= to_ms or each.topic not in STREAMS:
                 begun.add((each.topic, each.partition))

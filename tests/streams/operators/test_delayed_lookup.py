@@ -9,7 +9,8 @@ from tests.support.streams import with_own_times
 
 
 async def test_a_record_from_the_future_ends_no_grace(app: RedBroker, engine: Engine) -> None:
-    stream, table = with_own_times(app.stream("in")), app.table("rows", history="1s")
+    stream = with_own_times(app.stream("in"))
+    table = app.table("rows", history="1s")
     driver = Driver(engine, app, stream.join(table, lambda one, row: [one, row], grace="10ms"))
     await driver.start()
     assert await driver.send("in", [("a", [1, 100], 100), ("a", [2, 500], 100)]) == []

@@ -15,11 +15,17 @@ from tests.support.streams import send_together
 
 TEN = timedelta(milliseconds=10)
 RECORDS = [
-    ("a", 1, 0), ("b", 2, 5), ("a", 3, 8), ("b", 4, 9), ("c", 5, 17),  # all were updated in time
+    ("a", 1, 0),
+    ("b", 2, 5),
+    ("a", 3, 8),
+    ("b", 4, 9),
+    ("c", 5, 17),  # all were updated in time
     ("a", 6, 19),  # expired at 18, and begins again
-    ("d", 7, 24), ("b", 8, 23),  # b expired at 19
-    ("c", None, 25), ("e", 9, 90),
-]  # fmt: skip
+    ("d", 7, 24),
+    ("b", 8, 23),  # b expired at 19
+    ("c", None, 25),
+    ("e", 9, 90),
+]
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 10])

@@ -102,8 +102,9 @@ async def test_timers_by_the_clock_need_no_records(app: RedBroker) -> None:
         await t.advance(2)
         found = [orjson.loads(value) for value in await t.sent("out")]
     assert [[due - start_ms, clock - start_ms, now] for due, clock, now in found] == [
-        [HOUR_MS, HOUR_MS, 300], [HOUR_MS + 1, HOUR_MS + 1, 300]
-    ]  # fmt: skip
+        [HOUR_MS, HOUR_MS, 300],
+        [HOUR_MS + 1, HOUR_MS + 1, 300],
+    ]
 
 
 async def test_a_key_has_one_timer_of_both_kinds(app: RedBroker) -> None:

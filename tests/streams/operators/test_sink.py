@@ -29,8 +29,9 @@ async def test_each_record_goes_to_its_topic(app: RedBroker) -> None:
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 1), ("b", 3, 2), ("c", 2, 3), ("d", 4, 4), ("e", 1, 5)])
         assert sorted((each.key, each.value, each.timestamp_ms) for each in await t.records("gold")) == [
-            ("b", 3, 2), ("d", 4, 4)
-        ]  # fmt: skip
+            ("b", 3, 2),
+            ("d", 4, 4),
+        ]
         assert await t.sent("level-2") == [b"2"]
         assert [each.key for each in await t.records("level-1")] == [b"a", b"a", b"e", b"e"]
     assert "[in] ─► [a topic for each record]" in str(app.topology.describe())

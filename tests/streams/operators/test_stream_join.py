@@ -69,7 +69,8 @@ async def test_topics_with_other_numbers_of_partitions_are_refused() -> None:
 
 async def test_a_repartitioned_stream_gets_as_many_partitions_as_the_topic_that_it_joins(app: RedBroker) -> None:
     app.topic("out", key=str, value=str)
-    left, right = app.stream("left", partitions=2), app.stream("right", partitions=3)
+    left = app.stream("left", partitions=2)
+    right = app.stream("right", partitions=3)
     left.join(right.repartition(), lambda one, other: one + other, within=SECOND).to("out")
     async with app.test() as t:
         for topic in ("left", "right"):

@@ -12,7 +12,8 @@ from tests.support.engines import read_partition
 
 @pytest.mark.parametrize(("setting", "codec"), [("producer", "gzip"), ("zstd", "zstd"), ("uncompressed", "none")])
 async def test_the_topic_decides_about_compression(setting: str, codec: str) -> None:
-    app, value = RedBroker(application_id="copy"), "a value that shrinks " * 100
+    app = RedBroker(application_id="copy")
+    value = "a value that shrinks " * 100
     app.topic("out", key=str, value=str, partitions=1, configs={"compression.type": setting})
     app.stream("in", value=str).to("out")
     async with app.test() as t:

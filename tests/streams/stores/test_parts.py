@@ -20,7 +20,10 @@ from tests.streams.kafka.driver import Driver, Output
 from tests.support.streams import with_own_times
 
 Record = tuple[str, Any, int]
-BEFORE, AFTER, GRACE, HISTORY = 20, 90, 60, 120
+BEFORE = 20
+AFTER = 90
+GRACE = 60
+HISTORY = 120
 JOINS = ["inner", "left", "outer", "self"]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))]
 
@@ -47,11 +50,13 @@ async def stored(engine: Engine, task: Task, name: str) -> dict[bytes, bytes]:
 
 def draw(chance: random.Random) -> Iterator[tuple[str, list[Record]]]:
     """Batches for both topics. Most records have one key; some are out of order or late, many have equal times."""
-    now_ms, number = 1000, 0
+    now_ms = 1000
+    number = 0
     for _ in range(30):
         batch = []
         for _ in range(chance.choice([1, 3, 20])):
-            now_ms, number = now_ms + chance.choice([0, 0, 1, 5]), number + 1
+            now_ms = now_ms + chance.choice([0, 0, 1, 5])
+            number = number + 1
             batch.append((chance.choice("aaaab"), number, now_ms - chance.choice([0, 0, chance.randrange(200)])))
         yield chance.choice(["left", "left", "right"]), batch
         now_ms += chance.choice([0] * 9 + [150])
@@ -112,7 +117,9 @@ async def test_a_join_has_the_results_of_plain_python(app: RedBroker, engine: En
     right = left if how == "self" else with_own_times(app.stream("right"))
     window: Any = {"before": f"{BEFORE}ms", "after": f"{AFTER}ms", "grace": f"{GRACE}ms"}
     driver = Driver(engine, app, left.join(right, pair, how="inner" if how == "self" else how, **window))
-    chance, model, divided = random.Random(seed), Join(how), False
+    chance = random.Random(seed)
+    model = Join(how)
+    divided = False
     await driver.start()
     task = driver._tasks["left"]
     for topic, batch in [
@@ -144,7 +151,9 @@ async def test_a_history_has_the_results_of_plain_python(
     table = app.table("left", history=f"{HISTORY}ms")
     changes = table.to_stream().map(lambda value: pair(value, "changed"))
     driver = Driver(engine, app, app.stream("right").join(table, pair, how="left").merge(changes))
-    chance, latest_ms, most = random.Random(seed), -1, 0
+    chance = random.Random(seed)
+    latest_ms = -1
+    most = 0
     versions: dict[str, dict[int, Any]] = {"a": {}, "b": {}, "z": {}}
     await driver.start()
     task = driver._tasks["left"]
@@ -159,13 +168,15 @@ async def test_a_history_has_the_results_of_plain_python(
     for topic, batch in draw(chance):
         wanted: list[Output] = []
         for key, value, time_ms in batch:
-            row, is_old = versions[key], time_ms < latest_ms - HISTORY
+            row = versions[key]
+            is_old = time_ms < latest_ms - HISTORY
             if topic == "right":
                 valid_ms = max((each for each in row if each <= time_ms), default=None)
                 is_known = valid_ms is not None and (not is_old or valid_ms == max(row))
                 wanted.append((key, [value, row[valid_ms or 0] if is_known else None], time_ms))
             elif not is_old:
-                row[time_ms], latest_ms = value, max(latest_ms, time_ms)
+                row[time_ms] = value
+                latest_ms = max(latest_ms, time_ms)
                 wanted += [(key, [value, "changed"], time_ms)] * (time_ms == max(row))
         if topic == "left" and chance.random() < 0.2:
             batch.append(("a", "bad", latest_ms + 1))
@@ -187,7 +198,8 @@ async def test_a_history_has_the_results_of_plain_python(
 def traffic(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The sizes of all that tasks read from their stores, and write."""
     sizes: list[int] = []
-    call, commit = StateReads.call, StoredTask.commit
+    call = StateReads.call
+    commit = StoredTask.commit
 
     async def read(self: StateReads, key: bytes, *command: Any) -> Any:
         reply = await call(self, key, *command)

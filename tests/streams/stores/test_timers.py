@@ -19,7 +19,9 @@ from tests.support.servers import Server
 async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(module, "FIRST", 2)
     monkeypatch.setattr(module, "KNOWN_MAX", 8)
-    dice, model, now_ms = random.Random(seed), dict[bytes, int](), 0
+    dice = random.Random(seed)
+    model = dict[bytes, int]()
+    now_ms = 0
     keys = TaskKeys("rb", "test", "in", 0)
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
         stored = StoredTask(engine.storage, engine.durability, keys, 1_000)

@@ -17,7 +17,8 @@ from tests.support.streams import send_together
 from tests.support.waiting import until
 
 START = datetime(2026, 3, 2, tzinfo=UTC)
-MS, MINUTE = int(START.timestamp() * 1000), 60_000
+MS = int(START.timestamp() * 1000)
+MINUTE = 60_000
 
 
 def shop(partitions: int = 4, in_value: bool = True, **settings: Any) -> RedBroker:
@@ -72,10 +73,12 @@ async def test_in_a_replay_it_does_not_hold_back_its_topic(app: RedBroker, in_va
     rows.insert(2, ("orders", 0, MS, ahead_min * MINUTE))
     async with app.test(start=START) as t:
         await t.advance("1d")
-        await asyncio.gather(*(
-            app.send(topic, {"n": n, "ms": ms + ahead_ms}, key="k", timestamp_ms=ms if in_value else ms + ahead_ms)
-            for topic, n, ms, ahead_ms in rows
-        ))  # fmt: skip
+        await asyncio.gather(
+            *(
+                app.send(topic, {"n": n, "ms": ms + ahead_ms}, key="k", timestamp_ms=ms if in_value else ms + ahead_ms)
+                for topic, n, ms, ahead_ms in rows
+            )
+        )
         await t.settle()
         assert sorted(map(int, await t.sent("out"))) == [0] * (ahead_min < 60) + [*range(12)]
 
@@ -104,7 +107,8 @@ async def test_a_record_that_makes_others_late_is_named(
 
 
 async def test_a_record_whose_partners_are_forgotten_is_late(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
-    orders, payments = app.stream("orders", partitions=1), app.stream("payments", partitions=1)
+    orders = app.stream("orders", partitions=1)
+    payments = app.stream("payments", partitions=1)
     orders.join(payments, lambda order, payment: payment, within="1m", name="paid").to("paid")
     async with app.test(start=START) as t:
         for topic, key, minute in (
@@ -156,7 +160,8 @@ async def test_an_outage_is_no_idle_time(valkey: Server) -> None:
 
 @pytest.mark.long
 async def test_an_open_transaction_upstream_is_no_idle_time(valkey: Server) -> None:
-    app, found = RedBroker(valkey.url, application_id="clicks"), list[int]()
+    app = RedBroker(valkey.url, application_id="clicks")
+    found = list[int]()
     groups = app.stream("clicks", partitions=1).group_by(lambda click: "all")
     groups.windowed_by(tumbling("1s"), idle="1s").final().count().peek(found.append)
     async with app, Producer(valkey.url, transactional_id="clicks") as producer:

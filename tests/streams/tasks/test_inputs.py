@@ -33,10 +33,12 @@ def inputs(at_end: Callable[[str], bool] = lambda topic: True, *, timestamp: Any
 
 
 def add(to: Input, times_ms: Sequence[int]) -> None:
-    to.add([
-        ConsumerRecord(to.source.topic, 0, offset, time_ms, None, b"%d" % time_ms, (), 0)
-        for offset, time_ms in enumerate(times_ms, len(to))
-    ])  # fmt: skip
+    to.add(
+        [
+            ConsumerRecord(to.source.topic, 0, offset, time_ms, None, b"%d" % time_ms, (), 0)
+            for offset, time_ms in enumerate(times_ms, len(to))
+        ]
+    )
 
 
 def all_of(inputs: Inputs, most: int = 100) -> list[tuple[str, int]]:

@@ -71,24 +71,33 @@ class Case:
 def case_of(seed: int) -> Case:
     """One of the cases."""
     dice = Random(seed)
-    partitions, count = dice.randint(1, 4), dice.randint(1, dice.choice([10, 10, 30, 30, 30, 120]))
-    events, time_ms = [], 0
+    partitions = dice.randint(1, 4)
+    count = dice.randint(1, dice.choice([10, 10, 30, 30, 30, 120]))
+    events = []
+    time_ms = 0
     for _ in range(count):
         time_ms += dice.randint(1, 2 * WITHIN_MS)
         events.append(Event(time_ms, dice.choice("ab"), dice.randrange(partitions), dice.choice("xyz")))
     return Case(
-        dice.choice(list(FLOWS)), partitions, events, [dice.choice([0, 0, 0.5, 3]) for _ in range(partitions)],
+        dice.choice(list(FLOWS)),
+        partitions,
+        events,
+        [dice.choice([0, 0, 0.5, 3]) for _ in range(partitions)],
         dice.choice([count, count, 0, count // 2]),
         {dice.randint(0, count): dice.choice(["start", "stop", "crash"]) for _ in range(dice.randint(0, 3))},
-        dice.choice([0, 0, 0, 1, 5]), dice.choice([1, 4, 10_000]),
-    )  # fmt: skip
+        dice.choice([0, 0, 0, 1, 5]),
+        dice.choice([1, 4, 10_000]),
+    )
 
 
 class Delayed:
     """An engine's log or storage whose replies take a while, each a different one."""
 
     def __init__(self, of: Any, delay_ms: float, *slow: str) -> None:
-        self._of, self._delay_s, self._slow, self._dice = of, delay_ms / 1000, slow, Random(1)
+        self._of = of
+        self._delay_s = delay_ms / 1000
+        self._slow = slow
+        self._dice = Random(1)
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._of, name)
@@ -104,7 +113,8 @@ class Processes:
     """The processes of one app, which share a storage."""
 
     def __init__(self, connection: MemoryConnection, declare: Callable[[RedBroker], None]) -> None:
-        self._connection, self._declare = connection, declare
+        self._connection = connection
+        self._declare = declare
         self.running: list[tuple[RedBroker, AsyncExitStack]] = []
 
     async def start(self) -> None:
@@ -156,7 +166,8 @@ def declare_case(case: Case, app: RedBroker) -> None:
 async def results(case: Case) -> Results:
     """What an app puts out that runs as the case says."""
     async with MemoryConnection(Clock(), Settings()) as connection:
-        log, ensure = connection.engine.log, connection.engine.topics.ensure
+        log = connection.engine.log
+        ensure = connection.engine.topics.ensure
         topics = {name: await ensure(name, case.partitions) for name in ("a", "b", "out")}
 
         async def append(events: Sequence[Event]) -> None:
@@ -179,9 +190,9 @@ async def results(case: Case) -> Results:
                     await getattr(processes, case.changes[place])()
                 if place >= case.at_start:
                     await append([event])
-            await append([
-                Event(LAST_MS, topic, partition, END) for topic in "ab" for partition in range(case.partitions)
-            ])  # fmt: skip
+            await append(
+                [Event(LAST_MS, topic, partition, END) for topic in "ab" for partition in range(case.partitions)]
+            )
             await processes.settle()
         finally:
             for _, stack in processes.running:
@@ -215,7 +226,9 @@ def without_end(found: Results) -> Results:
 
 async def live_counts(seed: int) -> None:
     """Live records of two partitions pass each other. The task behind their table is slow, and sorts what waits."""
-    dice, counted, sent = Random(seed), defaultdict[str, list[int]](list), Counter[str]()
+    dice = Random(seed)
+    counted = defaultdict[str, list[int]](list)
+    sent = Counter[str]()
 
     async def slowly(key: str, count: int) -> int:
         await asyncio.sleep(dice.choice([0, 0.3, 2]))
@@ -235,7 +248,8 @@ async def live_counts(seed: int) -> None:
                 await asyncio.sleep(dice.choice([0.02, 0.1, 0.3]))
                 if dice.random() < 0.1:
                     await getattr(processes, dice.choice(["start", "stop", "crash"]))()
-                partition, key = dice.randrange(2), dice.choice("xy")
+                partition = dice.randrange(2)
+                key = dice.choice("xy")
                 batch = build_batch([Record(0, int(time.time() * 1000) - 400 * partition, None, orjson.dumps(key))])
                 await connection.engine.log.append([Append.of(topic, partition, batch)], acks=-1, timeout_ms=1000)
                 sent[key] += 1

@@ -46,12 +46,16 @@ async def restart(app: RedBroker, t: AppTest) -> None:
 @pytest.mark.parametrize("seed", range(2))
 async def test_a_group_has_the_last_good_value_of_each_of_its_rows(app: RedBroker, seed: int) -> None:
     sums(app.table("orders", partitions=1, dlq="dead"))
-    draw, counted, bad = random.Random(seed), dict[str, Any](), list[int]()
+    draw = random.Random(seed)
+    counted = dict[str, Any]()
+    bad = list[int]()
     async with app.test() as t:
         for step in range(12):
             changes = []
             for offset in range(5 * step, 5 * step + 5):
-                key, city, cents = draw.choice("abc"), draw.choice("RRO"), draw.choice([None, 1 << offset % 40])
+                key = draw.choice("abc")
+                city = draw.choice("RRO")
+                cents = draw.choice([None, 1 << offset % 40])
                 row = None if draw.random() < 0.2 else {"city": city, "cents": cents}
                 changes.append((key, row, offset))
                 if row is None or counted.get(key, row)["city"] != city:
@@ -111,8 +115,9 @@ async def test_a_row_is_subtracted_although_the_total_then_fails(app: RedBroker)
         await send_together(t, "orders", [(key, row, 1) for key, row in rows])
         assert (await totals(app), await t.sent("out")) == ({"R": 4}, [b"6", b"4", b"3"])
         assert [(each.key, each.value) for each in await t.records("dead")] == [
-            (b"R", b"0"), (b"c", b'{"city":"R","cents":-3}'),
-        ]  # fmt: skip
+            (b"R", b"0"),
+            (b"c", b'{"city":"R","cents":-3}'),
+        ]
 
 
 @pytest.mark.parametrize("on", [None, lambda key, order: key])
@@ -120,10 +125,12 @@ async def test_a_row_is_subtracted_although_the_total_then_fails(app: RedBroker)
 async def test_joined_tables_are_right_when_the_bad_rows_are_corrected(app: RedBroker, joiner: Any, on: Any) -> None:
     orders, cities, flags = (app.table(name, partitions=1, dlq="dead") for name in ("orders", "cities", "flags"))
     sums(orders.join(cities, joiner, on=on).join(flags, lambda order, flag: order))
-    draw, last = random.Random(1), dict[tuple[str, str], Any]()
+    draw = random.Random(1)
+    last = dict[tuple[str, str], Any]()
     async with app.test() as t:
         for step in range(40):
-            topic, key = draw.choice(["orders", "cities", "flags"]), draw.choice("abc")
+            topic = draw.choice(["orders", "cities", "flags"])
+            key = draw.choice("abc")
             good = {"orders": {"cents": 1 << step}, "cities": {"city": draw.choice("RO")}, "flags": step}[topic]
             last[topic, key] = row = draw.choice([good, good, {}, None]) if topic != "flags" else good
             await send_together(t, topic, [(key, row, step)])

@@ -25,7 +25,8 @@ async def resent(app: RedBroker, t: AppTest, selection: Selection | None = None)
 
 
 async def test_behind_two_internal_topics_and_the_origin_reaches_no_function_or_topic(app: RedBroker) -> None:
-    seen, wrong = list[Any](), {3}
+    seen = list[Any]()
+    wrong = {3}
 
     def check(value: int, ctx: Any) -> None:
         seen.append(tuple(ctx.headers))
@@ -37,7 +38,8 @@ async def test_behind_two_internal_topics_and_the_origin_reaches_no_function_or_
         headers = [("own", b"1"), ("rb-origin", b"in/0/0/0")]
         for value in {"n": 1}, {"n": 3}:
             await t.send("in", value, key="a", headers=headers)
-        [letter], [_, sent] = await t.records("dead"), await t.records("in")
+        [letter] = await t.records("dead")
+        [_, sent] = await t.records("in")
         assert (letter.key, letter.value, list(letter.headers[:2])) == (b"a", b'{"n":3}', headers)
         assert history_of(letter)[2:6] == sent[:4]
         wrong.clear()

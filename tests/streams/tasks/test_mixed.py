@@ -59,7 +59,8 @@ def branches(a: Any, b: Any, c: Any) -> Any:
     return twice(other).merge(one, c).join(table(one), pair, how="left")
 
 
-SHORT, LONG = tumbling(ms(200)), tumbling(ms(200), grace=GRACE)
+SHORT = tumbling(ms(200))
+LONG = tumbling(ms(200), grace=GRACE)
 APPS: dict[str, Build] = {
     "aggregates": lambda a, b, c: table(moved(a)).join(table(moved(b)), pair, how="outer"),
     "three aggregates": lambda a, b, c: table(a).join(table(b), pair).join(table(c), pair, how="left"),
@@ -87,7 +88,7 @@ APPS: dict[str, Build] = {
     "timers behind": lambda a, b, c: a.merge(b).process(count, on_timer=report),
     "rows that expire behind": lambda a, b, c: a.merge(b).to_table(ttl=ms(300)),
     "sessions behind": lambda a, b, c: a.merge(b).group_by_key().windowed_by(session(ms(100))).final().count(),
-}  # fmt: skip
+}
 ONE_BY_ONE: dict[str, Build] = {
     "rows that expire": lambda a, b, c: a.join(b.to_table(ttl=ms(300)), pair),
     "timers": lambda a, b, c: a.process(count, on_timer=report).merge(b),
@@ -132,14 +133,16 @@ def driver_of(engine: Engine, build: Build) -> Batches:
 
 async def results_of(build: Build, seed: int, most: int) -> Any:
     """Some records are late, have the same time, or no key or value. The second half is for a new owner."""
-    random, now_ms = Random(seed), 10_000
+    random = Random(seed)
+    now_ms = 10_000
     async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
         driver = driver_of(engine, build)
         for half in range(2):
             await driver.start()
             for number in range(60 * half, 60 * half + 60):
                 now_ms += random.choice([0, 0, 10, 10, 50, 1_500 if random.random() < 0.1 else 30])
-                key, value = random.choice([*"xxxyyyzzz", None]), None if random.random() < 0.1 else number
+                key = random.choice([*"xxxyyyzzz", None])
+                value = None if random.random() < 0.1 else number
                 driver.add(random.choice("abc"), key, value, now_ms - random.choice([0, 0, 0, 0, 0, 50, 250, 600]))
             await driver.run(most)
             results = driver.results()
@@ -205,7 +208,8 @@ async def test_branches_behind_a_batch_reach_their_topic_in_turns(app: RedBroker
 
 
 async def test_results_and_late_records_have_the_headers_of_their_records(app: RedBroker) -> None:
-    stream, seen = app.stream("a", partitions=1), list[Any]()
+    stream = app.stream("a", partitions=1)
+    seen = list[Any]()
     joined = windows(stream, SHORT, late="late").join(windows(stream, SHORT), pair)
     joined.to_stream().process(lambda _, ctx: seen.append(ctx.headers))
     late = list[Any]()

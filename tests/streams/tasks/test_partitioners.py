@@ -29,7 +29,8 @@ async def send(app: RedBroker, topic: str, place: Place) -> None:
 
 def shop(joined: list[object], storage: str | None = None, *, repartitions: bool = False) -> RedBroker:
     app = RedBroker(storage, application_id="shop")
-    orders, customers = app.stream("orders", partitions=4), app.table("customers", partitions=4)
+    orders = app.stream("orders", partitions=4)
+    customers = app.table("customers", partitions=4)
     (orders.repartition() if repartitions else orders).join(customers, lambda order, row: row).peek(joined.append)
     return app
 
@@ -53,7 +54,8 @@ async def test_a_join_is_complete_or_warns(
 
 
 async def test_a_dead_letter_returns_to_the_partition_that_librdkafka_has_chosen(valkey: Server) -> None:
-    counted, fails = list[object](), [True]
+    counted = list[object]()
+    fails = [True]
     app = RedBroker(valkey.unix_url, application_id="shop")
     orders = app.stream("orders", partitions=4, dlq="dead").peek(lambda order: 1 / (not fails))
     orders.join(app.table("customers", partitions=4), lambda order, row: row).peek(counted.append)

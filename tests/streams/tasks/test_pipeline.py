@@ -78,8 +78,10 @@ async def test_the_app_stops_by_default(app: RedBroker, make: Any, failed: str) 
 async def test_delayed_results_behind_a_store_keep_their_own_time_for_windows(
     to_windows: bool, keeps_order: bool
 ) -> None:
-    app, minute = RedBroker(application_id="app"), timedelta(minutes=1)
-    one, two = app.stream("a", partitions=1), app.stream("b", partitions=1)
+    app = RedBroker(application_id="app")
+    minute = timedelta(minutes=1)
+    one = app.stream("a", partitions=1)
+    two = app.stream("b", partitions=1)
     groups = one.join(two, lambda a, b: a, within=minute, how="left").to_table().to_stream().group_by(lambda a: "all")
     (groups.windowed_by(tumbling(minute)) if to_windows else groups).count()
     async with app.test():
@@ -95,8 +97,10 @@ async def test_pairs_close_no_windows_that_records_without_a_partner_need(
     """Behind internal topics, all tasks of the join have the same time."""
     one, two = (app.stream(each, partitions=partitions) for each in "ab")
     if partitions > 1:
-        one, two = one.repartition(), two.repartition()
-    joined, found = one.join(two, lambda a, b: "pair" if b else "alone", within="10s", how=how), dict[Any, int]()
+        one = one.repartition()
+        two = two.repartition()
+    joined = one.join(two, lambda a, b: "pair" if b else "alone", within="10s", how=how)
+    found = dict[Any, int]()
     counts = joined.group_by(lambda kind: kind).windowed_by(tumbling("5s")).final().count()
     counts.peek(lambda window, count: found.update({(window.key, window.start_ms): count}))
     times_ms = range(0, 24_000, 2_000)
@@ -108,7 +112,8 @@ async def test_pairs_close_no_windows_that_records_without_a_partner_need(
 
 
 async def test_windows_wait_for_the_final_results_of_a_task_without_new_records(app: RedBroker) -> None:
-    found, of = list[int](), tumbling("1s")
+    found = list[int]()
+    of = tumbling("1s")
     counts = app.stream("a", partitions=3).group_by(str).windowed_by(of).final().count()
     counts.group_by(lambda _: "all").windowed_by(of).final().count().peek(found.append)
     async with app.test() as t:

@@ -26,9 +26,12 @@ class Reader:
     """A task that continues after a commit: offset, order, and which records are done."""
 
     def __init__(self, log: list[ConsumerRecord], offset: int | None, order: str, done: frozenset[int]) -> None:
-        self.log, self.position, self.done = log, offset or 0, set(done)
+        self.log = log
+        self.position = offset or 0
+        self.done = set(done)
         self.begun: Sequence[ConsumerRecord] = ()
-        self.source, self.time = SortedInput(SOURCE, NONE, offset, order=order), StreamTime({}, internal=True)
+        self.source = SortedInput(SOURCE, NONE, offset, order=order)
+        self.time = StreamTime({}, internal=True)
         self.inputs = Inputs([self.source], lambda topic: True, self.time, lambda: 1_000_000)  # at any high watermark
 
     def read(self, most: int) -> None:
@@ -106,12 +109,13 @@ def test_no_window_closes_while_one_of_its_records_waits_behind_a_later_one() ->
     log = [
         ConsumerRecord("t", 0, offset, own, None, b"", with_time((), own, own, place))
         for offset, (own, place) in enumerate(sent)
-    ]  # fmt: skip
+    ]
     task = Reader(log, None, "", frozenset())
     task.read(3)
     task.take(5)
     assert task.done == {2}
-    task.time.limit_ms, task.time.held_ms = 9, task.inputs.held_ms
+    task.time.limit_ms = 9
+    task.time.held_ms = task.inputs.held_ms
     assert task.time.of_internal_records([4, 5, 3], [log[each].headers for each in (2, 0, 1)]) == [4, 5, 3]
     assert task.time.advance() == 3
     task.take(9)

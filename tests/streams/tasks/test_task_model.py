@@ -123,7 +123,9 @@ APPS: dict[str, Callable[[RedBroker], Flow]] = {
 
 def records(seed: int) -> list[tuple[str, tuple[str, int | None, int]]]:
     """Topic, and a record with key, value and time. Some are late, and some come after a pause."""
-    random, now_ms, found = Random(seed), 10_000, []
+    random = Random(seed)
+    now_ms = 10_000
+    found = []
     for number in range(RECORDS):
         now_ms += random.choice([0, 10, 10, 50, 100, 100, 1_500 if random.random() < 0.2 else 30])
         late_ms = random.choice([0, 0, 0, 0, 50, 250, 600, 3_000])
@@ -177,7 +179,8 @@ async def steps_of(name: str, count: int, together: int) -> int:
     `together`: the size of a batch.
     """
     topics, build = LONG[name]
-    app, steps = RedBroker(application_id="app"), 0
+    app = RedBroker(application_id="app")
+    steps = 0
 
     def step(frame: object, event: str, argument: object) -> Any:
         nonlocal steps
@@ -185,7 +188,8 @@ async def steps_of(name: str, count: int, together: int) -> int:
         return step
 
     async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
-        driver, before = Driver(engine, app, build(app)), sys.gettrace()
+        driver = Driver(engine, app, build(app))
+        before = sys.gettrace()
         await driver.start()
         sys.settrace(step)
         sys.setprofile(step)
@@ -208,9 +212,11 @@ async def test_the_cost_of_a_record_does_not_grow_with_those_of_its_key(name: st
 @pytest.mark.parametrize(
     "name",
     [
-        "lookup in a long history", "lookup in a long history after a grace", "session with a long retention",
+        "lookup in a long history",
+        "lookup in a long history after a grace",
+        "session with a long retention",
         "sliding with a long grace",
     ],
-)  # fmt: skip
+)
 async def test_nor_does_it_grow_if_they_come_one_by_one(name: str) -> None:
     assert await steps_of(name, 400, 1) < 6 * await steps_of(name, 100, 1)

@@ -54,7 +54,8 @@ async def test_a_task_is_behind_until_its_results_are_sent() -> None:
     app = RedBroker(application_id="app")
     app.stream("orders").group_by(lambda order: order, name="by-order").count()
     async with Engine.in_memory(Settings(), lambda: 0) as engine:
-        call, keys = engine.storage.call, TaskKeys("rb", "app", "orders", 0)
+        call = engine.storage.call
+        keys = TaskKeys("rb", "app", "orders", 0)
         topic = await engine.topics.ensure("orders", 1)
         upstream = Upstream(engine, "app", app.topology.subtopologies(), lambda: 0)
         assert (await upstream._find("app-by-order", {})).slowest_ms() == math.inf  # there are no records
@@ -81,7 +82,8 @@ async def test_a_replay_closes_no_window_early() -> None:
         topic = t.engine.topics.all()["clicks"]
         appends = []
         for partition in range(4):
-            records, time_ms = [], 0
+            records = []
+            time_ms = 0
             for place in range(1_000):
                 time_ms += random.randrange(HOUR_MS // 5 if partition else HOUR_MS // 10)
                 user = random.choice("abcde")

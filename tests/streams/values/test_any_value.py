@@ -71,7 +71,8 @@ def test_bytes_that_are_neither_are_refused(data: bytes, message: str) -> None:
 
 
 async def test_an_app_reads_text_of_other_clients_and_its_own() -> None:
-    app, seen = RedBroker(application_id="words"), []
+    app = RedBroker(application_id="words")
+    seen = []
     lines = app.stream("lines", partitions=1)
     words = lines.flat_map(lambda line: line.split())
     words.group_by(lambda word: word).count(store="counts")

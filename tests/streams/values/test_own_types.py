@@ -222,7 +222,8 @@ async def test_keys_that_are_numbers_meet_those_of_topics() -> None:
 
 async def test_streams_of_several_types_can_be_merged() -> None:
     app = RedBroker(application_id="merged")
-    songs, artists = app.stream("songs", value=Song, partitions=1), app.stream("artists", value=Artist, partitions=1)
+    songs = app.stream("songs", value=Song, partitions=1)
+    artists = app.stream("artists", value=Artist, partitions=1)
     merged = songs.merge(artists, app.stream("others", partitions=1))
     merged.group_by(lambda value: "all").aggregate(list, lambda value, values: [*values, value], store="values")
     async with app.test() as t:

@@ -67,7 +67,8 @@ def watch_pipelines(kind):
         PIPELINES.add(self)
         real(self)
 
-    kind.sending, kind.is_watched = sending, True
+    kind.sending = sending
+    kind.is_watched = True
 
 
 class Finder:
@@ -81,7 +82,9 @@ class Finder:
                 file.write(f"{name} {place(sys._getframe())} {' '.join(sorted(limits))}\n")
 
 
-asyncio.Timeout.__aenter__, asyncio.Timeout.__aexit__, asyncio.wait = enter, leave, wait
+asyncio.Timeout.__aenter__ = enter
+asyncio.Timeout.__aexit__ = leave
+asyncio.wait = wait
 anyio.fail_after = functools.partial(scope, anyio.fail_after)
 anyio.move_on_after = functools.partial(scope, anyio.move_on_after)
 os.register_at_fork(after_in_child=lambda: (LIMITS.clear(), PIPELINES.clear()))

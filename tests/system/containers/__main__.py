@@ -105,8 +105,19 @@ def play() -> list[str]:
     with step("building a client's image"):
         in_engine("docker", "build", "--tag", "redbroker-client", "-", text=CLIENT_IMAGE)
     outside: list[str | Path] = [DOCKER, "outside", sys.executable, "-m", CLIENT]
-    inside = [DOCKER, "run", "docker", "run", "--rm", "--interactive", "--network", "redbroker_default",
-              "--volume", "/src:/src:ro", "redbroker-client"]  # fmt: skip
+    inside = [
+        DOCKER,
+        "run",
+        "docker",
+        "run",
+        "--rm",
+        "--interactive",
+        "--network",
+        "redbroker_default",
+        "--volume",
+        "/src:/src:ro",
+        "redbroker-client",
+    ]
     subprocess.run([*outside, "create", INSIDE, TOPIC], cwd=ROOT, check=True)
     writers = [Writer("inside", inside), Writer("outside", outside)]
     time.sleep(3)

@@ -62,7 +62,8 @@ def long_run(
     logging.getLogger("tests.system.faults").setLevel(logging.INFO)
     number = random.randrange(1_000_000) if seed is None else seed
     out.mkdir(parents=True, exist_ok=True)
-    history, report = out / f"{number}.jsonl", out / f"{number}.html"
+    history = out / f"{number}.jsonl"
+    report = out / f"{number}.html"
     history.unlink(missing_ok=True)
     plan = Plan(
         seed=number,

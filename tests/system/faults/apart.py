@@ -22,9 +22,13 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-CLONE_FS, CLONE_NEWNS, CLONE_NEWNET = 0x00000200, 0x00020000, 0x40000000
-MS_REC, MS_PRIVATE = 0x4000, 0x40000
-SIOCSIFFLAGS, IFF_UP = 0x8914, 1
+CLONE_FS = 0x00000200
+CLONE_NEWNS = 0x00020000
+CLONE_NEWNET = 0x40000000
+MS_REC = 0x4000
+MS_PRIVATE = 0x40000
+SIOCSIFFLAGS = 0x8914
+IFF_UP = 1
 RULES = """
 table inet faults {
     map groups { type gid : mark; }

@@ -20,7 +20,9 @@ MAXMEMORY = 48 << 20
 CACHE_OPTIONS = ("--maxmemory", str(MAXMEMORY), "--maxmemory-policy", "volatile-lru")
 REWRITE_EARLY = ("--auto-aof-rewrite-min-size", "1mb", "--auto-aof-rewrite-percentage", "20")
 """A page takes few bytes in the append-only file. Without rewrites, a restart creates all pages of the run again."""
-PAGE_BYTES, PAGES_AT_ONCE, PAUSE_S = 50_000, 20, 0.2
+PAGE_BYTES = 50_000
+PAGES_AT_ONCE = 20
+PAUSE_S = 0.2
 """It replaces the whole cache every ten seconds. Redis evicts each key with an expiry that was not used meanwhile."""
 TAGS = 64
 
@@ -29,7 +31,9 @@ TAGS = 64
 def a_cache(world: World) -> Iterator[None]:
     """The block begins when all masters are full. It fails if the neighbour was not there until its end."""
     world.maxmemory = MAXMEMORY
-    ended, numbers, stored = threading.Event(), itertools.count(), Counter[int]()
+    ended = threading.Event()
+    numbers = itertools.count()
+    stored = Counter[int]()
 
     def write(node: Server) -> None:
         """In a cluster, a master has only some of the tags. SETRANGE keeps files and replication small."""

@@ -79,7 +79,9 @@ class FinalLog:
         self.records: dict[int, tuple[int, str]] = {}
         self.where: dict[str, int] = {}
         self.offsets: list[int] = []
-        self.start, self.end, self.complete = 0, 0, False
+        self.start = 0
+        self.end = 0
+        self.complete = False
 
     def holds(self, offset: int, value: str) -> bool:
         """Whether this record is in the log, or before its start, where it cannot be checked."""
@@ -97,7 +99,9 @@ class Reader:
     __slots__ = ("cut", "epoch", "good", "last", "polls")
 
     def __init__(self) -> None:
-        self.last = self.good = self.epoch = -1
+        self.last = -1
+        self.good = -1
+        self.epoch = -1
         self.polls = 0  # since its start or its last jump
         self.cut = False  # the last record it got is not in the final log
 
@@ -159,7 +163,9 @@ class Checker:
                     self.groups[op["by"]] = op["group"]
             case "end", _:
                 log = self.final[op["log"]]
-                log.start, log.end, log.complete = op["start"], op["end"], op["complete"]
+                log.start = op["start"]
+                log.end = op["end"]
+                log.complete = op["complete"]
             case "error", _ if op.get("fatal"):
                 self.verdict.add("producer-ended", True, f"{op['by']}: {op['error']}")
             case "committed", _:
@@ -212,7 +218,8 @@ class Checker:
     def _sends(self) -> None:
         newest: dict[tuple[str, str], tuple[int, int, str]] = {}
         for by, name, values, offsets, _ in self.acknowledged:
-            writer, log = self.writers[by], self.final[name]
+            writer = self.writers[by]
+            log = self.final[name]
             strict = writer.acks == -1
             highest = log.offsets[-1] if log.offsets else -1
             before = -1
@@ -265,7 +272,10 @@ class Checker:
                 if not (here and offset == reader.last + 1 and not reader.cut and epoch >= reader.epoch):
                     prefix = "int-" if inside else ""
                     self._step(by, name, log, reader, (offset, epoch, value, here), strict, prefix)
-                reader.last, reader.cut, reader.epoch, inside = offset, not here, epoch, True
+                reader.last = offset
+                reader.cut = not here
+                reader.epoch = epoch
+                inside = True
                 if here:
                     reader.good = offset
 

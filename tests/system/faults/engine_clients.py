@@ -19,14 +19,17 @@ async def engine_writes(place: Place) -> None:
     """The engine: one batch per partition in flight, which is sent again until it succeeds."""
 
     async def one(partition: int) -> None:
-        sequence, producer_id, turn = 0, engine.new_producer_id(), 0
+        sequence = 0
+        producer_id = engine.new_producer_id()
+        turn = 0
         while not place.stop.is_set():
             count = 1 if (turn := turn + 1) % 5 else 5
             values = place.next_values(partition, count)
             now_ms = int(time.time() * 1_000)
             records = [(index, now_ms, None, payload(value), ()) for index, value in enumerate(values)]
             batch = build_batch(records, producer_id=producer_id, producer_epoch=0, base_sequence=sequence)
-            began, answer = time.monotonic(), None
+            began = time.monotonic()
+            answer = None
             while time.monotonic() - began < DELIVERY_S:
                 (answer,) = await engine.log.append([Append.of(topic, partition, batch)], acks=-1, timeout_ms=5_000)
                 if isinstance(answer, Appended) or not answer.retriable:
@@ -40,7 +43,8 @@ async def engine_writes(place: Place) -> None:
                 sequence += count
             else:
                 place.history.add("send", "info", log=log, values=values, error=repr(answer))
-                sequence, producer_id = 0, engine.new_producer_id()
+                sequence = 0
+                producer_id = engine.new_producer_id()
             await asyncio.sleep(place.partitions / place.rate)
 
     place.writes(acks=-1, idempotent=True)
@@ -53,7 +57,8 @@ async def engine_reads(place: Place) -> None:
     """The engine: sends its leader epoch with each read, and seeks back after a loss (KIP-320)."""
 
     async def one(partition: int) -> None:
-        offset, epoch = 0, -1
+        offset = 0
+        epoch = -1
         while not place.stop.is_set():
             read = Read(topic, partition, offset, 1 << 20, epoch)
             (result,) = await engine.log.read([read], max_bytes=1 << 20)
@@ -66,7 +71,8 @@ async def engine_reads(place: Place) -> None:
                         if at >= offset:
                             records.append((at, batch.leader_epoch, value_of(bytes(record.value or b""))))
                 if records:
-                    offset, epoch = records[-1][0] + 1, records[-1][1]
+                    offset = records[-1][0] + 1
+                    epoch = records[-1][1]
                     place.history.add("poll", "ok", log=place.log(partition), records=records)
                 else:
                     await engine.log.wait([(read, result)], 1, 0.2)
@@ -74,7 +80,8 @@ async def engine_reads(place: Place) -> None:
             if result.code in (ErrorCode.FENCED_LEADER_EPOCH, ErrorCode.OFFSET_OUT_OF_RANGE):
                 (end,) = await engine.log.epoch_end([(topic, partition, epoch)])
                 if not isinstance(end, KafkaError):
-                    offset, epoch = min(offset, end.end_offset if end.end_offset >= 0 else 0), end.leader_epoch
+                    offset = min(offset, end.end_offset if end.end_offset >= 0 else 0)
+                    epoch = end.leader_epoch
                     place.history.add("cut", "info", log=place.log(partition), offset=offset, epoch=epoch)
             await asyncio.sleep(RETRY_S)
 

@@ -76,7 +76,11 @@ class Nemesis:
         held_s: tuple[float, float],
         faults: dict[str, Begin] = FAULTS,
     ) -> None:
-        self.world, self.history, self.topics, self.held_s, self.faults = world, history, topics, held_s, faults
+        self.world = world
+        self.history = history
+        self.topics = topics
+        self.held_s = held_s
+        self.faults = faults
         self.random = random.Random(seed)
         self.together = TOGETHER
         self.made = 0
@@ -209,11 +213,13 @@ def pause_client(nemesis: Nemesis, kind: str) -> Fault:
 
 
 STREAM_FAULTS |= {
-    "kill-streams": partial(kill_client, kind="streams-"), "pause-streams": partial(pause_client, kind="streams-"),
-}  # fmt: skip
+    "kill-streams": partial(kill_client, kind="streams-"),
+    "pause-streams": partial(pause_client, kind="streams-"),
+}
 MEMBER_FAULTS |= {
-    "kill-member": partial(kill_client, kind="-members-"), "pause-member": partial(pause_client, kind="-members-"),
-}  # fmt: skip
+    "kill-member": partial(kill_client, kind="-members-"),
+    "pause-member": partial(pause_client, kind="-members-"),
+}
 
 
 # --- transactions ---------------------------------------------------------------------------------------------
@@ -238,7 +244,8 @@ def late_requests(nemesis: Nemesis) -> Fault:
 @fault
 def abandon_transaction(nemesis: Nemesis) -> Fault:
     """A producer disappears during a transaction. Until its time-out, readers with read_committed wait."""
-    name, partitions = f"abandoned-{nemesis.made}", transactional(nemesis)
+    name = f"abandoned-{nemesis.made}"
+    partitions = transactional(nemesis)
     world = nemesis.world
     history = History(world.history, name)
     asyncio.run(abandoned(Place(name, history, world.bootstrap, world.storage.url, PAYMENTS, partitions, 1)))
@@ -358,7 +365,8 @@ def isolate_replica(nemesis: Nemesis) -> Fault:
 @fault
 def split(nemesis: Nemesis) -> Fault:
     """A master, its replica, some workers and some clients are isolated from all others."""
-    cluster, master = nemesis.cluster(), nemesis.master()
+    cluster = nemesis.cluster()
+    master = nemesis.master()
     side = (master, cluster.replica_of(master))
     here = [party_of(node) for node in side] + some(nemesis)
     there = [party_of(node) for node in cluster.nodes if node not in side]
@@ -396,7 +404,8 @@ def pause_replica(nemesis: Nemesis) -> Fault:
 @fault
 def slow_replica(nemesis: Nemesis) -> Fault:
     """The replica runs a fifth of the time: it acknowledges everything late."""
-    victim, over = nemesis.replica(), threading.Event()
+    victim = nemesis.replica()
+    over = threading.Event()
 
     def hobble() -> None:
         with contextlib.suppress(AssertionError):  # another fault has killed it
@@ -418,7 +427,8 @@ def slow_replica(nemesis: Nemesis) -> Fault:
 @fault
 def reshard(nemesis: Nemesis) -> Fault:
     """A partition moves to another master under load: at once on Valkey 9, key by key elsewhere."""
-    cluster, slot = nemesis.cluster(), nemesis.any_slot()
+    cluster = nemesis.cluster()
+    slot = nemesis.any_slot()
     source = cluster.master_of(slot)
     others = [node for node in nemesis.world.masters() if node is not source]
     if not others:

@@ -21,21 +21,27 @@ ON_PURPOSE = re.compile("on purpose|OnPurpose|UnfinishedJob")
 REMOTE = "remote-"
 """Before a kind of client: the same client, but the SDK goes through the workers."""
 
-PAYMENTS, RECEIPTS = "payments", "receipts"
+PAYMENTS = "payments"
+RECEIPTS = "receipts"
 """The topics with transactions. Chains read the first one and write to the second."""
-ORDERS, COPIES = "orders", "copies"
+ORDERS = "orders"
+COPIES = "copies"
 """What streams read, and one of the topics that they write."""
 EVENTS = "events"
 """What streams read whose results depend on the order of time."""
-JOBS, LETTERS = "jobs", "dlq.jobs"
+JOBS = "jobs"
+LETTERS = "dlq.jobs"
 """The queue, which is a topic and its share group, and the topic of its dead letters."""
 TICKS = "ticks"
 """A queue with a job for each second."""
-TASKS, BURIED = "tasks", "tasks.dlq"
+TASKS = "tasks"
+BURIED = "tasks.dlq"
 """What handlers of the SDK read, and the topic of their dead letters."""
-KEYS, HANDLER_ATTEMPTS = 10, 3
+KEYS = 10
+HANDLER_ATTEMPTS = 3
 """The keys in each of its partitions, and how often a handler gets a record."""
-LOCK_S, ATTEMPTS = 3, 5
+LOCK_S = 3
+ATTEMPTS = 5
 """How long a member may handle a job, and how often a job is delivered."""
 IN_FLIGHT_MAX = 200
 DELIVERY_S = 60.0

@@ -47,7 +47,8 @@ HARMLESS = (
 REPEATING = ("break-connections", "lose-replies")
 """After these faults, an acknowledgement of their target can run twice. The second one is refused."""
 WORKER = "worker"
-BEFORE_S, AFTER_S = 2.0, 3.0
+BEFORE_S = 2.0
+AFTER_S = 3.0
 """How long before its line, and after the repair, a fault can have effects."""
 LATE_S = 10.0
 MANY = 200
@@ -141,7 +142,8 @@ class QueueChecker:
         self._late_deliveries = 0
         self._jumps = Jumps()
         self._repeating: list[list[Any]] = []
-        self._is_service, self._flushed = False, -ENDLESS
+        self._is_service = False
+        self._flushed = -ENDLESS
         """Behind a service, lost functions look like a failover, so the calls in flight run twice."""
 
     def add(self, op: dict[str, Any]) -> None:
@@ -206,7 +208,8 @@ class QueueChecker:
 
     def _acquired(self, op: dict[str, Any]) -> None:
         for offset, attempts, value in op["jobs"]:
-            job, place = self._jobs[op["log"], offset], (op["log"], offset)
+            job = self._jobs[op["log"], offset]
+            place = (op["log"], offset)
             job.deliveries.append(Delivery(op["by"], op["began"], op["at"], op["until"], attempts))
             if (first := self._places.setdefault(value, place)) != place:
                 self._verdict.add("duplicate", True, f"{value} at {first} and {place}")
@@ -218,7 +221,9 @@ class QueueChecker:
             self._late_deliveries += len(op["jobs"])
 
     def _acknowledged(self, op: dict[str, Any]) -> None:
-        by, kind, refused = op["by"], op["kind"], []
+        by = op["by"]
+        kind = op["kind"]
+        refused = []
         for offset, attempts in op["jobs"]:
             job = self._jobs[op["log"], offset]
             delivery = next(each for each in reversed(job.deliveries) if (each.by, each.attempts) == (by, attempts))
@@ -295,7 +300,8 @@ class QueueChecker:
     def _pair(self, place: str, one: Delivery, other: Delivery) -> None:
         """Compare two deliveries of a job. `other` has the higher number, or is later."""
         words = f"{place}: {one.by} attempt {one.attempts} at {one.at}, {other.by} {other.attempts} at {other.at}"
-        since, until = min(one.at, other.at), max(one.at, other.at)
+        since = min(one.at, other.at)
+        until = max(one.at, other.at)
         fatal = not self._may_lose_locks(one.by, max(one.began, since - LATE_S), until)
         if one.by != other.by and one.at < other.at < min(one.lock_end, one.ended):
             self._verdict.add("shared-job", fatal, words)
@@ -331,7 +337,8 @@ class QueueChecker:
     def _times(self) -> None:
         for value in self._delayed.keys() & self._places.keys():
             job = self._jobs[self._places[value]]
-            due, first = self._delayed[value]["due"], min(job.deliveries, key=lambda each: each.at)
+            due = self._delayed[value]["due"]
+            first = min(job.deliveries, key=lambda each: each.at)
             words = f"{value}: due {due}, {first.by} got it at {first.at}"
             if first.at < due - self._jumps.between(self._delayed[value]["at"], first.at):
                 self._verdict.add("early-job", True, words)

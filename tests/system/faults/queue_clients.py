@@ -49,7 +49,8 @@ LETTER_CONFIGS = {"errors.deadletterqueue.group.enable": "true"}
 DELAYS_S = ((0.2, 1.0), (1.0, 5.0), (5.0, 20.0))
 REPEATED = 0.2
 """How many calls are repeated although they have succeeded, as if the reply was lost."""
-UNIQUE, KEYS = 0.3, 10
+UNIQUE = 0.3
+KEYS = 10
 """How many delayed jobs have one of these unique keys."""
 POISON_EVERY = 50
 """Each such job fails at every attempt."""
@@ -106,8 +107,10 @@ def engine_of(place: Place) -> AbstractAsyncContextManager[Any]:
 
 async def one_delayed(place: Place, engine: Any, topic: Topic, partition: int) -> None:
     """One job, and its lines in the history."""
-    (value,), log = place.next_values(partition), place.log(partition)
-    delay_s, id = random.uniform(*random.choice(DELAYS_S)), new_id()
+    (value,) = place.next_values(partition)
+    log = place.log(partition)
+    delay_s = random.uniform(*random.choice(DELAYS_S))
+    id = new_id()
     key = f"{partition}-{random.randrange(KEYS)}" if random.random() < UNIQUE else ""
     due_ms = int((time.time() + delay_s) * 1_000)
     place.history.add("delay", "invoke", value=value, due=time.monotonic() + delay_s, key=key)
@@ -116,7 +119,8 @@ async def one_delayed(place: Place, engine: Any, topic: Topic, partition: int) -
         add = partial(engine.delayed.add, topic, partition, JOBS, batch, due_ms, id=id, unique=key)
     else:
         add = partial(engine.queue_store(JOBS, DELIVERY_S).add, topic, partition, id, batch, due_ms, 0, key, False)
-    deadline, again = time.monotonic() + DELIVERY_S, random.random() < REPEATED
+    deadline = time.monotonic() + DELIVERY_S
+    again = random.random() < REPEATED
     while True:
         try:
             stored = await add() == id
@@ -158,14 +162,21 @@ class EngineMember:
     """Reads jobs, and handles each delivery in a task of its own."""
 
     def __init__(self, place: Place, engine: Engine, topic: Topic) -> None:
-        self.place, self.engine, self.topic = place, engine, topic
+        self.place = place
+        self.engine = engine
+        self.topic = topic
         self.name = f"{place.name}-{new_id()}"
         self.handling: set[asyncio.Task[None]] = set()
         self.starts: dict[int, int] = defaultdict(int)
         self.reader = ShareReader(
-            engine.shares, engine.log, JOBS, self.name, lambda: ShareRules.of(self.settings), engine.dead_letters.copy,
+            engine.shares,
+            engine.log,
+            JOBS,
+            self.name,
+            lambda: ShareRules.of(self.settings),
+            engine.dead_letters.copy,
             keep=True,
-        )  # fmt: skip
+        )
 
     @property
     def settings(self) -> Settings:
@@ -228,9 +239,11 @@ class EngineMember:
         A release is not repeated: the member could have acquired the jobs again meanwhile.
         """
         words = {"log": self.place.log(share.topic_partition[1]), "kind": kind, "jobs": jobs}
-        said, limits = Acknowledgement(kind, jobs[0][0], jobs[-1][0], delay_ms), ShareLimits.of(self.settings)
+        said = Acknowledgement(kind, jobs[0][0], jobs[-1][0], delay_ms)
+        limits = ShareLimits.of(self.settings)
         self.place.history.add("acknowledge", "invoke", **words)
-        deadline, repeated = time.monotonic() + DELIVERY_S / 2, False
+        deadline = time.monotonic() + DELIVERY_S / 2
+        repeated = False
         while True:
             try:
                 lost = await share.acknowledge(self.name, limits, [said])
@@ -315,10 +328,13 @@ async def sdk_members(place: Place) -> None:
 
     @queue.worker(concurrency=RECORDS_MAX)
     async def handle(value: bytes, job: Job) -> None:
-        log, offset, now = place.log(job.record.partition), job.record.offset, time.monotonic()
+        log = place.log(job.record.partition)
+        offset = job.record.offset
+        now = time.monotonic()
         jobs = [(offset, job.attempt, value_of(value))]
         place.history.add("acquire", "ok", log=log, began=0, until=now + LOCK_S / 2, jobs=jobs)
-        fails, chance = is_poison(value_of(value)), random.random()
+        fails = is_poison(value_of(value))
+        chance = random.random()
         await asyncio.sleep(LOCK_S * random.uniform(0.5, 2.5) if chance < 0.05 and not fails else chance / 10)
         fails |= random.random() < 0.1
         kind = "accept" if not fails else "release" if job.attempt < ATTEMPTS else "reject"
@@ -375,7 +391,8 @@ def confluent_members(place: Place) -> None:
     failed = False
     while not place.stop.is_set():
         if not failed:
-            began, before = before, time.monotonic()
+            began = before
+            before = time.monotonic()
         try:
             messages = list(consumer.poll(0.5))
             failed = any(each.error() for each in messages)
@@ -389,7 +406,9 @@ def confluent_members(place: Place) -> None:
             if error := message.error():
                 place.history.add("error", "info", error=str(error))
                 continue
-            partition, offset, value = message.partition() or 0, message.offset() or 0, value_of(message.value())
+            partition = message.partition() or 0
+            offset = message.offset() or 0
+            value = value_of(message.value())
             attempts = message.delivery_count()
             jobs[partition].append((offset, attempts, value))
             chance = random.random()
@@ -423,9 +442,15 @@ async def describe_queue(engine: Engine, history: History) -> None:
     for number in range(jobs.partitions):
         state, end, waiting = await state_of(engine, jobs, number)
         history.add(
-            "share", "ok", log=f"{JOBS}:{number}", first=state.first_offset, next=state.next_offset, end=end,
-            in_flight=state.in_flight, waiting=waiting,
-        )  # fmt: skip
+            "share",
+            "ok",
+            log=f"{JOBS}:{number}",
+            first=state.first_offset,
+            next=state.next_offset,
+            end=end,
+            in_flight=state.in_flight,
+            waiting=waiting,
+        )
     [ticks] = await read(engine, TICKS)
     times = Counter(tick.timestamp for tick in ticks)
     for each in [each for each in times if times[each] > 1 or each % 1_000]:

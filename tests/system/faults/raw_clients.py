@@ -23,16 +23,13 @@ from tests.system.faults.place import ABORTED_EVERY, DELIVERY_S, RETRY_S, SPREAD
 
 REQUEST_S = 5.0
 PROBE_S = 0.25
-LATEST, READ_COMMITTED = -1, 1
+LATEST = -1
+READ_COMMITTED = 1
 
-ProduceTopic, ProducePart = (
-    produce.API.request.struct("topic_data"),
-    produce.API.request.struct("topic_data.partition_data"),
-)
-OffsetsTopic, OffsetsPart = (
-    list_offsets.API.request.struct("topics"),
-    list_offsets.API.request.struct("topics.partitions"),
-)
+ProduceTopic = produce.API.request.struct("topic_data")
+ProducePart = produce.API.request.struct("topic_data.partition_data")
+OffsetsTopic = list_offsets.API.request.struct("topics")
+OffsetsPart = list_offsets.API.request.struct("topics.partitions")
 
 
 class Connection:
@@ -93,9 +90,12 @@ class Producer:
     async def begin(self) -> None:
         """InitProducerId."""
         response = await self._ask(
-            init_producer_id.API, 5, lambda response: int(response.error_code), transactional_id=self.name,
+            init_producer_id.API,
+            5,
+            lambda response: int(response.error_code),
+            transactional_id=self.name,
             transaction_timeout_ms=TRANSACTION_TIMEOUT_S * 1_000,
-        )  # fmt: skip
+        )
         self.now = ProducerEpoch(response.producer_id, response.producer_epoch)
 
     async def write(self, topic: str, values: dict[int, str]) -> dict[int, int]:
@@ -112,31 +112,46 @@ class Producer:
             ProducePart(
                 partition,
                 a_batch(
-                    payload(value), producer_id=self.now.id, producer_epoch=self.now.epoch, base_sequence=0,
-                    transactional=True, timestamp=int(time.time() * 1_000),
+                    payload(value),
+                    producer_id=self.now.id,
+                    producer_epoch=self.now.epoch,
+                    base_sequence=0,
+                    transactional=True,
+                    timestamp=int(time.time() * 1_000),
                 ),
             )
             for partition, value in values.items()
-        ]  # fmt: skip
+        ]
         await self._ask(
-            produce.API, 12, code_of, transactional_id=self.name, acks=-1, timeout_ms=3_000,
+            produce.API,
+            12,
+            code_of,
+            transactional_id=self.name,
+            acks=-1,
+            timeout_ms=3_000,
             topic_data=[ProduceTopic(name=topic, partition_data=batches)],
-        )  # fmt: skip
+        )
         return offsets
 
     async def end(self, *, commit: bool) -> None:
         """EndTxn. Raises PRODUCER_FENCED if the transaction was open for too long, and is aborted."""
         response = await self._ask(
-            end_txn.API, 5, lambda response: int(response.error_code), transactional_id=self.name,
-            producer_id=self.now.id, producer_epoch=self.now.epoch, committed=commit,
-        )  # fmt: skip
+            end_txn.API,
+            5,
+            lambda response: int(response.error_code),
+            transactional_id=self.name,
+            producer_id=self.now.id,
+            producer_epoch=self.now.epoch,
+            committed=commit,
+        )
         self.now = ProducerEpoch(response.producer_id, response.producer_epoch)
 
 
 async def raw_transactions(place: Place) -> None:
     """Write transactions as librdkafka does (`transactional_clients.py`), but with the second protocol."""
     place.writes(acks=-1, idempotent=True, transactional=True)
-    producer, turn = Producer(place.bootstrap, place.name), 0
+    producer = Producer(place.bootstrap, place.name)
+    turn = 0
     fresh = False
     while not place.stop.is_set():
         turn += 1
@@ -156,7 +171,8 @@ async def one_transaction(place: Place, producer: Producer, turn: int) -> None:
     partitions = [(turn + index) % place.partitions for index in range(SPREAD)]
     values = {partition: place.next_values(partition)[0] for partition in partitions}
     offsets: dict[int, int] = {}
-    outcome, commit = "info", turn % ABORTED_EVERY > 0
+    outcome = "info"
+    commit = turn % ABORTED_EVERY > 0
     try:
         offsets = await producer.write(place.topic, values)
         logs = {place.log(partition): [value] for partition, value in values.items()}
@@ -199,9 +215,14 @@ async def stable_offsets(place: Place) -> None:
             for partition in stable.keys() & highest.keys():
                 offset, epoch = stable[partition]
                 place.history.add(
-                    "stable", "ok", worker=f"{address}#{worker.number}", log=place.log(partition), epoch=epoch,
-                    stable=offset, high_watermark=highest[partition][0],
-                )  # fmt: skip
+                    "stable",
+                    "ok",
+                    worker=f"{address}#{worker.number}",
+                    log=place.log(partition),
+                    epoch=epoch,
+                    stable=offset,
+                    high_watermark=highest[partition][0],
+                )
 
     await asyncio.gather(*(one(address) for address in place.bootstrap.split(",")))
 
@@ -222,7 +243,8 @@ async def committed_offsets(place: Place) -> None:
         for group, answer in found:
             for topic in answer.topics:
                 for part in topic.partitions:
-                    key, offset = (group, f"{topic.name}:{part.partition_index}"), part.committed_offset
+                    key = (group, f"{topic.name}:{part.partition_index}")
+                    offset = part.committed_offset
                     if not part.error_code and offset < highest[key]:
                         example = f"{key}: {offset} after {highest[key]}"
                         place.history.add("anomaly", "ok", name="committed-back", example=example)

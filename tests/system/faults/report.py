@@ -17,7 +17,10 @@ from tests.system.faults.history import read_history
 from tests.system.faults.place import PAYMENTS
 from tests.system.faults.run import ALL, LOADS, ONE, SHARDS, Outcome, Plan
 
-WIDTH, LEFT, LANE, PLOT = 1100, 170, 15, 110
+WIDTH = 1100
+LEFT = 170
+LANE = 15
+PLOT = 110
 PAUSES = 4
 """The number of pauses that are measured for each fault."""
 HELD = "nothing lost, doubled or hidden of what acks=all acknowledged"
@@ -29,11 +32,21 @@ CURVES = (
 COLOURS = {"worker": "#d97706", "master": "#dc2626", "replica": "#7c3aed", "failover": "#be185d"}
 SILENT_S = 0.5 + COPY_TIMEOUT_MS / 1_000
 VOTERS_LIMITS_S = {
-    "kill-replica": 0.5, "restart-replica": 0.5, "pause-replica": SILENT_S, "isolate-replica": SILENT_S,
-    "kill-master": 1.0, "restart-master": 1.0, "pause-master": SILENT_S, "isolate-master": SILENT_S,
-    "flush-scripts": 0.5, "kill-voter": 0.5, "kill-leading-voter": 0.5, "pause-leading-voter": 0.5,
-    "kill-two-voters": 0.5, "isolate-leading-voter": 0.5,
-}  # fmt: skip
+    "kill-replica": 0.5,
+    "restart-replica": 0.5,
+    "pause-replica": SILENT_S,
+    "isolate-replica": SILENT_S,
+    "kill-master": 1.0,
+    "restart-master": 1.0,
+    "pause-master": SILENT_S,
+    "isolate-master": SILENT_S,
+    "flush-scripts": 0.5,
+    "kill-voter": 0.5,
+    "kill-leading-voter": 0.5,
+    "pause-leading-voter": 0.5,
+    "kill-two-voters": 0.5,
+    "isolate-leading-voter": 0.5,
+}
 """With voters, one of three copies may fail. These pauses are for both levels of acks."""
 STYLE = """body{font:15px/1.5 system-ui,sans-serif;max-width:1140px;margin:2em auto;padding:0 1em;color:#1f2937}
 table{border-collapse:collapse;margin:1em 0}td,th{padding:.25em .8em;border-bottom:1px solid #e5e7eb;text-align:right}
@@ -77,8 +90,10 @@ def timeline_of(operations: Any) -> Timeline:
     for op in operations:
         match op["f"], op["type"]:
             case "run", _:
-                timeline.began, timeline.node_timeout_s = op["at"], op["node_timeout_s"]
-                timeline.seed, timeline.server = op["seed"], op["server"]
+                timeline.began = op["at"]
+                timeline.node_timeout_s = op["node_timeout_s"]
+                timeline.seed = op["seed"]
+                timeline.server = op["server"]
                 timeline.voters = op.get("voters", False)
                 timeline.server += " with voters" if timeline.voters else ""
             case "send", "ok":
@@ -91,11 +106,13 @@ def timeline_of(operations: Any) -> Timeline:
                 open_[op["id"]].ended = op["at"]
             case "healed", _:
                 for made in round_:
-                    made.healed, made.alone = op["at"], len(round_) == 1
+                    made.healed = op["at"]
+                    made.alone = len(round_) == 1
                 timeline.faults += round_
                 round_ = []
             case "ended", _:
-                timeline.ended, timeline.codes = op["at"], op["codes"]
+                timeline.ended = op["at"]
+                timeline.codes = op["codes"]
     return timeline
 
 
@@ -200,7 +217,8 @@ def drawing(timeline: Timeline) -> str:
 
 def pauses_table(timeline: Timeline) -> tuple[str, list[str]]:
     """One row per kind of fault, and a sentence for each pause that was too long."""
-    rows, late = [], []
+    rows = []
+    late = []
     kinds: dict[str, list[Made]] = defaultdict(list)
     for made in timeline.faults:
         kinds[made.name].append(made)
@@ -268,7 +286,9 @@ def _listed(counts: dict[str, int]) -> str:
 def page(outcome: Outcome) -> tuple[str, list[str]]:
     """The report, and a sentence for each pause that was too long."""
     timeline = timeline_of(read_history(outcome.history))
-    plan, verdict, counts = outcome.plan, outcome.verdict, outcome.verdict.counts
+    plan = outcome.plan
+    verdict = outcome.verdict
+    counts = outcome.verdict.counts
     table, late = pauses_table(timeline)
     servers = "three masters with a replica each" if plan.cluster else "a master and its replica"
     if plan.service:

@@ -36,17 +36,39 @@ APPS = ("sdk-", "tasks-", "orders-", "streams-", "jobs-", "delayed-")
 """Clients that import `redbroker`, so that they have a version."""
 CLIENTS = {
     "plain": (
-        "confluent-writes", "aiokafka-writes", "confluent-reads", "confluent-joins", "confluent-joins",
-        "aiokafka-joins", "committed-offsets", "sdk-writes", "sdk-reads", "sdk-joins", "sdk-joins", "tasks-writes",
-        "tasks-writes", "sdk-handlers", "sdk-handlers", "remote-sdk-writes", "remote-sdk-joins", "remote-sdk-handlers",
+        "confluent-writes",
+        "aiokafka-writes",
+        "confluent-reads",
+        "confluent-joins",
+        "confluent-joins",
+        "aiokafka-joins",
+        "committed-offsets",
+        "sdk-writes",
+        "sdk-reads",
+        "sdk-joins",
+        "sdk-joins",
+        "tasks-writes",
+        "tasks-writes",
+        "sdk-handlers",
+        "sdk-handlers",
+        "remote-sdk-writes",
+        "remote-sdk-joins",
+        "remote-sdk-handlers",
     ),
     "transactions": (
-        "confluent-transactions", "confluent-chains", "committed-reads", "stable-offsets", "sdk-transactions",
-        "sdk-chains", "sdk-chains", "remote-sdk-transactions", "remote-sdk-chains",
+        "confluent-transactions",
+        "confluent-chains",
+        "committed-reads",
+        "stable-offsets",
+        "sdk-transactions",
+        "sdk-chains",
+        "sdk-chains",
+        "remote-sdk-transactions",
+        "remote-sdk-chains",
     ),
     "streams": ("orders-writes", "streams", "streams"),
     "queues": ("jobs-writes", "delayed-writes", "confluent-members", "sdk-members", "sdk-members"),
-}  # fmt: skip
+}
 REMOTE_QUEUES = ("remote-jobs-writes", "remote-delayed-writes", "remote-sdk-members")
 """Workers of earlier versions lack the APIs for them."""
 PARTS = {"transactions": "engine/transactions", "streams": "streams", "queues": "engine/shares"}
@@ -74,7 +96,8 @@ def has_version(client: str, version: Version) -> bool:
 
 def roll(nemesis: Nemesis, plan: Plan) -> None:
     """Update everything and go back, in steps that share the time of the plan."""
-    world, old = nemesis.world, plan.released
+    world = nemesis.world
+    old = plan.released
     assert old is not None
 
     def workers(version: Version) -> Iterator[Step]:
@@ -91,9 +114,12 @@ def roll(nemesis: Nemesis, plan: Plan) -> None:
 
     count = 2 * len([*workers(old), *apps(old)]) + len([*servers()])
     for word, steps in (
-        ("update", workers(TODAY)), ("update", apps(TODAY)), ("update", servers()),
-        ("restore", workers(old)), ("restore", apps(old)),
-    ):  # fmt: skip
+        ("update", workers(TODAY)),
+        ("update", apps(TODAY)),
+        ("update", servers()),
+        ("restore", workers(old)),
+        ("restore", apps(old)),
+    ):
         for what, target, change in steps:
             time.sleep(plan.seconds / count)
             nemesis.made += 1

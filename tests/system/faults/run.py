@@ -40,18 +40,45 @@ BEGIN_S = 120.0
 SHARDS = 2
 
 PLAIN = (
-    "confluent-writes", "aiokafka-writes", "engine-writes", "confluent-reads", "engine-reads", "confluent-joins",
-    "aiokafka-joins", "sdk-writes", "sdk-reads", "sdk-joins", "acks-one-writes", "remote-sdk-writes",
-    "remote-sdk-reads", "remote-sdk-joins",
-)  # fmt: skip
+    "confluent-writes",
+    "aiokafka-writes",
+    "engine-writes",
+    "confluent-reads",
+    "engine-reads",
+    "confluent-joins",
+    "aiokafka-joins",
+    "sdk-writes",
+    "sdk-reads",
+    "sdk-joins",
+    "acks-one-writes",
+    "remote-sdk-writes",
+    "remote-sdk-reads",
+    "remote-sdk-joins",
+)
 TRANSACTIONAL = (
-    "confluent-transactions", "raw-transactions", "sdk-transactions", "confluent-chains", "confluent-chains",
-    "sdk-chains", "committed-reads", "stable-offsets", "remote-sdk-transactions", "remote-sdk-chains",
-)  # fmt: skip
+    "confluent-transactions",
+    "raw-transactions",
+    "sdk-transactions",
+    "confluent-chains",
+    "confluent-chains",
+    "sdk-chains",
+    "committed-reads",
+    "stable-offsets",
+    "remote-sdk-transactions",
+    "remote-sdk-chains",
+)
 FEW = (
-    "confluent-writes", "engine-writes", "sdk-writes", "sdk-reads", "confluent-joins", "acks-one-writes",
-    "confluent-transactions", "sdk-transactions", "confluent-chains", "committed-reads",
-)  # fmt: skip
+    "confluent-writes",
+    "engine-writes",
+    "sdk-writes",
+    "sdk-reads",
+    "confluent-joins",
+    "acks-one-writes",
+    "confluent-transactions",
+    "sdk-transactions",
+    "confluent-chains",
+    "committed-reads",
+)
 STREAMS = ("orders-writes", "events-writes", "streams", "streams")
 QUEUES = ("jobs-writes", "delayed-writes", *MEMBERS, "confluent-members", "sdk-members", *REMOTE_QUEUES)
 HANDLERS = ("tasks-writes", "sdk-handlers", "remote-sdk-handlers")
@@ -59,9 +86,15 @@ EVERY = (*PLAIN, *TRANSACTIONAL, *HANDLERS, *STREAMS, *QUEUES)
 BOTH_WAYS = ("tasks-writes", *dict.fromkeys(kind for kind in EVERY if REMOTE + kind.removeprefix(REMOTE) in EVERY))
 """The SDK through workers, and the same clients on Redis."""
 LOADS = {
-    "all": EVERY, "plain": PLAIN, "transactions": TRANSACTIONAL, "handlers": HANDLERS, "streams": STREAMS,
-    "queues": QUEUES, "sdk": BOTH_WAYS, "few": FEW,
-}  # fmt: skip
+    "all": EVERY,
+    "plain": PLAIN,
+    "transactions": TRANSACTIONAL,
+    "handlers": HANDLERS,
+    "streams": STREAMS,
+    "queues": QUEUES,
+    "sdk": BOTH_WAYS,
+    "few": FEW,
+}
 """The clients of a run."""
 AGAIN = ("confluent-rereads", "engine-rereads")
 """Further clients if topics are tiered."""
@@ -141,7 +174,8 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
     began = time.monotonic()
     setup = {"cluster": plan.cluster, "shards": plan.shards, "workers": plan.workers, "binary": plan.binary}
     setup |= {"spare": plan.spare, "sentinel": plan.sentinel, "service": plan.service}
-    workers, version = History(history, "workers"), plan.released or TODAY
+    workers = History(history, "workers")
+    version = plan.released or TODAY
     if plan.cache:
         setup["options"] = (*DURABLE, *CACHE_OPTIONS, *REWRITE_EARLY)
     with (
@@ -150,7 +184,8 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
     ):
         names = topics_of(plan)
         clients = (*plan.clients, *(AGAIN if plan.tier and ALL in names else ()))
-        log, server = History(history, "nemesis"), world.server
+        log = History(history, "nemesis")
+        server = world.server
         asyncio.run(create(world.storage.url, names, TIERED if plan.tier else {}, spare=plan.spare))
         for kind in clients:
             topic = topic_of(kind)
@@ -180,7 +215,8 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
         log.add("ended", "ok", codes=codes)
         if world.bucket is not None:
             requests = [each.partition(" ")[0] for each in world.bucket.requests if "/log/" in each]
-            copied, read = requests.count("PUT"), requests.count("GET")
+            copied = requests.count("PUT")
+            read = requests.count("GET")
             log.add("bucket", "ok", copied=copied, read=read)
             logging.getLogger(__name__).info("%d objects were written to the bucket, and %d parts read", copied, read)
         finish(world, history, names, plan.clients)
@@ -284,7 +320,8 @@ async def read_one(log: Log, topic: Topic, partition: int, history: History, *, 
 
     `committed`: as a consumer with read_committed does.
     """
-    deadline, name = time.monotonic() + FINAL_S, f"{topic.name}:{partition}"
+    deadline = time.monotonic() + FINAL_S
+    name = f"{topic.name}:{partition}"
     bounds: Bounds | KafkaError | None = None
     while not isinstance(bounds, Bounds) and time.monotonic() < deadline:
         (bounds,) = await log.bounds([(topic, partition)])
@@ -310,7 +347,8 @@ async def read_one(log: Log, topic: Topic, partition: int, history: History, *, 
 
 def records_of(result: ReadResult) -> Iterator[tuple[int, int, str]]:
     """Offset, leader epoch and value of each record, without markers and aborted transactions."""
-    aborted, skipped = list(result.aborted), set()
+    aborted = list(result.aborted)
+    skipped = set()
     for each in result.batches:
         header = read_header(each.batch)
         while aborted and aborted[0].first_offset < each.next_offset:

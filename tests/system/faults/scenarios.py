@@ -55,7 +55,8 @@ class Writer:
 
     def __init__(self, path: Path, name: str, producer_id: int, claims: int = -1) -> None:
         """`claims` is the level of acks that the checker assumes, whatever level is used."""
-        self.history, self.producer_id = History(path, name), producer_id
+        self.history = History(path, name)
+        self.producer_id = producer_id
         self.numbers = itertools.count()
         self.history.add("open", "ok", role="writer", acks=claims, idempotent=True)
 
@@ -78,7 +79,8 @@ class Writer:
         appends = [Append.of(topic, 0, batch) for _, batch in made]
         answers = await engine.log.append(appends, acks=acks, timeout_ms=timeout_ms)
         for (value, _), answer in zip(made, answers, strict=True):
-            log, values = f"{TOPIC}:0", [value]
+            log = f"{TOPIC}:0"
+            values = [value]
             if isinstance(answer, Appended):
                 epochs = [] if answer.duplicate else [answer.leader_epoch]
                 self.history.add("send", "ok", log=log, values=values, offsets=[answer.base_offset], epochs=epochs)

@@ -22,7 +22,8 @@ async def sdk_writes(place: Place, key_of: Callable[[str], bytes] | None = None)
     waiting: set[asyncio.Task[None]] = set()
 
     async def one(value: str, partition: int) -> None:
-        log, key = place.log(partition), key_of(value) if key_of else None
+        log = place.log(partition)
+        key = key_of(value) if key_of else None
         try:
             sent = await producer.send(place.topic, payload(value), key=key, partition=partition)
         except KafkaError as error:

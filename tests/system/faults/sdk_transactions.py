@@ -116,7 +116,8 @@ async def passed_on(place: Place, output: Place, group_id: str, work: Work) -> N
     records: dict[int, list[Any]] = defaultdict(list)
     for each in work:
         records[each.partition].append((each.offset, each.leader_epoch, value_of(each.value)))
-    values, inputs = {}, {}
+    values = {}
+    inputs = {}
     for partition, some in records.items():
         place.history.add("poll", "ok", log=place.log(partition), records=some)
         log = output.log(partition)

@@ -8,9 +8,15 @@ from tests.support.service import Service
 from tests.system.faults.nemesis import FAULTS, Begin, Fault, Nemesis, Skipped, alive
 
 SHARED = (
-    "kill-worker", "pause-worker", "late-requests", "abandon-transaction", "restart-master", "kill-replica",
-    "pause-replica", "fill-memory",
-)  # fmt: skip
+    "kill-worker",
+    "pause-worker",
+    "late-requests",
+    "abandon-transaction",
+    "restart-master",
+    "kill-replica",
+    "pause-replica",
+    "fill-memory",
+)
 
 
 def in_sync(nemesis: Nemesis) -> Service:
@@ -57,6 +63,8 @@ def flush_functions(nemesis: Nemesis) -> Fault:
 
 
 SERVICE_FAULTS: dict[str, Begin] = {name: FAULTS[name] for name in SHARED} | {
-    "failover": failover, "kill-master": kill_master, "flush-scripts": flush_functions,
+    "failover": failover,
+    "kill-master": kill_master,
+    "flush-scripts": flush_functions,
     **{f"failover-with-loss{again}": failover_with_loss for again in ("", "-2", "-3")},
-}  # fmt: skip
+}

@@ -29,7 +29,9 @@ class Shards:
     """The servers and voters of a run."""
 
     def __init__(self, quorum: Quorum) -> None:
-        self.quorum, self.voters, self.url = quorum, quorum.voters, quorum.url
+        self.quorum = quorum
+        self.voters = quorum.voters
+        self.url = quorum.url
         self.nodes = [server for shard in quorum.shards for server in shard]
 
     def status(self) -> VoterStatus:

@@ -34,10 +34,16 @@ from tests.support.streams import until_settled
 from tests.system.faults.history import History
 from tests.system.faults.place import COPIES, DELIVERY_S, EVENTS, ORDERS, RETRY_S, Place
 
-COUNTS, RECOUNTS, WINDOWS, FINALS, LATE = "counts", "recounts", "windows", "finals", "late"
+COUNTS = "counts"
+RECOUNTS = "recounts"
+WINDOWS = "windows"
+FINALS = "finals"
+LATE = "late"
 KEYS = 50
 SECOND_MS = 1_000
-USERS, STEP_MS, BEFORE_MS = 50, 8_000, 1_800_000
+USERS = 50
+STEP_MS = 8_000
+BEFORE_MS = 1_800_000
 FINISH_S = 45.0
 READ_S = 30.0
 
@@ -93,7 +99,9 @@ async def events_writes(place: Place) -> None:
 
     Each step is stored before the next one begins. Events of one key are so far apart that their order is certain.
     """
-    dice, now_ms, step = Random(place.name), int(time.time() * 1_000) - BEFORE_MS, 0
+    dice = Random(place.name)
+    now_ms = int(time.time() * 1_000) - BEFORE_MS
+    step = 0
 
     async def send(events: list[Event]) -> None:
         async with asyncio.TaskGroup() as sending:
@@ -103,12 +111,16 @@ async def events_writes(place: Place) -> None:
 
     async with Producer(place.storage, replicas=1, delivery_timeout_ms=int(DELIVERY_S * 1_000)) as producer:
         while not place.stop.is_set():
-            await send([
-                Event(now_ms + dice.randrange(1_000), dice.choice("ab"), dice.randrange(4), f"{user}-{step // 10}")
-                for user in range(USERS) if dice.random() < 0.7
-            ])  # fmt: skip
+            await send(
+                [
+                    Event(now_ms + dice.randrange(1_000), dice.choice("ab"), dice.randrange(4), f"{user}-{step // 10}")
+                    for user in range(USERS)
+                    if dice.random() < 0.7
+                ]
+            )
             place.history.add("ready", "ok")
-            now_ms, step = now_ms + STEP_MS, step + 1
+            now_ms = now_ms + STEP_MS
+            step = step + 1
             await asyncio.sleep(max(USERS / place.rate, now_ms / 1_000 - time.time()))
         await send([Event(now_ms + 10 * STEP_MS, kind, partition, END) for kind in "ab" for partition in range(4)])
 
@@ -134,9 +146,11 @@ async def find_anomalies(engine: Engine, history: History, *, events: bool = Tru
     orders = await read(engine, ORDERS)
     copies = await read(engine, COPIES)
     for partition, sent in enumerate(orders):
-        expected, found = [each.value for each in sent], [each.value for each in copies[partition]]
+        expected = [each.value for each in sent]
+        found = [each.value for each in copies[partition]]
         if expected != found:
-            lost, more = Counter(expected) - Counter(found), Counter(found) - Counter(expected)
+            lost = Counter(expected) - Counter(found)
+            more = Counter(found) - Counter(expected)
             kind = "stream-lost" if lost else "stream-duplicate" if more else "stream-reordered"
             anomaly(kind, f"{COPIES}:{partition}: {lost.total()} lost, {more.total()} too many of {len(expected)}")
 
@@ -185,7 +199,8 @@ async def wrong_results(engine: Engine) -> AsyncIterator[str]:
         values = Counter((record.value or b"").decode() for _, record in keyed(await read(engine, output)))
         found = Counter({value: count for value, count in values.items() if f'"{END}"' not in value})
         if found != wanted:
-            missing, wrong = wanted - found, found - wanted
+            missing = wanted - found
+            wrong = found - wanted
             example = f"{missing.total()} missing: {sorted(missing)[:5]}; {wrong.total()} wrong: {sorted(wrong)[:5]}"
             yield f"{output}, {wanted.total()} results: {example}"
 

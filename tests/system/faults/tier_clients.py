@@ -45,7 +45,8 @@ def confluent_rereads(place: Place) -> None:
         except KafkaException as error:
             place.history.add("error", "info", error=str(error))
             continue
-        count, rounds = 0, 0
+        count = 0
+        rounds = 0
         while count < RECORDS and rounds < READ_S / 0.1 and not place.stop.is_set():
             records: dict[int, list[Any]] = defaultdict(list)
             rounds += 1
@@ -74,7 +75,8 @@ async def engine_rereads(place: Place) -> None:
             if not isinstance(bounds, Bounds):
                 await asyncio.sleep(RETRY_S)
                 continue
-            offset, end = start_of(bounds.log_start_offset, bounds.high_watermark), bounds.high_watermark
+            offset = start_of(bounds.log_start_offset, bounds.high_watermark)
+            end = bounds.high_watermark
             end = min(end, offset + RECORDS)
             place.history.add("jump", "info", log=place.log(partition), why="again")
             while offset < end and not place.stop.is_set():

@@ -91,7 +91,13 @@ def pause_worker_copying(nemesis: Nemesis) -> Fault:
 TIER_FAULTS: dict[str, Begin] = {
     each.__name__.replace("_", "-"): each
     for each in (
-        bucket_away, bucket_silent, bucket_slow, bucket_throttled, bucket_damaged, bucket_cut, kill_worker_copying,
+        bucket_away,
+        bucket_silent,
+        bucket_slow,
+        bucket_throttled,
+        bucket_damaged,
+        bucket_cut,
+        kill_worker_copying,
         pause_worker_copying,
     )
-}  # fmt: skip
+}

@@ -47,7 +47,8 @@ class TransactionChecker:
     """`add` each operation in order, then `check` once."""
 
     def __init__(self, verdict: Verdict, open_s: float) -> None:
-        self._verdict, self._open_s = verdict, open_s
+        self._verdict = verdict
+        self._open_s = open_s
         self._writers: set[str] = set()
         self._logs: set[str] = set()
         self._asked: dict[str, bool] = {}
@@ -79,7 +80,8 @@ class TransactionChecker:
                 self._verdict.add(name, True, f"{op['by']} in {op['log']}: {value} at {offset}")
 
     def _moved(self, op: dict[str, Any]) -> None:
-        key, now = (op["worker"], op["log"]), Stable(op["epoch"], op["stable"], op["at"])
+        key = (op["worker"], op["log"])
+        now = Stable(op["epoch"], op["stable"], op["at"])
         before = self._stable.get(key)
         self._stable[key] = now
         if before is None:
@@ -112,7 +114,8 @@ class TransactionChecker:
     def _chain(self, op: dict[str, Any], log: FinalLog, outputs: Counter[int]) -> None:
         """Check that each record before the committed offset has one output, and each later one has none."""
         for offset in log.offsets:
-            count, place = outputs[offset], f"{op['group']} in {op['log']}: {offset}, committed {op['offset']}"
+            count = outputs[offset]
+            place = f"{op['group']} in {op['log']}: {offset}, committed {op['offset']}"
             if count > 1:
                 self._verdict.add("doubled-committed", True, place)
             elif offset < op["offset"] and not count:

@@ -47,7 +47,10 @@ class Writer:
     """A transactional producer on the engine, which writes its results to the history."""
 
     def __init__(self, engine: Engine, topic: Topic, path: Path, name: str = "w") -> None:
-        self.engine, self.topic, self.name, self.history = engine, topic, name, History(path, name)
+        self.engine = engine
+        self.topic = topic
+        self.name = name
+        self.history = History(path, name)
         self.numbers = itertools.count()
         self.values: dict[str, list[str]] = {}
         self.history.add("open", "ok", role="writer", acks=-1, idempotent=True, transactional=True)
@@ -64,9 +67,12 @@ class Writer:
             self.values[log] = [value]
             self.history.add("send", "invoke", log=log, values=[value])
             batch = build_batch(
-                [(0, int(time.time() * 1_000), None, payload(value), ())], producer_id=self.producer.id,
-                producer_epoch=self.producer.epoch, base_sequence=0, transactional=True,
-            )  # fmt: skip
+                [(0, int(time.time() * 1_000), None, payload(value), ())],
+                producer_id=self.producer.id,
+                producer_epoch=self.producer.epoch,
+                base_sequence=0,
+                transactional=True,
+            )
             writes = self.engine.transactional_writes
             words = await writes.enter(self.name, self.producer, [(self.topic, partition)], add=True)
             append = Append.of(self.topic, partition, batch)._replace(transaction=words)
@@ -77,7 +83,8 @@ class Writer:
 
     async def end(self, *, commit: bool = True) -> None:
         """EndTxn."""
-        values, self.values = self.values, {}
+        values = self.values
+        self.values = {}
         self.history.add("transaction", "invoke", commit=commit, values=values)
         outcome = "ok" if commit else "fail"
         try:
@@ -141,7 +148,8 @@ def first_marker_only(engine: Engine, *, completes: bool) -> None:
         if not completes:
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT)
 
-    markers._partitions, markers.write = first, written
+    markers._partitions = first
+    markers.write = written
 
 
 async def killed_between_markers(path: Path, *, completes: bool) -> Verdict:

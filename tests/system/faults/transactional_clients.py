@@ -39,7 +39,8 @@ class OneTransaction:
     """A transaction of a librdkafka producer, and its lines in the history."""
 
     def __init__(self, place: Place, producer: Any) -> None:
-        self.place, self.producer = place, producer
+        self.place = place
+        self.producer = producer
         self.values: dict[str, list[str]] = defaultdict(list)
         self.offsets: dict[str, int] = {}
         producer.begin_transaction()

@@ -20,11 +20,26 @@ from tests.system.faults.world import party_of
 VOTER_FAULTS: dict[str, Begin] = {
     name: FAULTS[name]
     for name in (
-        "kill-worker", "pause-worker", "late-requests", "abandon-transaction", "kill-master", "restart-master",
-        "pause-master", "kill-two-masters", "kill-master-and-replica", "isolate-master", "isolate-replica",
-        "isolate-worker", "kill-replica", "pause-replica", "slow-replica", "flush-scripts", "fill-memory", "fill-disk",
+        "kill-worker",
+        "pause-worker",
+        "late-requests",
+        "abandon-transaction",
+        "kill-master",
+        "restart-master",
+        "pause-master",
+        "kill-two-masters",
+        "kill-master-and-replica",
+        "isolate-master",
+        "isolate-replica",
+        "isolate-worker",
+        "kill-replica",
+        "pause-replica",
+        "slow-replica",
+        "flush-scripts",
+        "fill-memory",
+        "fill-disk",
     )
-}  # fmt: skip
+}
 
 
 def fault(begin: Begin) -> Begin:
@@ -117,7 +132,8 @@ def kill_two_voters(nemesis: Nemesis) -> Fault:
 @fault
 def kill_master_and_leading_voter(nemesis: Nemesis) -> Fault:
     """Another voter must lead before a replica is promoted."""
-    master, voter = nemesis.master(), storage(nemesis).leader()
+    master = nemesis.master()
+    voter = storage(nemesis).leader()
     voter.kill()
     master.kill()
     return Fault(named([master, voter]), lambda: (restart(voter)(), alive(master)))
@@ -202,7 +218,8 @@ def swap_unseen(nemesis: Nemesis) -> Fault:
 @fault
 def restart_master_unseen(nemesis: Nemesis) -> Fault:
     """The master is killed and restarted while no voter runs."""
-    victim, voters = nemesis.master(), storage(nemesis).voters
+    victim = nemesis.master()
+    voters = storage(nemesis).voters
     for voter in voters:
         voter.stop()
     victim.restart()
@@ -245,7 +262,8 @@ def leave_new_replica(nemesis: Nemesis) -> Fault:
 @fault
 def lead(nemesis: Nemesis) -> Fault:
     """`redbroker cluster lead`: a planned change of the master."""
-    shards, (_, x, _) = storage(nemesis), copies(nemesis)
+    shards = storage(nemesis)
+    _, x, _ = copies(nemesis)
     shards.change(copy_changes.lead, shards.index_of(x), x.address)
     return Fault(x.address)
 
@@ -253,7 +271,8 @@ def lead(nemesis: Nemesis) -> Fault:
 @fault
 def remove_copy(nemesis: Nemesis) -> Fault:
     """`redbroker cluster remove-copy`, and later `add-copy`."""
-    shards, (_, x, _) = storage(nemesis), copies(nemesis)
+    shards = storage(nemesis)
+    _, x, _ = copies(nemesis)
     shards.change(copy_changes.remove_copy, shards.index_of(x), x.address)
     return Fault(x.address, shards.complete)
 

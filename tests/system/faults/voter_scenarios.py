@@ -30,7 +30,8 @@ def replicas_swapped(quorum: Quorum, path: Path) -> Verdict:
     """The scenario drawn above. The voters are stopped meanwhile, so that they do not add x again."""
     shards = Shards(quorum)
     wait_until(shards.healthy, 30, "all copies are in sync")
-    master, (x, y) = quorum.master(), quorum.replicas()
+    master = quorum.master()
+    x, y = quorum.replicas()
     master.flush()  # the voters write the copy list again
 
     def swap() -> None:

@@ -45,14 +45,18 @@ DURABLE = (
 )  # as docs/guides/durability.md recommends
 
 TIER_SETTINGS = {
-    "REDBROKER_TIER_OBJECT_BYTES": "20000", "REDBROKER_TIER_UPLOAD_MS": "2000", "REDBROKER_TIER_CACHE_BYTES": "1048576",
-    "REDBROKER_RETENTION_CHECK_MS": "1000", "REDBROKER_RETENTION_BYTES_CHECK_MS": "1000",
+    "REDBROKER_TIER_OBJECT_BYTES": "20000",
+    "REDBROKER_TIER_UPLOAD_MS": "2000",
+    "REDBROKER_TIER_CACHE_BYTES": "1048576",
+    "REDBROKER_RETENTION_CHECK_MS": "1000",
+    "REDBROKER_RETENTION_BYTES_CHECK_MS": "1000",
     "REDBROKER_JANITOR_LEASE_MS": "1000",
-}  # fmt: skip
+}
 """Small objects, and a lease that a paused worker loses. So records are copied and removed from Redis all the time."""
 SHARE_SETTINGS = {
-    "REDBROKER_GROUP_SHARE_HEARTBEAT_INTERVAL_MS": "1000", "REDBROKER_GROUP_SHARE_SESSION_TIMEOUT_MS": "6000",
-}  # fmt: skip
+    "REDBROKER_GROUP_SHARE_HEARTBEAT_INTERVAL_MS": "1000",
+    "REDBROKER_GROUP_SHARE_SESSION_TIMEOUT_MS": "6000",
+}
 """Share groups remove a dead member soon."""
 
 
@@ -81,7 +85,9 @@ class Worker:
         version: Version = TODAY,
         listener: Listener | None = None,
     ) -> None:
-        port, behind, proxy = free_port(), free_port(), free_port()
+        port = free_port()
+        behind = free_port()
+        proxy = free_port()
         late.forward(proxy, behind)
         self.late_address = f"127.0.0.1:{proxy}"
         direct = f"direct=plaintext://127.0.0.1:{port}"
@@ -92,7 +98,9 @@ class Worker:
         self.words = ("worker", "--storage", storage, *listeners)
         self.party = Party(port, (port, proxy))
         self.group = joined(network, self.party)
-        self.environment, self.version, self.listener = environment, version, listener
+        self.environment = environment
+        self.version = version
+        self.listener = listener
         self.process = self._started()
         self.address = self.process.address
         self.paused = False
@@ -140,7 +148,9 @@ class Pair:
     """A master and its replica without a cluster: the replica is never promoted, and acks=all waits for both."""
 
     def __init__(self, master: Server, replica: Server) -> None:
-        self.nodes, self.master, self.replica = [master, replica], master, replica
+        self.nodes = [master, replica]
+        self.master = master
+        self.replica = replica
         self.url = master.url
 
     def master_of(self, slot: int) -> Server:
@@ -169,9 +179,12 @@ class World:
     """Storage, workers and clients of one run."""
 
     def __init__(
-        self, storage: Cluster | Pair | Service | Shards | Watched, history: Path, network: Network | str,
+        self,
+        storage: Cluster | Pair | Service | Shards | Watched,
+        history: Path,
+        network: Network | str,
         disks: dict[int, Disk] | str,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """The run's network, and small disks by server port; or the reason why there are none."""
         self.storage = storage
         self._network = network
@@ -257,14 +270,16 @@ class World:
 
     def start_client(self, name: str) -> None:
         """Start a client, or start it again after it was killed."""
-        group, version = joined(self._network, self.parties[name]), self.versions[name]
+        group = joined(self._network, self.parties[name])
+        version = self.versions[name]
         kind = name.rpartition("-")[0]
         words = [version.python, "-m", "tests.system.faults.clients", kind, name, *map(str, self._words[name])]
         self.clients[name] = subprocess.Popen(words, stdin=subprocess.PIPE, group=group, cwd=version.clients)
 
     def update_client(self, name: str, version: Version) -> None:
         """Stop a client cleanly, and start one of another version. Return when it works."""
-        process, before = self.clients[name], self.history.stat().st_size
+        process = self.clients[name]
+        before = self.history.stat().st_size
         process.communicate(b"replaced", timeout=CLIENT_END_S)
         assert process.returncode == 0, f"{name} ended with {process.returncode}"
         del self.clients[name]

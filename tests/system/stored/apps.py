@@ -22,9 +22,21 @@ RETRY = Retry(attempts=2, backoff_s=2, on=(ValueError,))
 IN_2100 = datetime(2100, 1, 1, tzinfo=UTC)
 TABLES = ("cards", "owners", "limits", "rates")
 TOPICS = (
-    "bills", "payments", "refunds", "counted", "hops", "sessions", "seen", "refunded", "named", "limited", "rated",
-    "bills.dlq", "jobs.dlq", "copies",
-)  # fmt: skip
+    "bills",
+    "payments",
+    "refunds",
+    "counted",
+    "hops",
+    "sessions",
+    "seen",
+    "refunded",
+    "named",
+    "limited",
+    "rated",
+    "bills.dlq",
+    "jobs.dlq",
+    "copies",
+)
 
 
 async def until(is_true: Callable[[], Awaitable[bool]]) -> None:
@@ -149,8 +161,10 @@ async def finish_jobs(storage: str) -> dict[str, Any]:
             cancelled = [await sent.cancel(each) for each in ("unique", "unique", "schedule", "schedule")]
         return {
             "ran": sorted(each for each in ran if "scheduled" not in each),  # that runs again and again
-            "result": result, "are new": [again.is_new, unique.is_new], "cancelled": cancelled,
-        }  # fmt: skip
+            "result": result,
+            "are new": [again.is_new, unique.is_new],
+            "cancelled": cancelled,
+        }
 
 
 def calls(storage: str) -> tuple[RedBroker, Any]:
@@ -211,7 +225,8 @@ def shop(storage: str) -> RedBroker:
     app = RedBroker(storage, application_id="shop")
     payments, refunds = (app.stream(each, timestamp=stamp) for each in ("payments", "refunds"))
     cards, owners = (app.table(each, timestamp=stamp) for each in ("cards", "owners"))
-    limits, rates = app.table("limits", timestamp=stamp, history=10 * MINUTE), app.global_table("rates")
+    limits = app.table("limits", timestamp=stamp, history=10 * MINUTE)
+    rates = app.global_table("rates")
     by_card = payments.group_by(lambda payment: payment["card"], name="by-card")
     by_card.count(store="counts").to("counted")
     by_card.reduce(lambda one, other: {**one, **other}, store="latest", ttl=10 * MINUTE)
@@ -250,7 +265,8 @@ async def process(storage: str, first_s: int) -> dict[str, Any]:
     app = shop(storage)
     async with app:
         await settled(app)
-        plain, windows = ("counts", "latest", "visits", "cards", "owners", "rates", "cities"), ("minutes", "near")
+        plain = ("counts", "latest", "visits", "cards", "owners", "rates", "cities")
+        windows = ("minutes", "near")
         state = {name: {key: value async for key, value in app.query(name).items()} for name in plain}
         return state | {
             name: {

@@ -48,13 +48,18 @@ KEPT_MS = 30 * 365 * 86_400_000
 version reads their time as 0, or in another unit.
 """
 SETTINGS = {
-    "PRODUCER_ID_EXPIRATION_MS": KEPT_MS, "RETENTION_CHECK_MS": 200, "COMPACTION_CHECK_MS": 200,
-    "COMPACTION_DIRTY_BYTES_MIN": 1, "OFFSETS_RETENTION_CHECK_MS": 200,
-}  # fmt: skip
+    "PRODUCER_ID_EXPIRATION_MS": KEPT_MS,
+    "RETENTION_CHECK_MS": 200,
+    "COMPACTION_CHECK_MS": 200,
+    "COMPACTION_DIRTY_BYTES_MIN": 1,
+    "OFFSETS_RETENTION_CHECK_MS": 200,
+}
 LATER_SETTINGS = {
-    "TRANSACTIONAL_ID_EXPIRATION_MS": KEPT_MS, "TIER_UPLOAD_MS": 100, "RETENTION_BYTES_CHECK_MS": 100,
+    "TRANSACTIONAL_ID_EXPIRATION_MS": KEPT_MS,
+    "TIER_UPLOAD_MS": 100,
+    "RETENTION_BYTES_CHECK_MS": 100,
     "SUPER_USERS": "ANONYMOUS",
-}  # fmt: skip
+}
 WAIT_S = 30
 YEAR_2020_MS = 1_577_836_800_000
 PASSWORD = "correct horse"
@@ -72,20 +77,24 @@ LATER_TOPICS = {
 }
 GROUPS = ["0", "g", "x", "meta", "with space", "ünï}{cødé", "{x}", "a}:b", "{", "}", "a:b:0", "rb:{meta}", "new\nline"]
 READING = {
-    "auto_offset_reset": "earliest", "enable_auto_commit": False, "enable_partition_eof": True,
+    "auto_offset_reset": "earliest",
+    "enable_auto_commit": False,
+    "enable_partition_eof": True,
     "fetch_wait_max_ms": 10,
-}  # fmt: skip
+}
 MEMBERS: dict[str, dict[str, Any]] = {
-    "classic": {}, "7": {"group_instance_id": "one", "session_timeout_ms": 300_000},
+    "classic": {},
+    "7": {"group_instance_id": "one", "session_timeout_ms": 300_000},
     "consumer": {"group_protocol": "consumer"},
-}  # fmt: skip
+}
 """Groups whose members read `orders`, and their settings. Groups whose name is a number have another key."""
 
 
 @contextmanager
 def a_worker(storage: str, bucket: Path, kept_ms: int = KEPT_MS) -> Iterator[Process]:
     """A worker. By default, it deletes nothing that has no time limit of its own."""
-    settings, words = {**SETTINGS, "OFFSETS_RETENTION_MINUTES": kept_ms // 60_000}, ["worker", "--storage", storage]
+    settings = {**SETTINGS, "OFFSETS_RETENTION_MINUTES": kept_ms // 60_000}
+    words = ["worker", "--storage", storage]
     if HAS_ALL:
         settings |= LATER_SETTINGS | {"TIER_URL": f"file://{bucket}"}
         words += ["--listener", "open=plaintext://127.0.0.1:0", "--listener", "login=sasl_plaintext://127.0.0.1:0"]
@@ -249,7 +258,8 @@ def in_members(address: str, count: int) -> dict[str, Any]:
     def read_next(name: str) -> list[list[int]]:
         member = Consumer(client(address, group_id=name, **READING, **MEMBERS[name]))
         member.subscribe(["orders"])
-        found, ended = [], 0
+        found = []
+        ended = 0
         while len(found) < count and ended < 4:
             record = member.poll(WAIT_S)
             assert record is not None, f"{name} gets no partitions"
@@ -311,7 +321,8 @@ def fill_security(admin: Any, storage: str) -> None:
 
 def fill_audit(worker: Process, storage: str) -> None:
     """A denied request, a failed login, and a change by a command. The audit log has all other changes already."""
-    ann, rejected = as_ann(worker, PASSWORD), as_ann(worker, "wrong")
+    ann = as_ann(worker, PASSWORD)
+    rejected = as_ann(worker, "wrong")
     with suppress(KafkaException):
         done(ann.delete_topics(["orders"]))
     words = [sys.executable, "-m", "redbroker", "topic", "create", "audited", "--storage", storage]
@@ -355,7 +366,8 @@ def ask(address: str, key: int, version: int, *bodies: bytes) -> list[bytes]:
 
 def repeat(address: str, count: int) -> list[tuple[int, int]]:
     """Send batches of an idempotent producer to `repeated`, perhaps again. Returns error code and offset of each."""
-    record, topic = b"\x14\x00\x00\x00\x01\x08same\x00", struct.pack(">h8s", 8, b"repeated")
+    record = b"\x14\x00\x00\x00\x01\x08same\x00"
+    topic = struct.pack(">h8s", 8, b"repeated")
     bodies = []
     for number in range(count):
         head = struct.pack(">hiqqqhii", 0, 0, YEAR_2020_MS, YEAR_2020_MS, 9001, 3, number, 1) + record
@@ -464,7 +476,8 @@ def read_groups(admin: Any) -> dict[str, Any]:
     described = {each.group_id: each for each in done(admin.describe_consumer_groups(list(found)))}
     return {
         name: {
-            "type": str(each.type), "state": str(each.state),
+            "type": str(each.type),
+            "state": str(each.state),
             "members": [
                 [member.group_instance_id, *(str(place) for place in member.assignment.topic_partitions)]
                 for member in described[name].members
@@ -475,16 +488,21 @@ def read_groups(admin: Any) -> dict[str, Any]:
             ),
         }
         for name, each in found.items()
-    }  # fmt: skip
+    }
 
 
 def read_security(worker: Process, admin: Any) -> dict[str, Any]:
     """Rights, quotas, and what the user sees after a login."""
     ann = as_ann(worker, PASSWORD)
     every = kafka.AclBindingFilter(
-        kafka.ResourceType.ANY, None, kafka.ResourcePatternType.ANY, None, None, kafka.AclOperation.ANY,
+        kafka.ResourceType.ANY,
+        None,
+        kafka.ResourcePatternType.ANY,
+        None,
+        None,
+        kafka.AclOperation.ANY,
         kafka.AclPermissionType.ANY,
-    )  # fmt: skip
+    )
     return {
         "ann sees": sorted(ann.list_topics(timeout=WAIT_S).topics),
         "group configs": changed(
@@ -545,7 +563,8 @@ def finish(worker: Process, outputs: tuple[str, ...], *, has_all: bool) -> dict[
 
 def has_expired(admin: Any) -> bool:
     """Whether everything is deleted or ended whose time or size has a limit."""
-    expired, latest = [TopicPartition("expired", 0)], kafka.OffsetSpec.latest()
+    expired = [TopicPartition("expired", 0)]
+    latest = kafka.OffsetSpec.latest()
     start = offsets(admin, [*expired, TopicPartition("appended", 0)], kafka.OffsetSpec.earliest())
     end = offsets(admin, expired, latest)
     stable = offsets(admin, expired, latest, isolation_level=IsolationLevel.READ_COMMITTED)
@@ -554,5 +573,6 @@ def has_expired(admin: Any) -> bool:
 
 def until_forgotten(worker: Process) -> None:
     """Wait until groups are deleted that have been empty for too long. An aborted transaction takes some seconds."""
-    admin, left = an_admin(worker.address), {"7", "open offsets"}
+    admin = an_admin(worker.address)
+    left = {"7", "open offsets"}
     until(lambda: {each.group_id for each in admin.list_consumer_groups().result(WAIT_S).valid} <= left)

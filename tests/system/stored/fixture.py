@@ -46,8 +46,10 @@ def a_folder() -> Iterator[Path]:
 def make(archive: Path) -> None:
     """Write a fixture."""
     with a_folder() as folder:
-        data, bucket = folder / "data", folder / "bucket"
-        storage, has_all = f"embedded:{data}", cluster.HAS_ALL
+        data = folder / "data"
+        bucket = folder / "bucket"
+        storage = f"embedded:{data}"
+        has_all = cluster.HAS_ALL
         with cluster.a_worker(storage, bucket) as worker:
             cluster.fill(worker, storage)
         with cluster.a_worker(storage, bucket) as worker:  # the server has restarted, so leader epochs begin

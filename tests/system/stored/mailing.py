@@ -23,7 +23,8 @@ class Service:
     def __init__(self, storage: str, folder: Path) -> None:
         self.app = app = RedBroker(storage)
         self.database = sqlalchemy.create_engine(f"sqlite:///{folder}/service.db", poolclass=sqlalchemy.NullPool)
-        self.outbox, inbox = app.outbox(self.database), app.inbox(self.database, keep=KEPT)
+        self.outbox = app.outbox(self.database)
+        inbox = app.inbox(self.database, keep=KEPT)
         self.signups = app.topic("signups", key=str, value=str, partitions=1)
         self.mails = app.queue("mails", value=str, keep=KEPT, dlq="bounced")
         self.handled: list[str] = []
@@ -49,10 +50,13 @@ class Service:
 
 async def begin(storage: str, engine: Engine, folder: Path) -> None:
     """Leave results without an expiry, cancelled jobs, events that are not sent, and events that come again."""
-    service, cluster, ids = Service(storage, folder), OverRedis(engine), {}
+    service = Service(storage, folder)
+    cluster = OverRedis(engine)
+    ids = {}
     outbox_tables(tables := sqlalchemy.MetaData())
     tables.create_all(service.database)
-    rows, mails = tables.tables["redbroker_outbox"], service.mails
+    rows = tables.tables["redbroker_outbox"]
+    mails = service.mails
     with service.database.begin() as db:
         service.outbox.add(db, service.signups, "sent", key="k")
         sent = db.execute(rows.select()).one()
@@ -85,8 +89,11 @@ async def begin(storage: str, engine: Engine, folder: Path) -> None:
 
 async def finish(storage: str, engine: Engine, folder: Path) -> dict[str, Any]:
     """Delete the result whose time has come, resume the queue, and send the outbox."""
-    service, cluster, ids = Service(storage, folder), OverRedis(engine), json.loads((folder / "jobs.json").read_text())
-    ending, jobs = ids.pop("ending"), {name: service.app.job(each) for name, each in ids.items()}
+    service = Service(storage, folder)
+    cluster = OverRedis(engine)
+    ids = json.loads((folder / "jobs.json").read_text())
+    ending = ids.pop("ending")
+    jobs = {name: service.app.job(each) for name, each in ids.items()}
 
     async def is_deleted() -> bool:
         await Expiry(engine.storage, engine.pressure, engine.settings.key_prefix).round()  # else once a minute

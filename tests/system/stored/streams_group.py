@@ -47,7 +47,8 @@ def resume(address: str) -> dict[str, Any]:
     [group] = ask(address, "streams_group_describe", group_ids=[GROUP]).groups
     if group.error_code:
         return {}
-    [part], response = group.topology.subtopologies, join(address, "after")
+    [part] = group.topology.subtopologies
+    response = join(address, "after")
     return {
         "streams group": {
             "topics": [*part.source_topics, *([each.name, each.partitions] for each in part.state_changelog_topics)],

@@ -82,7 +82,8 @@ def check_extras(service: Environment, wheel: str) -> None:
 def check(python: str, url: str | None, storage: str) -> None:
     """Without a URL, install a wheel: with this Python, beside the lowest version of each dependency."""
     with tempfile.TemporaryDirectory() as folder:
-        service, lowest = Environment(python, Path(folder)), python == sys.executable and not url
+        service = Environment(python, Path(folder))
+        lowest = python == sys.executable and not url
         if url:
             service.run("pip", "install", "--no-compile", url)
         else:

@@ -15,7 +15,8 @@ class Order:
 
 where = {"storage": None if sys.argv[1] == "test" else sys.argv[1], "key_prefix": f"t{uuid.uuid4().hex[:16]}"}
 app = RedBroker(**where, application_id="shop", compression="zstd")
-orders, mails = app.topic("orders", key=str, value=Order, partitions=1), app.queue("mails")
+orders = app.topic("orders", key=str, value=Order, partitions=1)
+mails = app.queue("mails")
 doubled = app.topic("doubled", key=str, value=Order, partitions=1)
 if sys.argv[1].startswith("kafka://"):
     orders.subscribe(group="doubling", to="doubled", exactly_once=True)(lambda order: Order(2 * order.cents))

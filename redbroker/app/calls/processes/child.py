@@ -45,8 +45,11 @@ class Child:
 
     def __init__(self, template: Template) -> None:
         self.pid = 0
-        self._is_idle = self._has_ended = self._is_logging = False
-        self._template, self._context = template, contextvars.copy_context()
+        self._is_idle = False
+        self._has_ended = False
+        self._is_logging = False
+        self._template = template
+        self._context = contextvars.copy_context()
         self._writer: asyncio.StreamWriter | None = None
         self._answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._reported: Callable[[Any], None] | None = None
@@ -118,7 +121,8 @@ class Child:
     async def _kill(self) -> None:
         """Kill the child, and wait for its end. Further cancellations are raised only after that."""
         self._killed.set()
-        loop, cancelled = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        cancelled = None
         end_s = loop.time() + KILL_S
         while not self.life.done() and loop.time() < end_s:
             try:
@@ -153,7 +157,8 @@ class Child:
             if (pid := await _number(status)) < 0:
                 raise OSError(-pid, os.strerror(-pid))
         self.pid = pid
-        reading, killing = asyncio.create_task(self._read(calls)), asyncio.create_task(self._pass_kill(killer))
+        reading = asyncio.create_task(self._read(calls))
+        killing = asyncio.create_task(self._pass_kill(killer))
         stack.push_async_callback(stop, reading, killing)
         code = await _number(status)
         self._has_ended = True

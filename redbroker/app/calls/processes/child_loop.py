@@ -52,9 +52,12 @@ def serve(
 
 
 def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket) -> None:
-    stream, pid, bytes_max = calls.makefile("rb"), os.getpid(), 0
+    stream = calls.makefile("rb")
+    pid = os.getpid()
+    bytes_max = 0
     while (message := read(stream)) and message[0] == "call":
-        function, progress = functions[message[1]], Progress(calls)
+        function = functions[message[1]]
+        progress = Progress(calls)
         try:
             outcome = "returned", contextvars.copy_context().run(_call, function, progress, *message[2:])
         except BaseException as error:
@@ -72,9 +75,12 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
 
 
 def _call(
-    function: Callable[..., Any], progress: Progress, arguments: tuple[Any, ...], trace: dict[str, str],
+    function: Callable[..., Any],
+    progress: Progress,
+    arguments: tuple[Any, ...],
+    trace: dict[str, str],
     fields: dict[str, Any],
-) -> Any:  # fmt: skip
+) -> Any:
     if (api := opentelemetry()) is not None:
         api.context.attach(api.propagate.extract(trace, api.context.Context()))
     with LogFields(dict, fields):

@@ -52,7 +52,8 @@ def describe(error: BaseException, causes: int = CAUSES_MAX) -> Failure:
     attributes = {name: value for name, value in vars(error).items() if _is_plain(value)}
     walked = traceback.walk_tb(error.__traceback__)
     frames = [(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in walked]
-    cause, context = error.__cause__, None if error.__suppress_context__ else error.__context__
+    cause = error.__cause__
+    context = None if error.__suppress_context__ else error.__context__
     members = error.exceptions if causes and isinstance(error, BaseExceptionGroup) else ()
     return Failure(
         tuple(_name_of(each) for each in type(error).__mro__ if issubclass(each, BaseException)),

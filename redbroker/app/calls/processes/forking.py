@@ -18,7 +18,8 @@ from redbroker.base.stop_signals import NEW_PROCESS, ignore_stop_signals
 def fork(main: Callable[[], None]) -> int:
     """Run `main` in a new process, and return the id of the process. Raises OSError."""
     flush_output()  # both processes would write it
-    parent, mask = os.getpid(), signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)
+    parent = os.getpid()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)
     try:
         if pid := os.fork():
             return pid

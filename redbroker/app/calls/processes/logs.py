@@ -20,9 +20,11 @@ def handlers_of_app() -> dict[int, logging.Handler]:
     """The handlers by id, except those that only write to a file or a terminal: a child does that itself."""
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
     return {
-        id(each): each for logger in loggers for each in getattr(logger, "handlers", ())
+        id(each): each
+        for logger in loggers
+        for each in getattr(logger, "handlers", ())
         if type(each) is not logging.FileHandler and getattr(each, "stream", 0) not in (sys.stdout, sys.stderr)
-    }  # fmt: skip
+    }
 
 
 def pass_on(handlers: dict[int, logging.Handler], calls: socket.socket) -> None:

@@ -20,7 +20,8 @@ PAUSE_S = 0.002
 def kill_with_programs(child: int) -> None:
     """Kill the processes, and wait until they have ended. The child itself may have ended before."""
     _signal(os.killpg, child, signal.SIGSTOP)  # so it starts no program during the search
-    sessions, end_s = {child}, time.monotonic() + WAIT_S
+    sessions = {child}
+    end_s = time.monotonic() + WAIT_S
     while True:
         found = _members(sessions)
         _signal(os.killpg, child, signal.SIGKILL)

@@ -19,11 +19,13 @@ class Progress:
     """The progress of one call. Any thread can report it."""
 
     def __init__(self, calls: socket.socket) -> None:
-        self._calls, self._pid = calls, os.getpid()
+        self._calls = calls
+        self._pid = os.getpid()
         self._lock = threading.Lock()
         self._unsent: list[Any] = []  # at most one value
         self._timer: threading.Timer | None = None
-        self._next_s, self._closed = 0.0, False
+        self._next_s = 0.0
+        self._closed = False
 
     def report(self, value: Any) -> None:
         """Send a value now or soon. It does not wait for an app that reads nothing."""

@@ -45,7 +45,8 @@ class Template:
             )
         self._functions = {id(each): each for each in functions}  # a fork keeps the ids
         self.log_handlers = handlers_of_app()
-        in_child, app = functools.partial(serve, self._functions, around, self.log_handlers), os.getpid()
+        in_child = functools.partial(serve, self._functions, around, self.log_handlers)
+        app = os.getpid()
         self._control, control = socket.socketpair()
         with control, contextlib.ExitStack() as on_error:
             on_error.enter_context(self._control)

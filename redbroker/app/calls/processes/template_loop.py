@@ -42,7 +42,9 @@ class TemplateLoop:
     def __init__(self, control: socket.socket, app: int, serve: Callable[[socket.socket], None]) -> None:
         leave_app(control)
         _adopt_orphans()
-        self._control, self._app, self._serve = control, app, serve
+        self._control = control
+        self._app = app
+        self._serve = serve
         self._children: dict[int, Forked] = {}
         self._signals, self._wakeup = socket.socketpair()
         self._wakeup.setblocking(False)

@@ -32,7 +32,8 @@ class Routes(Collector):
     """Responds to requests, in the event loop of the server."""
 
     def __init__(self, app: Host, watch: Watch) -> None:
-        self._metrics, self._watch = AppMetrics(app), watch
+        self._metrics = AppMetrics(app)
+        self._watch = watch
         self._scrape: asyncio.Task[bytes] | None = None
 
     async def respond(self, path: str) -> Response:

@@ -53,9 +53,11 @@ class HttpThread:
     """
 
     def __init__(self, host: str, port: int, respond: Callable[[str], Awaitable[Response]]) -> None:
-        self._socket, self._respond = own_socket(host, port), respond
+        self._socket = own_socket(host, port)
+        self._respond = respond
         self._only_here = is_loopback(self._socket.getsockname()[0])
-        self._loop, self._stopping = asyncio.SelectorEventLoop(), asyncio.Event()
+        self._loop = asyncio.SelectorEventLoop()
+        self._stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="redbroker-http", daemon=True)
         self._connections: dict[asyncio.Task[None], socket.socket] = {}  # the oldest one first
         PORTS.add(self._socket)
@@ -104,7 +106,8 @@ class HttpThread:
     async def _response(self, request: h11.Request) -> Response:
         if request.method not in (b"GET", b"HEAD"):
             return Response(405, b"This port accepts only GET and HEAD.\n")
-        path, host = request.target.partition(b"?")[0].decode("latin-1"), dict(request.headers).get(b"host", b"")
+        path = request.target.partition(b"?")[0].decode("latin-1")
+        host = dict(request.headers).get(b"host", b"")
         if self._only_here and path not in PROBES and (refusal := loopback_refusal(host)):
             return Response(403, f"{refusal} Fix: use an IP address or localhost, also in a proxy.\n".encode())
         try:

@@ -28,7 +28,8 @@ class Watch:
     """Watches an app within `with`, in its event loop. `health`: the last result of `app.health()`."""
 
     def __init__(self, app: Host) -> None:
-        self._app, self._earlier = app, app.instance
+        self._app = app
+        self._earlier = app.instance
         session_ms = app.config.session_timeout_ms or app.connection.settings.group_consumer_session_timeout_ms
         self._session_s = session_ms / 1000  # then the groups have removed this process
         self._looked_s = self._replied_s = time.monotonic()
@@ -62,13 +63,15 @@ class Watch:
         return State("ready") if self.health["healthy"] else State("stuck", is_alive=False)
 
     def _look(self) -> None:
-        loop, now_s = asyncio.get_running_loop(), time.monotonic()
+        loop = asyncio.get_running_loop()
+        now_s = time.monotonic()
         is_running = self._app.instance.is_running and self._app.calls.loop is loop  # not in a thread for `blocking`
         self._timer = loop.call_later(LOOK_S if is_running else STARTING_LOOK_S, self._look)
         if not self._has_started or now_s - self._looked_s > LATE_S:  # Redis was not asked
             self._replied_s = now_s
         if is_running:
-            self.health, self._has_started = self._app.instance.health(), True
+            self.health = self._app.instance.health()
+            self._has_started = True
             self._ping()
         self._looked_s = now_s
 

@@ -38,7 +38,8 @@ T = TypeVar("T")
 
 BYTES_MAX = 1_048_576
 TIMEOUT_S = 5.0
-REFRESH_S, EARLY_REFRESH_S = 3_600.0, 60.0
+REFRESH_S = 3_600.0
+EARLY_REFRESH_S = 60.0
 RETRY_S = 10.0
 """How often the worker tries to load the first keys."""
 CERTIFICATE_EXPIRED = 10
@@ -63,7 +64,8 @@ class KeySet:
         self._load = load
         self._clock = clock
         self._keys: dict[str | None, AllowedPublicKeys] = {}
-        self._refresh_at = self._early_refresh_at = 0.0
+        self._refresh_at = 0.0
+        self._early_refresh_at = 0.0
         self._loading: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -83,7 +85,8 @@ class KeySet:
 
     async def find(self, key_id: str | None) -> AllowedPublicKeys | None:
         """Return the key with this id, or None. If the id is None, return the only key, if there is one."""
-        now, unknown = self._clock(), key_id is not None and key_id not in self._keys
+        now = self._clock()
+        unknown = key_id is not None and key_id not in self._keys
         early = unknown and now >= self._early_refresh_at
         if early:
             self._early_refresh_at = now + EARLY_REFRESH_S
@@ -165,7 +168,8 @@ def parse(text: bytes) -> dict[str | None, AllowedPublicKeys]:
     keys: dict[str | None, AllowedPublicKeys] = {}
     for each in members:
         try:
-            key_id, use = each.get("kid"), each.get("use", "sig")
+            key_id = each.get("kid")
+            use = each.get("use", "sig")
             public = PyJWK({name: each[name] for name in PUBLIC[each["kty"]]})
         except (PyJWTError, LookupError, TypeError, AttributeError):
             continue  # for example a secret key, or another curve

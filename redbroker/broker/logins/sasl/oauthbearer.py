@@ -80,7 +80,8 @@ class OAuthBearer(SaslMechanism):
 
     async def verify(self, token: str) -> tuple[str, float]:
         """Return the name in the token, and the Unix time at which it ends. Raises `LoginFailed` if it is not valid."""
-        settings, skew_s = self.settings, self.settings.oauth_clock_skew_ms / 1_000
+        settings = self.settings
+        skew_s = self.settings.oauth_clock_skew_ms / 1_000
         try:
             key = await self.keys.find(jwt.get_unverified_header(token).get("kid"))
             if not self.keys:
@@ -117,7 +118,9 @@ class _Login(Exchange):
         name, expires_s = await self._mechanism.verify(token)
         if requested not in ("", name):
             raise LoginFailed("the client asks for another name than that of its token")
-        self.name, self.principal, self.expires_s = name, f"User:{name}", expires_s
+        self.name = name
+        self.principal = f"User:{name}"
+        self.expires_s = expires_s
         return b""
 
 

@@ -36,10 +36,12 @@ class Plain(SaslMechanism):
 
         Many logins at once would otherwise show the difference, because they wait for the threads.
         """
-        users, secret = self.security.users, self.security.secret
+        users = self.security.users
+        secret = self.security.secret
         form = likely_form(self._forms.of(users), secret, name)
         used = mechanism or form.mechanism
-        known, unknown = find(users, used, name), decoy(form, secret, name)
+        known = find(users, used, name)
+        unknown = decoy(form, secret, name)
         credential = known or unknown
 
         def right() -> bool:

@@ -54,7 +54,8 @@ class Library(NamedTuple):
 @cache
 def library() -> Library:
     """The library of this version. Changed comments do not change it."""
-    parts, scripts = [TOKEN], [each for each in all_scripts() if INFO.search(each.source)]
+    parts = [TOKEN]
+    scripts = [each for each in all_scripts() if INFO.search(each.source)]
     for each in scripts:
         body = each.source
         for file, more in AFTER.items():

@@ -47,7 +47,8 @@ class ServicePipeline(AckedPipeline):
 
     def _verify(self) -> None:
         if self.connection is not None:
-            after, last = self._read_tokens(self.connection, self._unverified), ControlCommand(self._loop, "PING")
+            after = self._read_tokens(self.connection, self._unverified)
+            last = ControlCommand(self._loop, "PING")
             last.add_done_callback(lambda _: self._compare(after))
             self.connection.submit(last)
 

@@ -38,7 +38,8 @@ class Service:
     def __init__(self, problem: str) -> None:
         self.token = Script("token", b"", library().name + b"token")
         self.replicas: dict[str, int] = {}  # by master, as the last WAIT has counted them. INFO always lists one
-        self._problem, self._load_error = problem.rstrip("."), ""
+        self._problem = problem.rstrip(".")
+        self._load_error = ""
         self._seen: dict[bytes, int] = {}  # the highest leader epoch, by the key `state`
         self._loading: set[Pipeline] = set()
 
@@ -71,7 +72,8 @@ class Service:
         def loaded(call: asyncio.Future[Any]) -> None:
             self._loading.discard(pipeline)
             failed = isinstance(call.result(), Exception) and "already exists" not in str(call.result())
-            before, self._load_error = self._load_error, str(call.result()).partition(", with args")[0] * failed
+            before = self._load_error
+            self._load_error = str(call.result()).partition(", with args")[0] * failed
             if failed and self._load_error != before:
                 log.warning("FUNCTION LOAD has failed at Redis %s: %s", pipeline.address, self._load_error)
 

@@ -62,11 +62,22 @@ async def test_class_and_text_arrive_also_if_pickle_loses_them() -> None:
     with pytest.raises(pydantic.ValidationError) as invalid:
         pydantic.TypeAdapter(int).validate_python("x")
     errors = [
-        KeyError("a"), FileNotFoundError(2, "No such file", "a.png"), json.JSONDecodeError("bad", "{", 1),
-        Declined("visa", 51), Prefixed("full"), Frozen(threading.Lock()), NoText(), ValueError(threading.Lock()),
-        local_class()("first"), local_class()("second"), TryAgain("30s"), TimeoutError("own"), invalid.value,
-        ExceptionGroup("two", [KeyError(1), Declined("visa", 51)]), ExceptionGroup("one", [KeyError(1)]),
-    ]  # fmt: skip
+        KeyError("a"),
+        FileNotFoundError(2, "No such file", "a.png"),
+        json.JSONDecodeError("bad", "{", 1),
+        Declined("visa", 51),
+        Prefixed("full"),
+        Frozen(threading.Lock()),
+        NoText(),
+        ValueError(threading.Lock()),
+        local_class()("first"),
+        local_class()("second"),
+        TryAgain("30s"),
+        TimeoutError("own"),
+        invalid.value,
+        ExceptionGroup("two", [KeyError(1), Declined("visa", 51)]),
+        ExceptionGroup("one", [KeyError(1)]),
+    ]
 
     def fail(_: Any, number: int) -> None:
         raise errors[number]

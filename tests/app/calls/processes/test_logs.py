@@ -38,8 +38,10 @@ def chatter(report: Any) -> None:
 
 
 async def test_handlers_with_a_thread_a_buffer_or_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    lines, kept = queue.SimpleQueue[logging.LogRecord](), logging.handlers.BufferingHandler(100)
-    direct, target = logging.FileHandler(tmp_path / "direct"), logging.FileHandler(tmp_path / "buffered")
+    lines = queue.SimpleQueue[logging.LogRecord]()
+    kept = logging.handlers.BufferingHandler(100)
+    direct = logging.FileHandler(tmp_path / "direct")
+    target = logging.FileHandler(tmp_path / "buffered")
     buffered = logging.handlers.MemoryHandler(100, logging.CRITICAL, target)
     kept.addFilter(lambda record: record.msg != "filtered")
     monkeypatch.setattr(log, "handlers", [logging.handlers.QueueHandler(lines), kept, direct, buffered])

@@ -83,7 +83,8 @@ async def test_a_child_that_dies_fails_only_its_call(how: str, text: str, tmp_pa
         return "done"
 
     async with children(die, wait) as c:
-        other, programs = asyncio.create_task(c.run(wait)), list[int]()
+        other = asyncio.create_task(c.run(wait))
+        programs = list[int]()
         with pytest.raises(ProcessDiedError, match=text):
             await c.run(die, reported=programs.append)
         assert not exists(programs[0])
@@ -117,7 +118,8 @@ async def test_no_descriptor_is_left_whenever_a_call_is_cancelled() -> None:
 
 
 async def test_a_fork_that_fails_fails_only_its_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    forks, fork = itertools.count(), os.fork
+    forks = itertools.count()
+    fork = os.fork
 
     def limited() -> int:
         if next(forks) == 1:
@@ -138,7 +140,8 @@ async def test_the_event_loop_continues_during_large_values() -> None:
     async with children(echo) as c:
         value = os.urandom(1 << 20) * 16
         await c.run(echo, b"")
-        call, steps = asyncio.create_task(c.run(echo, value)), 0
+        call = asyncio.create_task(c.run(echo, value))
+        steps = 0
         while not call.done():
             await asyncio.sleep(0)
             steps += 1

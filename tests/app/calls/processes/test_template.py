@@ -20,7 +20,8 @@ from tests.support.programs import run_program
 
 
 async def test_children_neither_use_nor_keep_the_connections_of_the_app() -> None:
-    port, (own, other) = socket.create_server(("127.0.0.1", 0)), socket.socketpair()
+    port = socket.create_server(("127.0.0.1", 0))
+    own, other = socket.socketpair()
     logs, log_server = socket.socketpair(type=socket.SOCK_DGRAM)
 
     def use(_: Any) -> None:
@@ -44,7 +45,8 @@ async def test_children_neither_use_nor_keep_the_connections_of_the_app() -> Non
 
 async def test_a_function_can_use_an_event_loop_processes_and_signals() -> None:
     def work(_: Any) -> list[Any]:
-        forked, program = multiprocessing.get_context("fork").Process(target=time.sleep, args=(100,)), ["sleep", "100"]
+        forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(100,))
+        program = ["sleep", "100"]
         forked.start()
         forked.terminate()
         forked.join()
@@ -125,5 +127,9 @@ connection.cursor().execute("select * from own")
 
 def test_children_print_log_and_trace_and_have_their_own_database_connection(tmp_path: Path) -> None:
     assert run_program(OUTPUT, str(tmp_path / "db")).splitlines() == [
-        "before the fork", "last words", *["tables: []"] * 2, *["end of the child"] * 2, "end of the app",
-    ]  # fmt: skip
+        "before the fork",
+        "last words",
+        *["tables: []"] * 2,
+        *["end of the child"] * 2,
+        "end of the app",
+    ]

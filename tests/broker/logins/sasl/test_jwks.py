@@ -90,7 +90,8 @@ async def test_old_keys_stay_while_the_source_is_away() -> None:
         source.now += 3_601
         assert await keys.find("one")
     assert source.loads == 51
-    source.names, source.fails = ("two",), False
+    source.names = ("two",)
+    source.fails = False
     source.now += 59
     assert await keys.find("one")
     source.now += 2
@@ -194,7 +195,8 @@ def keys(request: BaseHTTPRequestHandler) -> None:
 
 
 def test_a_server_needs_a_valid_certificate(tmp_path: Path) -> None:
-    authority, other = Authority(tmp_path), Authority(tmp_path, "other")
+    authority = Authority(tmp_path)
+    other = Authority(tmp_path, "other")
     with server(keys, authority.issue("issuer", "127.0.0.1")) as url:
         assert set(parse(download(url, authority.ca))) == {"one"}
         for ca_file in (None, other.ca):

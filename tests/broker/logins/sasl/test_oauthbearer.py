@@ -187,7 +187,8 @@ async def test_keys_come_from_a_file(
 
 
 async def test_a_small_key_is_rejected(issuer: Issuer, tmp_path: Path) -> None:
-    key, file = rsa.generate_private_key(65537, 1024), tmp_path / "jwks.json"
+    key = rsa.generate_private_key(65537, 1024)
+    file = tmp_path / "jwks.json"
     file.write_text(json.dumps({"keys": [RSAAlgorithm.to_jwk(key.public_key(), as_dict=True)]}))
     mechanism = OAuthBearer(settings(oauth_jwks_url=file.as_uri()))
     await mechanism.start()
