@@ -12,7 +12,7 @@
 # The console is https://localhost:9644, for the same users and passwords. A user sees and changes what its ACLs allow.
 #
 # Workers connect to Valkey without TLS. So keep this network private. They use its default user; docs/guides/security.md#redis
-# limits their rights.
+# limits their permissions.
 x-valkey: &valkey
   environment: {CONFIG: /run/secrets/valkey.conf}
   secrets: [valkey.conf, redis-password]

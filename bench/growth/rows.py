@@ -18,7 +18,7 @@ from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.machines.consumer_group import ConsumerHeartbeat
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.wire.records import Record, build_batch
 from tests.support import tiered
 
@@ -288,16 +288,16 @@ async def query(stage: Stage) -> None:
 WITH_ACLS = {"REDBROKER_ACLS": "true"}
 CLIENT = "User:ANONYMOUS"
 NEW_ACL = {"resource_type": 2, "resource_name": "new", "principal": CLIENT, "host": "*"}
-ALLOW = {"operation": Operation.READ, "permission_type": Permission.ALLOW}
+ALLOW = {"operation": Operation.READ, "permission_type": PermissionType.ALLOW}
 
 
 def acl(kind: ResourceType, prefix: str) -> str:
-    return AclBinding(kind, PatternType.PREFIXED, prefix, CLIENT, "*", Operation.ALL, Permission.ALLOW).pack()
+    return AclBinding(kind, PatternType.PREFIXED, prefix, CLIENT, "*", Operation.ALL, PermissionType.ALLOW).pack()
 
 
 async def add_acls(stage: Stage) -> None:
     cluster = AclBinding(
-        ResourceType.CLUSTER, PatternType.LITERAL, "kafka-cluster", CLIENT, "*", Operation.ALL, Permission.ALLOW
+        ResourceType.CLUSTER, PatternType.LITERAL, "kafka-cluster", CLIENT, "*", Operation.ALL, PermissionType.ALLOW
     )
     others = (acl(ResourceType.TOPIC, f"other-{number}-") for number in range(stage.size))
     await stage.engine.security.change(acls=dict.fromkeys([cluster.pack(), acl(ResourceType.TOPIC, "t"), *others], ""))

@@ -28,7 +28,7 @@ from bench.contenders import valkey_binary
 from bench.frames import compact, flexible_request
 from bench.scale.masters import Load, Master, cluster
 from bench.servers import resident_megabytes
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.broker.listeners import listeners_of
 from redbroker.broker.quotas import EXCHANGE_S
 from redbroker.broker.server import serving
@@ -220,7 +220,7 @@ def mean_of(loads: Iterable[Load]) -> list[float]:
 
 async def each_of(numbers: Iterable[int], call: Callable[[int], Awaitable[object]]) -> None:
     """Call for each number, `AT_ONCE` at a time."""
-    for some in portions([*numbers], AT_ONCE):
+    for some in split_into_chunks([*numbers], AT_ONCE):
         await asyncio.gather(*map(call, some))
 
 

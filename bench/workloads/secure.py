@@ -18,7 +18,7 @@ from bench.contenders import REDBROKER, Contender, Running
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from bench.servers import Server, ask_api_versions, free_port
 from redbroker.engine import Engine
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import field_of
 from redbroker.settings.config import Settings
@@ -49,10 +49,12 @@ def guarded(protocol: str, storage: Running) -> Iterator[tuple[Running, dict[str
 
 
 async def add_user(settings: Settings) -> None:
-    """Create the user, with all rights on its topic."""
+    """Create the user, with all permissions on its topic."""
     principal = f"User:{USER}"
     mechanism = Mechanism.SCRAM_SHA_512
-    acl = AclBinding(ResourceType.TOPIC, PatternType.PREFIXED, TOPIC, principal, "*", Operation.ALL, Permission.ALLOW)
+    acl = AclBinding(
+        ResourceType.TOPIC, PatternType.PREFIXED, TOPIC, principal, "*", Operation.ALL, PermissionType.ALLOW
+    )
     async with Engine.open(settings) as engine:
         users = {field_of(mechanism, USER): derive(mechanism, PASSWORD).pack()}
         await engine.security.change(users=users, acls={acl.pack(): ""})

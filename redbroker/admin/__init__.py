@@ -1,6 +1,6 @@
 """Every question and change of an operator, once: for the SDK's `Admin`, the commands and the console.
 
-topics.py, groups.py, streams.py      check the rights and the guards, and plan a change
+topics.py, groups.py, streams.py      check the permissions and the guards, and plan a change
 effects.py                            says what a change does to jobs, retries and streams
 cluster.py                            the calls that they need; there are two ways to a cluster:
     over_redis.py                         makes a change, and writes its audit line. Kafka's handlers use it, too

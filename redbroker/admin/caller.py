@@ -11,11 +11,11 @@ from redbroker.base.errors import KafkaError, UsageError
 
 if TYPE_CHECKING:
     from redbroker.engine.audit.changes import Changes
-    from redbroker.security.rights import Right
+    from redbroker.security.permissions import Permission
 
 
 class Caller:
-    """It has all rights and no audit log. That is right through the Kafka port, where the worker has both."""
+    """It has all permissions and no audit log. That is right through the Kafka port, where the worker has both."""
 
     __slots__ = ()
 
@@ -30,7 +30,7 @@ class Caller:
         """Whether the caller may know a group or a stream application."""
         return True
 
-    def require_change(self, right: Right, name: str) -> None:
+    def require_change(self, permission: Permission, name: str) -> None:
         """Raise unless the caller may make a change that needs this right."""
 
     async def write_line(self, change: str, details: dict[str, str]) -> None:

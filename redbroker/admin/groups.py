@@ -13,7 +13,7 @@ from redbroker.admin.positions import Place, PlaceError, Position, exact_offsets
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.base.retry_topics import retry_stems
 from redbroker.base.types import TopicPartition
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -171,16 +171,16 @@ async def seek(
 async def _require_movable(
     cluster: Cluster, name: str, partitions: Iterable[TopicPartition], *, force: bool = False
 ) -> None:
-    cluster.caller.require_change(Right.READ_GROUP, name)
+    cluster.caller.require_change(Permission.READ_GROUP, name)
     if not force:
         await require_no_streams(cluster, name, f"streams reset {name} --to start")
     for topic in {at.topic for at in partitions}:
-        cluster.caller.require_change(Right.READ_TOPIC, topic)
+        cluster.caller.require_change(Permission.READ_TOPIC, topic)
 
 
 async def require_deletable(cluster: Cluster, name: str, *, force: bool = False) -> None:
     """Raise if a group has members, or belongs to a stream application."""
-    cluster.caller.require_change(Right.DELETE_GROUP, name)
+    cluster.caller.require_change(Permission.DELETE_GROUP, name)
     if not force:
         await require_no_streams(cluster, name, f"streams delete {name}")
     await cluster.report("group.require_empty", name)

@@ -20,7 +20,7 @@ from redbroker.admin.reports.transactions import finish
 from redbroker.admin.reports.work import queue_with
 from redbroker.admin.security import StoredSecurity
 from redbroker.base.errors import KafkaError, raised
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.audit.changes import assignments, places
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.metadata.configs import PAUSED, queue_of
@@ -154,7 +154,9 @@ class OverRedis(Cluster):
         self, wanted: Sequence[tuple[Topic, int, int]], starts: Mapping[int, int] | None = None
     ) -> list[int | KafkaError]:
         """The same for (topic, partition, offset). With the `starts` of one topic, the line says how many are gone."""
-        results = [each for some in portions(wanted, TRIMMED_AT_ONCE) for each in await self.engine.log.trim(some)]
+        results = [
+            each for some in split_into_chunks(wanted, TRIMMED_AT_ONCE) for each in await self.engine.log.trim(some)
+        ]
         trimmed = defaultdict[str, dict[TopicPartition, int]](dict)
         unsure = defaultdict[str, list[Any]](list)
         for (topic, number, _), result in zip(wanted, results, strict=True):

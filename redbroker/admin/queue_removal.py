@@ -10,7 +10,7 @@ from redbroker.admin.queues import change_queue, not_found, queue_snapshot
 from redbroker.admin.reports.queues import topic_names
 from redbroker.base.units import counted
 from redbroker.engine.metadata.configs import dlq_of
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -38,7 +38,7 @@ async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
         raise await not_found(cluster, queue)
     await groups.require_deletable(cluster, queue)
     for name in names:
-        cluster.caller.require_change(Right.DELETE_TOPIC, name)
+        cluster.caller.require_change(Permission.DELETE_TOPIC, name)
     return Deletion(names, has_group, [each for name in names for each in await effects(cluster, "delete topic", name)])
 
 

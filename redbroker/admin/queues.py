@@ -12,25 +12,25 @@ from typing import TYPE_CHECKING, Any
 from redbroker.admin.lookups import quoted
 from redbroker.admin.reports.queues import topic_names
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster, QueueChange
 
-RIGHTS = {
-    "cancel": (Right.READ_GROUP, Right.READ_TOPIC),
-    "empty": (Right.READ_GROUP, Right.READ_TOPIC),
-    "run": (Right.READ_GROUP, Right.READ_TOPIC, Right.WRITE_TOPIC),
-    "pause": (Right.ALTER_CONFIGS_GROUP,),
-    "resume": (Right.ALTER_CONFIGS_GROUP,),
+PERMISSIONS = {
+    "cancel": (Permission.READ_GROUP, Permission.READ_TOPIC),
+    "empty": (Permission.READ_GROUP, Permission.READ_TOPIC),
+    "run": (Permission.READ_GROUP, Permission.READ_TOPIC, Permission.WRITE_TOPIC),
+    "pause": (Permission.ALTER_CONFIGS_GROUP,),
+    "resume": (Permission.ALTER_CONFIGS_GROUP,),
 }
 """On the group, and on its topics. As in Kafka: to finish a record, also to append one, and to set a config."""
 
 
-def rights_for(change: str, queue: str, topics: Collection[str]) -> list[tuple[Right, str]]:
+def permissions_for(change: str, queue: str, topics: Collection[str]) -> list[tuple[Permission, str]]:
     """What a change of a queue needs. `topics` are all that exist."""
-    of_group, *of_topics = RIGHTS[change]
-    return [(of_group, queue), *((right, name) for right in of_topics for name in topic_names(topics, queue))]
+    of_group, *of_topics = PERMISSIONS[change]
+    return [(of_group, queue), *((permission, name) for permission in of_topics for name in topic_names(topics, queue))]
 
 
 async def queue_names(cluster: Cluster) -> list[str]:
@@ -91,10 +91,10 @@ async def resume_queue(cluster: Cluster, queue: str) -> bool:
 
 
 async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: str = "") -> str:
-    """Check the rights, and make a change. Returns its outcome."""
+    """Check the permissions, and make a change. Returns its outcome."""
     await cluster.reload_topics()
-    for right, resource in rights_for(change, queue, cluster.topics()):
-        cluster.caller.require_change(right, resource)
+    for permission, resource in permissions_for(change, queue, cluster.topics()):
+        cluster.caller.require_change(permission, resource)
     outcome = await cluster.change_queue(queue, change, name)
     if outcome == "no queue":
         error = await not_found(cluster, queue)

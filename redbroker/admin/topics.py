@@ -13,7 +13,7 @@ from redbroker.admin.moments import is_future, moment_text
 from redbroker.admin.positions import Position, resolve
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.types import TopicPartition
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource, Described
 from redbroker.settings.kafka_configs.values import (
     ConfigValue,
@@ -128,7 +128,7 @@ async def create_topic(
 
 async def delete_topic(cluster: Cluster, name: str) -> None:
     """Delete a topic with its records. Show its `effects` first."""
-    cluster.caller.require_change(Right.DELETE_TOPIC, name)
+    cluster.caller.require_change(Permission.DELETE_TOPIC, name)
     await find_topic(cluster, name)
     await cluster.delete_topic(name)
 
@@ -137,7 +137,7 @@ async def alter_configs(
     cluster: Cluster, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, dry_run: bool = False
 ) -> Topic:
     """Use the defaults of the configs in `unset` again, then set those in `put`. Times and sizes can have units."""
-    cluster.caller.require_change(Right.ALTER_CONFIGS_TOPIC, name)
+    cluster.caller.require_change(Permission.ALTER_CONFIGS_TOPIC, name)
     topic = await find_topic(cluster, name)
     for each in unset:
         if each not in topic.configs:  # a later version may have set it
@@ -150,7 +150,7 @@ async def add_partitions(cluster: Cluster, name: str, to: int, *, dry_run: bool 
 
     Raises `RefusedError` if a stream application has state for its partitions, because keys would move to others.
     """
-    cluster.caller.require_change(Right.ALTER_TOPIC, name)
+    cluster.caller.require_change(Permission.ALTER_TOPIC, name)
     before = (await find_topic(cluster, name)).partitions
     for reader, has_state in () if force or to <= before else await _applications(cluster, name):
         if has_state and reader is None:
@@ -205,7 +205,7 @@ async def trim(
     for at, offset in before.items():
         targets[at.topic][at.partition] = offset
     for name in targets:
-        cluster.caller.require_change(Right.DELETE_TOPIC, name)
+        cluster.caller.require_change(Permission.DELETE_TOPIC, name)
         topic = await find_topic(cluster, name)
         if not force:
             require_deletable_records(topic)

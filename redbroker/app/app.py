@@ -157,8 +157,8 @@ class RedBroker(StreamSources):
         self,
         name: str,
         *,
-        key: type[K] = bytes,
-        value: Any = bytes,  # type: ignore[assignment]
+        key: type[K] = bytes,  # type: ignore[assignment]
+        value: Any = bytes,
         partitions: int | None = None,
         configs: Mapping[str, ConfigValue] | None = None,
         key_serializer: Callable[[K], bytes | None] | None = None,
@@ -185,8 +185,8 @@ class RedBroker(StreamSources):
         self,
         name: str,
         *,
-        value: type[V] = bytes,
-        lock: Duration = "1m",  # type: ignore[assignment]
+        value: type[V] = bytes,  # type: ignore[assignment]
+        lock: Duration = "1m",
         retry: Retry = RETRY_JOBS,
         dlq: bool | str | None = True,
         keep: Duration = "1d",

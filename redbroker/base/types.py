@@ -36,7 +36,7 @@ def record_name(topic: str, partition: int, offset: int) -> str:
     return f"{topic}:{partition}:{offset}"
 
 
-def portions(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def split_into_chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Split a sequence into parts of at most `size` items."""
     for start in range(0, len(items), size):
         yield items[start : start + size]

@@ -1,6 +1,6 @@
 """The authorizer decides which client has a right.
 
-Each API declares the rights that it needs. `RequestContext.allows` is the only caller of the authorizer.
+Each API declares the permissions that it needs. `RequestContext.allows` is the only caller of the authorizer.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.broker.listeners import checks_acls, named_listeners
 from redbroker.security.acls import ANY_NAME, CLUSTER_NAME, AclBinding, AclRules, Operation, ResourceType, unpack_acls
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -34,17 +34,17 @@ class Authorizer:
     rules: AclRules | None = None
     """The ACLs, or None if they are off."""
     version = 0
-    """Grows when an ACL changes. A request that has waited asks for its rights again."""
+    """Grows when an ACL changes. A request that has waited asks for its permissions again."""
 
-    def allows(self, session: Session, right: Right, name: str) -> bool:
+    def allows(self, session: Session, permission: Permission, name: str) -> bool:
         """Return True if the client has the right on the resource of this name."""
         return True
 
-    def allows_any(self, session: Session, right: Right) -> bool:
+    def allows_any(self, session: Session, permission: Permission) -> bool:
         """Return True if there can be a resource on which the client has the right."""
-        return self.allows(session, right, ANY_NAME)
+        return self.allows(session, permission, ANY_NAME)
 
-    def reason(self, session: Session, right: Right, name: str) -> str:
+    def reason(self, session: Session, permission: Permission, name: str) -> str:
         """Return why `allows` returns False, for the audit log."""
         return ""
 
@@ -53,7 +53,7 @@ class AclAuthorizer(Authorizer):
     """Decides with the ACLs in Redis, without a call to it. Super users may do everything.
 
     It remembers what it has allowed until an ACL changes. Denied requests are decided again, so that a client without
-    rights cannot fill this memory.
+    permissions cannot fill this memory.
     """
 
     rules: AclRules
@@ -64,18 +64,18 @@ class AclAuthorizer(Authorizer):
         self._super_users = frozenset(super_users)
         self._acls: dict[str, AclBinding | None] = {}  # by their text in Redis; None: malformed
         self._reloads = engine.security.reloads  # the last one that `rules` has
-        self._allowed: set[tuple[str, str, Right, str]] = set()
+        self._allowed: set[tuple[str, str, Permission, str]] = set()
         self._describable: dict[tuple[str, tuple[str, ...]], tuple[str, ...]] = {}
         engine.security.on_change.append(self._reload)
         self._reload()
 
-    def allows(self, session: Session, right: Right, name: str) -> bool:
+    def allows(self, session: Session, permission: Permission, name: str) -> bool:
         principal = session.principal
         host = session.host
-        key = principal, host, right, name
+        key = principal, host, permission, name
         if key in self._allowed:
             return True
-        if not self._decide(principal, host, right, name):
+        if not self._decide(principal, host, permission, name):
             return False
         if len(self._allowed) >= REMEMBERED_MAX:
             self._allowed.clear()
@@ -83,16 +83,16 @@ class AclAuthorizer(Authorizer):
             self._allowed.add(key)
         return True
 
-    def allows_any(self, session: Session, right: Right) -> bool:
+    def allows_any(self, session: Session, permission: Permission) -> bool:
         principal = session.principal
         host = session.host
         return principal in self._super_users or self.rules.allows_any(
-            principal, host, right.operation, right.resource_type
+            principal, host, permission.operation, permission.resource_type
         )
 
-    def _decide(self, principal: str, host: str, right: Right, name: str) -> bool:
+    def _decide(self, principal: str, host: str, permission: Permission, name: str) -> bool:
         return principal in self._super_users or self.rules.allows(
-            principal, host, right.operation, right.resource_type, name
+            principal, host, permission.operation, permission.resource_type, name
         )
 
     def describable(self, principal: str, topics: tuple[str, ...]) -> tuple[str, ...]:
@@ -105,12 +105,12 @@ class AclAuthorizer(Authorizer):
             if len(self._describable) >= DESCRIBABLE_MAX:
                 self._describable.clear()
             self._describable[key] = tuple(
-                name for name in topics if self._decide(principal, "", Right.DESCRIBE_TOPIC, name)
+                name for name in topics if self._decide(principal, "", Permission.DESCRIBE_TOPIC, name)
             )
         return self._describable[key]
 
-    def reason(self, session: Session, right: Right, name: str) -> str:
-        return self.rules.reason(session.principal, session.host, right.operation, right.resource_type, name)
+    def reason(self, session: Session, permission: Permission, name: str) -> str:
+        return self.rules.reason(session.principal, session.host, permission.operation, permission.resource_type, name)
 
     def _reload(self) -> None:
         """Use the current ACLs. Consumer groups then match their patterns again."""

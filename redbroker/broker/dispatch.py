@@ -153,9 +153,9 @@ async def respond(
             raise request.error
         if broker.leaving:
             check_leaving(request)
-        if api.request_right is not None:
+        if api.request_permission is not None:
             name = getattr(request.body, api.resource_field) if api.resource_field else CLUSTER_NAME
-            ctx.require_for_request(api.request_right, name)
+            ctx.require_for_request(api.request_permission, name)
         assert api.handler is not None
         if broker.quotas.active:
             response = await broker.quotas.respond(api.handler, request.body, ctx, produces=api.pipelined)

@@ -67,7 +67,7 @@ class Listener:
 
     @property
     def names_clients(self) -> bool:
-        """True if clients prove who they are, or can. Then they need rights."""
+        """True if clients prove who they are, or can. Then they need permissions."""
         return self.requires_login or self.client_auth != "none"
 
     def shares_port(self, listeners: Iterable[Listener]) -> bool:

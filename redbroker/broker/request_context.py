@@ -29,7 +29,7 @@ from redbroker.broker.state.frame_budget import FrameBudget
 from redbroker.broker.state.leader_epochs import LeaderEpochs
 from redbroker.broker.state.share_sessions import ShareSessions
 from redbroker.metrics import Metrics
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.broker.logins.client_certificates import ClientCertificates
@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 DENIED_PAUSE_MS = 100
 EXPLAINED_MAX = 100
-"""The number of missing rights that one response explains. A request may contain 200,000 names."""
+"""The number of missing permissions that one response explains. A request may contain 200,000 names."""
 
 
 class Draining(Exception):
@@ -203,24 +203,24 @@ class RequestContext(Caller):
         self.closes = False
         self._explained = 0
         self._acls = broker.authorizer.version
-        self._required: tuple[Right, str] | None = None
+        self._required: tuple[Permission, str] | None = None
 
-    def require_for_request(self, right: Right, name: str) -> None:
+    def require_for_request(self, permission: Permission, name: str) -> None:
         """Like `require`, for the whole request: `delay` asks for this right again.
 
         If the client may not read its group any more, others get the records that it has acquired for a share group.
         """
-        self._required = right, name
+        self._required = permission, name
         try:
-            self.require(right, name)
+            self.require(permission, name)
         except KafkaError:
-            if right is Right.READ_GROUP:
+            if permission is Permission.READ_GROUP:
                 self.connection.end()
             raise
 
     @property
-    def rights_changed(self) -> bool:
-        """True if an ACL has changed since the request began. After a wait, the handler must ask for rights again."""
+    def permissions_changed(self) -> bool:
+        """True if an ACL has changed since the request began. After a wait, the handler must ask for permissions again."""
         return self.broker.authorizer.version != self._acls
 
     async def delay(self, wait: Awaitable[T]) -> T:
@@ -230,7 +230,7 @@ class RequestContext(Caller):
         client has lost the right for the request meanwhile, this raises its error.
         """
         result = await self.broker.delay(wait)
-        if self._required is not None and self.rights_changed:
+        if self._required is not None and self.permissions_changed:
             self.require_for_request(*self._required)
         return result
 
@@ -238,52 +238,56 @@ class RequestContext(Caller):
         """After the response, read nothing from this client for a moment: it lacks a right, and may repeat itself."""
         self.throttle_ms = max(self.throttle_ms, DENIED_PAUSE_MS)
 
-    def allows(self, right: Right, name: str = CLUSTER_NAME, *, quiet: bool = False) -> bool:
+    def allows(self, permission: Permission, name: str = CLUSTER_NAME, *, quiet: bool = False) -> bool:
         """Return True if the client has the right on the resource of this name.
 
         The audit log records it, except if the question is `quiet`: it only decides what a response contains, or the
         client can have another right instead.
         """
         broker = self.broker
-        if broker.authorizer.allows(self.session, right, name):
+        if broker.authorizer.allows(self.session, permission, name):
             if broker.audit.allowed and not quiet:
-                self._record(Event.ALLOWED, right, name)
+                self._record(Event.ALLOWED, permission, name)
             return True
         if not quiet and not broker.audit.omits(Event.DENIED, self.session):
-            rule = broker.authorizer.reason(self.session, right, name)
-            self._record(Event.DENIED, right, name, rule=rule)
+            rule = broker.authorizer.reason(self.session, permission, name)
+            self._record(Event.DENIED, permission, name, rule=rule)
         return False
 
-    def allows_any(self, right: Right) -> bool:
+    def allows_any(self, permission: Permission) -> bool:
         """Return True if there can be a resource on which the client has the right. The audit log does not have it."""
-        return self.broker.authorizer.allows_any(self.session, right)
+        return self.broker.authorizer.allows_any(self.session, permission)
 
-    def _record(self, event: Event, right: Right, name: str, **details: str) -> None:
-        operation, kind = str(right).split()
+    def _record(self, event: Event, permission: Permission, name: str, **details: str) -> None:
+        operation, kind = str(permission).split()
         self.broker.audit.record(
             event, self.session, api=self.api, operation=operation, resource=f"{kind}:{name}", **details
         )
 
     @property
     def cluster(self) -> OverRedis:
-        """Makes the changes that administration has, too, with their audit lines. It checks no rights."""
+        """Makes the changes that administration has, too, with their audit lines. It checks no permissions."""
         return OverRedis(self.engine, self)
 
     async def write_line(self, change: str, details: dict[str, str]) -> None:
         self.broker.audit.record(Event.CHANGED, self.session, api=self.api, change=change, **details)
 
-    def require(self, right: Right, name: str = CLUSTER_NAME, *, then: Right | None = None) -> None:
+    def require(self, permission: Permission, name: str = CLUSTER_NAME, *, then: Permission | None = None) -> None:
         """Raise the authorization error of the resource's type if the client does not have the right.
 
         The error names `then` instead: a right that includes this one, and that the next request of the client needs.
         """
-        if not self.allows(right, name):
+        if not self.allows(permission, name):
             self._explained += 1
             explain = self._explained <= EXPLAINED_MAX
-            raise KafkaError(right.error_code, (then or right).missing(self.session.principal, name) if explain else "")
+            raise KafkaError(
+                permission.error_code, (then or permission).missing(self.session.principal, name) if explain else ""
+            )
 
     def authorized_operations(self, resource_type: ResourceType, name: str = CLUSTER_NAME) -> int:
         """Return the operations that the client may do, as bits (KIP-430): 0 if it may not describe the resource."""
-        rights = {right for right in Right if right.resource_type is resource_type} - {Right.DELETE_CLUSTER}  # as Kafka
-        operations = {right.operation for right in rights if self.allows(right, name, quiet=True)}
+        permissions = {permission for permission in Permission if permission.resource_type is resource_type} - {
+            Permission.DELETE_CLUSTER
+        }  # as Kafka
+        operations = {permission.operation for permission in permissions if self.allows(permission, name, quiet=True)}
         return sum(1 << operation for operation in operations) if Operation.DESCRIBE in operations else 0

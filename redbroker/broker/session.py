@@ -1,4 +1,4 @@
-"""The session of a client, which rights and quotas refer to, and the exception that ends its connection."""
+"""The session of a client, which permissions and quotas refer to, and the exception that ends its connection."""
 
 from __future__ import annotations
 

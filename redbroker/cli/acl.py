@@ -45,7 +45,7 @@ from redbroker.security.acls import (
     AclFilter,
     Operation,
     PatternType,
-    Permission,
+    PermissionType,
 )
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def add(
         if not dry_run:
             await security.add_acls(acls)
         for each in [] if deny else await security.acls():
-            if each.permission is Permission.DENY and any(overrides(each, acl) for acl in acls):
+            if each.permission is PermissionType.DENY and any(overrides(each, acl) for acl in acls):
                 print(f"note: this ACL still wins: {printable(str(each))}; fix: acl remove … --deny", file=sys.stderr)
         return known
 

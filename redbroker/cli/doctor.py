@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class RedisUser(enum.StrEnum):
-    """The Redis user whose rights `--redis-acl` prints."""
+    """The Redis user whose permissions `--redis-acl` prints."""
 
     WORKER = "worker"
     APP = "app"
@@ -32,7 +32,8 @@ class RedisUser(enum.StrEnum):
 def command(
     strict: Annotated[bool, typer.Option("--strict", help="Exit with code 3 for notes, too.")] = False,
     redis_acl: Annotated[
-        RedisUser | None, typer.Option(help="Print the Redis command that sets the rights of workers, apps or voters.")
+        RedisUser | None,
+        typer.Option(help="Print the Redis command that sets the permissions of workers, apps or voters."),
     ] = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
@@ -80,7 +81,7 @@ def _forget(settings: Settings, address: str) -> None:
 
 
 def _print_acl(settings: Settings, user: RedisUser) -> None:
-    from redbroker.engine.redis.rights import acl_rules, voter_rules
+    from redbroker.engine.redis.permissions import acl_rules, voter_rules
 
     worker = user is RedisUser.WORKER
     name = settings.storage_username or ("redbroker" if worker else f"redbroker-{user}")
@@ -88,7 +89,7 @@ def _print_acl(settings: Settings, user: RedisUser) -> None:
     print(f"ACL SETUSER {name} {rules}")
     if settings.storage_username and not worker:
         print(
-            f"note: {name} (storage_username) gets the rights of {user}s only, so workers cannot use it;"
+            f"note: {name} (storage_username) gets the permissions of {user}s only, so workers cannot use it;"
             " fix: for another user, set REDBROKER_STORAGE_USERNAME",
             file=sys.stderr,
         )

@@ -25,7 +25,9 @@ NOT_TEXT = {
 """How files begin that have no lines, and how to get some."""
 
 
-async def portions(source: int, line_bytes_max: int, advance: Callable[[int], None]) -> AsyncIterator[list[bytes]]:
+async def read_line_chunks(
+    source: int, line_bytes_max: int, advance: Callable[[int], None]
+) -> AsyncIterator[list[bytes]]:
     """Yield the lines of a file descriptor in portions, as soon as they are there. `advance` gets the bytes read.
 
     Raises `UsageError` for a line that is too long, before it is read to its end.

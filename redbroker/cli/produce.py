@@ -22,7 +22,7 @@ from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.moments import moment_text
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.completion import topic_names
-from redbroker.cli.line_input import READ_BYTES, portions
+from redbroker.cli.line_input import READ_BYTES, read_line_chunks
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
@@ -145,7 +145,7 @@ async def pump(source: int, lines: Lines, name: str, cluster: Cluster, producer:
     record_bytes_max = topic.max_message_bytes if topic else int(cluster.default_config("max.message.bytes"))
     line_bytes_max = max(READ_BYTES, record_bytes_max * (ESCAPED_MAX if lines.json else 1))
     try:
-        async for portion in portions(source, line_bytes_max, advance):
+        async for portion in read_line_chunks(source, line_bytes_max, advance):
             records = list(lines.records(portion))
             deliveries = []
             topic = topic or await create(name, cluster)  # not before a first good line: the input can be a wrong file

@@ -212,6 +212,6 @@ def port_error(error: BaseException, settings: Settings, listener: Listener | No
     if error.errno == errno.EADDRINUSE:
         return SettingsError(f"port {port} on {host} is in use; fix: choose another with {flag}.")
     if error.errno == errno.EACCES:
-        return SettingsError(f"port {port} on {host} needs root rights; fix: choose one above 1023 with {flag}.")
+        return SettingsError(f"port {port} on {host} needs root permissions; fix: choose one above 1023 with {flag}.")
     reason = error.strerror if isinstance(error, socket.gaierror) or not error.errno else os.strerror(error.errno)
     return SettingsError(f"cannot listen on host {host}: {reason or error}; fix: change {name}.")

@@ -139,7 +139,7 @@ def in_storage(nothing: str, settings: Settings) -> str:
     from redbroker.engine.storage_url import storage_name
 
     if settings.bootstrap_server is not None:
-        return f"{nothing}\nserver: {settings.bootstrap_server}; it shows only what your rights allow"
+        return f"{nothing}\nserver: {settings.bootstrap_server}; it shows only what your permissions allow"
     return f"{nothing}\nstorage: {storage_name(settings.storage_url)}"
 
 

@@ -1,10 +1,10 @@
 """Who may see and change what in the console.
 
-The rights are those of Kafka's requests: a user sees the same topics as with a Kafka client. Changes also need the
+The permissions are those of Kafka's requests: a user sees the same topics as with a Kafka client. Changes also need the
 setting `console = write`.
 
 Users, ACLs and quotas decide about the Kafka port. So only a visitor who could change them there can change them here.
-Others have a `barrier`, whatever their rights are.
+Others have a `barrier`, whatever their permissions are.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, authorizer_for
 from redbroker.broker.listeners import advertised_hosts, checks_acls, named_listeners
 from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.security.addresses import is_loopback
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from redbroker.engine import Engine
 
-__all__ = ["Access", "Right", "Visitor", "visitor_headers"]
+__all__ = ["Access", "Permission", "Visitor", "visitor_headers"]
 
 SECRET = b"x-redbroker-secret"
 PRINCIPAL = b"x-redbroker-principal"
@@ -53,7 +53,7 @@ NEEDS_WORKER = (
 
 @dataclass
 class Visitor(Caller):
-    """The person who sent a request, with their rights."""
+    """The person who sent a request, with their permissions."""
 
     session: Session
     authorizer: Authorizer
@@ -70,39 +70,39 @@ class Visitor(Caller):
 
     @property
     def may_log_in(self) -> bool:
-        """True if a login can give this visitor more rights."""
+        """True if a login can give this visitor more permissions."""
         return not self.user and self.authorizer.rules is not None
 
-    def allows(self, right: Right, name: str) -> bool:
+    def allows(self, permission: Permission, name: str) -> bool:
         """Return True if the visitor has a right on the resource of this name."""
-        return self.authorizer.allows(self.session, right, name)
+        return self.authorizer.allows(self.session, permission, name)
 
     @property
     def sees_cluster(self) -> bool:
         """True if the visitor may know the workers and Redis servers."""
-        return self.allows(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
+        return self.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
 
     @property
     def sees_quotas(self) -> bool:
         """True if the visitor may know the quotas. Users and ACLs need `sees_cluster`."""
-        return self.allows(Right.DESCRIBE_CONFIGS_CLUSTER, CLUSTER_NAME)
+        return self.allows(Permission.DESCRIBE_CONFIGS_CLUSTER, CLUSTER_NAME)
 
     @property
     def sees_transactions(self) -> bool:
         """True if there can be a transactional id that the visitor may know."""
-        return self.authorizer.allows_any(self.session, Right.DESCRIBE_TRANSACTIONAL_ID)
+        return self.authorizer.allows_any(self.session, Permission.DESCRIBE_TRANSACTIONAL_ID)
 
     def sees_transaction(self, name: str) -> bool:
         """Return True if the visitor may know the transactional id."""
-        return self.allows(Right.DESCRIBE_TRANSACTIONAL_ID, name)
+        return self.allows(Permission.DESCRIBE_TRANSACTIONAL_ID, name)
 
     def sees_topic(self, name: str) -> bool:
         """Return True if the visitor may know the topic."""
-        return self.allows(Right.DESCRIBE_TOPIC, name)
+        return self.allows(Permission.DESCRIBE_TOPIC, name)
 
     def sees_group(self, name: str) -> bool:
         """Return True if the visitor may know the group, its members and its lag."""
-        return self.allows(Right.DESCRIBE_GROUP, name)
+        return self.allows(Permission.DESCRIBE_GROUP, name)
 
     def sees_lag(self, row: Mapping[str, Any]) -> bool:
         """Return True if the visitor may know a row of `redbroker lag`. It has a group and one of its topics."""
@@ -116,42 +116,42 @@ class Visitor(Caller):
         """Return an error message as the visitor may read it: some name Redis servers."""
         return error if self.sees_cluster else without_servers(error)
 
-    def changes(self, right: Right, name: str) -> bool:
+    def changes(self, permission: Permission, name: str) -> bool:
         """Return True if the visitor may change the resource in the console."""
-        return self.may_change and self.allows(right, name)
+        return self.may_change and self.allows(permission, name)
 
-    def manages(self, right: Right) -> bool:
+    def manages(self, permission: Permission) -> bool:
         """Return True if the visitor may change users, ACLs or quotas that need this right on the cluster."""
-        return not self.barrier and self.changes(right, CLUSTER_NAME)
+        return not self.barrier and self.changes(permission, CLUSTER_NAME)
 
-    def require(self, right: Right, name: str) -> None:
+    def require(self, permission: Permission, name: str) -> None:
         """Raise the error that Kafka clients get without this right."""
-        if not self.allows(right, name):
-            rule = self.authorizer.reason(self.session, right, name)
-            self.deny(right, name, rule, right.missing(self.session.principal, name))
+        if not self.allows(permission, name):
+            rule = self.authorizer.reason(self.session, permission, name)
+            self.deny(permission, name, rule, permission.missing(self.session.principal, name))
 
-    def deny(self, right: Right, name: str, rule: str, message: str) -> NoReturn:
+    def deny(self, permission: Permission, name: str, rule: str, message: str) -> NoReturn:
         """Raise the error of a missing right. `rule` is the reason in the audit log."""
         if not self.audit.omits(Event.DENIED, self.session):
-            operation, kind = str(right).split()
+            operation, kind = str(permission).split()
             self._record(Event.DENIED, operation=operation, resource=f"{kind}:{name}", rule=rule)
-        raise KafkaError(right.error_code, message)
+        raise KafkaError(permission.error_code, message)
 
-    def require_change(self, right: Right, name: str) -> None:
+    def require_change(self, permission: Permission, name: str) -> None:
         """Raise if the visitor may not change the resource, or if the console is read-only."""
         if not self.may_change:
             raise UsageError(
                 "This console is read-only; fix: set REDBROKER_CONSOLE=write, or run redbroker console --write."
             )
-        self.require(right, name)
+        self.require(permission, name)
 
-    def require_managing(self, right: Right) -> None:
+    def require_managing(self, permission: Permission) -> None:
         """Raise unless the visitor `manages` with this right."""
-        self.require_change(right, CLUSTER_NAME)
+        self.require_change(permission, CLUSTER_NAME)
         if self.barrier == NEEDS_WORKER:  # as in a read-only console, it is the same for all, so it is no event
-            raise KafkaError(right.error_code, self.barrier)
+            raise KafkaError(permission.error_code, self.barrier)
         if self.barrier:
-            self.deny(right, CLUSTER_NAME, "the visitor has no login of the Kafka port", self.barrier)
+            self.deny(permission, CLUSTER_NAME, "the visitor has no login of the Kafka port", self.barrier)
 
     async def write_line(self, change: str, details: dict[str, str]) -> None:
         self._record(Event.CHANGED, change=change, **details)
@@ -163,7 +163,7 @@ class Visitor(Caller):
 class Access:
     """Finds the visitor of a request.
 
-    With a `secret`, all requests come from a worker, which names the visitor. Without, who can connect has all rights.
+    With a `secret`, all requests come from a worker, which names the visitor. Without, who can connect has all permissions.
     `of_worker`: a worker has started this console, so the settings are those of its Kafka port.
     """
 

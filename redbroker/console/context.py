@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from redbroker.admin.lookups import topic_named
 from redbroker.admin.over_redis import OverRedis
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.stores import StoreSizes
 from redbroker.console.values import Shown
 from redbroker.engine.interface import on_redis
@@ -88,7 +88,7 @@ def visitor_of(request: Request) -> Visitor:
 
 
 def cluster_of(request: Request) -> OverRedis:
-    """Return the cluster for the visitor: changes need their rights, and the audit log names them."""
+    """Return the cluster for the visitor: changes need their permissions, and the audit log names them."""
     return OverRedis(console_of(request).engine, visitor_of(request))
 
 
@@ -103,7 +103,9 @@ def from_console(request: Request) -> bool:
     return site == "same-origin" if site else urlsplit(request.headers.get("referer", "")).netloc == host
 
 
-async def topic_of(request: Request, right: Right = Right.DESCRIBE_TOPIC, *, change: bool = False) -> Topic:
+async def topic_of(
+    request: Request, permission: Permission = Permission.DESCRIBE_TOPIC, *, change: bool = False
+) -> Topic:
     """Return the topic in the path. Raises if the visitor does not have the right, or if the topic does not exist.
 
     `change`: the console must also allow changes.
@@ -111,6 +113,6 @@ async def topic_of(request: Request, right: Right = Right.DESCRIBE_TOPIC, *, cha
     cluster = cluster_of(request)
     visitor = visitor_of(request)
     name = request.path_params["topic"]
-    (visitor.require_change if change else visitor.require)(right, name)
+    (visitor.require_change if change else visitor.require)(permission, name)
     await cluster.reload_topics()
     return topic_named(cluster, name)

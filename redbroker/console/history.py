@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.admin.lag import by_lag
 from redbroker.admin.reports.groups import rows_of
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import RecentMemory
 
 if TYPE_CHECKING:
@@ -262,7 +262,7 @@ class History:
         found: dict[str, list[dict[str, Any]]] = {}
         left = PARTITIONS_MAX
         is_whole = True
-        for some in portions(names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
+        for some in split_into_chunks(names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
             lags = await self._engine.lags.read(some, partitions_max=left)
             left -= sum(len(each.partitions) for each in lags if not isinstance(each, KafkaError))
             if left <= 0:  # the last groups may lack partitions

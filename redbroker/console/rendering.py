@@ -10,7 +10,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from starlette.responses import HTMLResponse
 
 from redbroker.broker.http.prefix import with_prefix
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, from_console, visitor_of
 from redbroker.console.files import url_of
 from redbroker.console.summary import summary_of
@@ -47,7 +47,7 @@ def clock(time_ms: int | None) -> str:
 
 
 TEMPLATES.globals["static"] = url_of
-TEMPLATES.globals["Right"] = Right
+TEMPLATES.globals["Permission"] = Permission
 TEMPLATES.globals["summary_of"] = summary_of
 TEMPLATES.filters.update(size=size, age=age, counted=counted, number=number, clock=clock)
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.admin.topics import readable_configs
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.history import TopicState
 from redbroker.operations.wording import age, size
 from redbroker.settings.kafka_configs.types import LONG_MAX
@@ -31,7 +31,7 @@ def summary_of(console: Console, visitor: Visitor, topic: Topic) -> Summary:
     """Return the summary. It asks Redis nothing."""
     history = console.history
     retention = list[str]()
-    if visitor.allows(Right.DESCRIBE_CONFIGS_TOPIC, topic.name):
+    if visitor.allows(Permission.DESCRIBE_CONFIGS_TOPIC, topic.name):
         retention = retention_of({each.name: each.value or "" for each in readable_configs(console.engine, topic)})
     groups = [row for row in history.lag_rows if row["topic"] == topic.name and visitor.sees_lag(row)]
     return Summary(history.topics.get(topic.name, TopicState()), retention, groups)

@@ -19,7 +19,7 @@ Each folder imports only those below it:
     log/               append and read records
     metadata/          topics, workers, users, replicas; `health/`: free memory
     audit/             notes of changes, and the stored audit log
-    storage.py         the interface of the storage; `announcements.py`: waiting for new records
+    storage.py         the interface of the storage; `notifications.py`: waiting for new records
     keys.py  lua/      every Redis key, and every script
 """
 
@@ -34,7 +34,6 @@ from typing import TYPE_CHECKING
 from redbroker.engine.lifetime import Lifetime
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.audit.changes import Changes
     from redbroker.engine.audit.stored_audit import StoredAudit
     from redbroker.engine.groups.groups import Groups
@@ -51,6 +50,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.security import Security
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.metadata.workers import Workers
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.redis.checks import Finding
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.shares.activity import Activity
@@ -75,7 +75,7 @@ class Engine:
     settings: Settings
     """Those of the process, with the present rules of the cluster."""
     storage: Storage
-    announcements: Announcements
+    notifications: Notifications
     topics: Topics
     log: Log
     workers: Workers

@@ -33,13 +33,13 @@ from redbroker.engine.metadata.producer_ids import ProducerIds
 from redbroker.engine.metadata.security import Security
 from redbroker.engine.metadata.topics import Topics
 from redbroker.engine.metadata.workers import Workers
-from redbroker.engine.redis.announcements import RedisAnnouncements
 from redbroker.engine.redis.checks import Finding, check_topics, reject_risks
 from redbroker.engine.redis.in_sync_copies import InSyncCopies
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.neighbours import Evictable, check_shared
+from redbroker.engine.redis.notifications import RedisNotifications
+from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.redis.replica_counts import ReplicaCounts
-from redbroker.engine.redis.rights import check_rights
 from redbroker.engine.shares.activity import Activity
 from redbroker.engine.shares.dead_letters import DeadLetters
 from redbroker.engine.shares.delayed import Delayed
@@ -58,9 +58,9 @@ from redbroker.engine.transactions.transactions import Transactions
 from redbroker.engine.transactions.writes import TransactionalWrites
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.lifetime import Lifetime
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
@@ -74,10 +74,10 @@ NEVER_MS = 10**10
 
 
 async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifetime) -> Engine:
-    """Check the rights, count the replicas, check the servers' settings, and build the engine: two round trips."""
+    """Check the permissions, count the replicas, check the servers' settings, and build the engine: two round trips."""
     durability = Durability(settings, storage.replicas, storage.source)
     embedded = is_embedded(settings.storage_url)
-    logger = logging.getLogger(check_rights.__module__)
+    logger = logging.getLogger(check_permissions.__module__)
     replica_counts = None
     if not storage.keeps_in_sync and not embedded:
         replica_counts = ReplicaCounts(storage, MetaKeys(settings.key_prefix), settings, durability)
@@ -86,7 +86,7 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
     findings: list[Finding] = []
 
     async def check_commands() -> None:
-        for finding in () if embedded else await check_rights(storage, settings):
+        for finding in () if embedded else await check_permissions(storage, settings):
             logger.warning("%s", finding)
 
     async def check_settings() -> None:
@@ -97,11 +97,11 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
                 logger.warning(UNCHECKED)
             reject_risks(found)  # it accepts a shared database
 
-    announcements = RedisAnnouncements(storage, settings)
-    lifetime.at_end(announcements.close)
+    notifications = RedisNotifications(storage, settings)
+    lifetime.at_end(notifications.close)
     first = [check_commands, *([replica_counts.start] if replica_counts else [])]
-    engine = await assemble(settings, storage, announcements, durability, lifetime, first=first, then=[check_settings])
-    announcements.stretch = engine.workers.stretch
+    engine = await assemble(settings, storage, notifications, durability, lifetime, first=first, then=[check_settings])
+    notifications.stretch = engine.workers.stretch
     if replica_counts:
         replica_counts.stretch = engine.workers.stretch
         lifetime.run(replica_counts.run())
@@ -114,8 +114,8 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
 async def open_in_memory(settings: Settings, now_ms: Callable[[], int], lifetime: Lifetime) -> Engine:
     """Build an engine over memory. It ignores `settings.storage_url`."""
     from redbroker.engine.memory.storage import (  # only tests need it
-        MemoryAnnouncements,
         MemoryDurability,
+        MemoryNotifications,
         MemoryStorage,
     )
 
@@ -133,17 +133,17 @@ async def open_in_memory(settings: Settings, now_ms: Callable[[], int], lifetime
         }
     )
     storage = MemoryStorage(now_ms)
-    announcements = MemoryAnnouncements(storage)
-    lifetime.at_end(announcements.close)
+    notifications = MemoryNotifications(storage)
+    lifetime.at_end(notifications.close)
     return await assemble(
-        settings, storage, announcements, MemoryDurability(settings, 0), lifetime, tier_problem=lambda: None
+        settings, storage, notifications, MemoryDurability(settings, 0), lifetime, tier_problem=lambda: None
     )
 
 
 async def assemble(
     settings: Settings,
     storage: Storage,
-    announcements: Announcements,
+    notifications: Notifications,
     durability: Durability,
     lifetime: Lifetime,
     tier_problem: Callable[[], str | None] | None = None,
@@ -179,7 +179,7 @@ async def assemble(
     pressure = Pressure(storage, settings)
     log = Log(
         storage,
-        announcements,
+        notifications,
         settings,
         copies=durability.copies,
         choice=durability.choice,
@@ -194,10 +194,10 @@ async def assemble(
     workers.on_removed = topics.maybe_lost
     topics.stretch = changes.stretch = security.stretch = workers.stretch
     pressure.workers = lambda: len(workers.live())
-    shares = Shares(storage, log, announcements, settings, durability.copies)
+    shares = Shares(storage, log, notifications, settings, durability.copies)
     shares.is_paused = topics.configs.is_paused
     shares.choice = durability.choice
-    groups = Groups(storage, announcements, settings, durability, topics, shares)
+    groups = Groups(storage, notifications, settings, durability, topics, shares)
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
     pending_offsets = PendingOffsets(groups, offsets, settings)
@@ -212,7 +212,7 @@ async def assemble(
     status = ClusterStatus(storage, settings)
     pressure.measure = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix).bytes_of
     janitor = Janitor(storage, log, shares, topics, workers, settings, pressure)
-    log.partitions.tier = relayed = RelayedTier(storage, settings, workers, announcements)
+    log.partitions.tier = relayed = RelayedTier(storage, settings, workers, notifications)
     lifetime.at_end(relayed.close)
     dead_letters = DeadLetters(log, topics)
     shares.on_dead = dead_letters.copy
@@ -226,7 +226,7 @@ async def assemble(
                 part.changed()
 
     # First the topics: the others need the rules of the cluster, and a Redis that has lost its data gets no new id.
-    await all_of(*(each() for each in first), announcements.listen(keys.changes, changed), topics.reload())
+    await all_of(*(each() for each in first), notifications.listen(keys.changes, changed), topics.reload())
     *_, cluster_id = await all_of(
         *(each() for each in then), workers.refresh(), pressure.check(), _cluster_id(storage, keys, settings)
     )
@@ -240,7 +240,7 @@ async def assemble(
         workers,
         durability,
         pressure,
-        announcements,
+        notifications,
         janitor.own_partitions,
         janitor.retention.run,
     )
@@ -250,7 +250,7 @@ async def assemble(
     return Engine(
         settings=settings,
         storage=storage,
-        announcements=announcements,
+        notifications=notifications,
         topics=topics,
         log=log,
         workers=workers,
@@ -264,7 +264,7 @@ async def assemble(
         share_offsets=ShareOffsets(groups, shares, topics),
         activity=Activity(storage, pressure, settings.key_prefix),
         delayed=Delayed(shares, pressure),
-        results=Results(storage, announcements, settings, durability, topics.get, expiry),
+        results=Results(storage, notifications, settings, durability, topics.get, expiry),
         lags=Lags(groups, offsets, shares, topics, log, status),
         dead_letters=dead_letters,
         status=status,

@@ -82,7 +82,7 @@ def script(name: str) -> Script:
 
 
 def for_database(script: Script, database: int) -> Script:
-    """The same script for another database of the server. It names the database in announcements (lib/announce.lua)."""
+    """The same script for another database of the server. It names the database in notifications (lib/announce.lua)."""
     source = script.source.replace(b"local ZEROS = '0'", b"local ZEROS = '%b'" % (b"0" * (database + 1)))
     return replace(script, source=source, sha=hashlib.sha1(source).hexdigest().encode())
 

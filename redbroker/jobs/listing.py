@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from pydantic_core import from_json, to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
-from redbroker.base.types import ConsumerRecord, portions, record_name
+from redbroker.base.types import ConsumerRecord, record_name, split_into_chunks
 from redbroker.engine.loads import counting_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import APPENDED, Place
@@ -196,7 +196,7 @@ class Listing:
             after_id = ""
         end_ms = now_ms if self._state == "waiting" else APPENDED
         first = list[tuple[int, str, int]]()
-        for some in portions(list(enumerate(self._partitions)), AT_ONCE):
+        for some in split_into_chunks(list(enumerate(self._partitions)), AT_ONCE):
             found = await asyncio.gather(
                 *(delayed.after(*each, after_ms, after_id, self._limit + 1) for _, each in some)
             )

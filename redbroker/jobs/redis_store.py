@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(logger_name("redbroker.app.jobs.scheduler"))
 
 SCHEDULES_S = 60.0
-"""How often schedules are read without an announcement, because pub/sub may lose messages."""
+"""How often schedules are read without a notification, because pub/sub may lose messages."""
 UNUSABLE_MS = 600_000
 """After this time, a schedule that this version cannot read is due again."""
 
@@ -230,7 +230,7 @@ class RedisStore:
     ) -> list[int]:
         share = self._engine.shares.of(topic, number, self._queue)
         ends = [*map(Acknowledgement._make, endings)]
-        # No attempt is the last one here: members store dead letters themselves, with their own rights.
+        # No attempt is the last one here: members store dead letters themselves, with their own permissions.
         return await share.acknowledge(member, ShareLimits(limits[0], 2**31, limits[1], dead_letters=True), ends)
 
     async def copied(self, topic: Topic, number: int, first: int, last: int, exhausted: bool) -> None:

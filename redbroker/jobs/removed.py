@@ -10,7 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.loads import check_loads, counting_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.results import TTL_MS
@@ -93,5 +93,5 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
             keep_ms = max(TTL_MS, Origin.of(job).keep_ms)
             await engine.results.store(id, value, keep_ms, cancelled=reason == "cancelled", queue=queue)
 
-    for some in portions([*filter(OWN_ID.fullmatch, dict.fromkeys(ids))], AT_ONCE):
+    for some in split_into_chunks([*filter(OWN_ID.fullmatch, dict.fromkeys(ids))], AT_ONCE):
         await asyncio.gather(*map(end, some))

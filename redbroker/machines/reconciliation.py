@@ -81,7 +81,7 @@ class Member:
 
     @property
     def search(self) -> str:
-        """The key of its pattern in the group's `matches`. Members with other rights get other topics."""
+        """The key of its pattern in the group's `matches`. Members with other permissions get other topics."""
         return f"{self.principal}{OWNER_END}{self.pattern}" if self.principal and self.pattern else self.pattern
 
     @property

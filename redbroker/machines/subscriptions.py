@@ -115,7 +115,7 @@ def resolve(
 ) -> tuple[dict[str, Known], dict[str, tuple[str, ...]]]:
     """Return the existing topics of these names and searches, and the names that each search finds.
 
-    Without `visible`, this process does not know the rights. Searches of a principal then keep their names in `before`.
+    Without `visible`, this process does not know the permissions. Searches of a principal then keep their names in `before`.
     """
     owners = {each: each.rpartition(OWNER_END)[0] for each in sorted(set(filter(None, searches)))}
     found = MATCHES.of({each.rpartition(OWNER_END)[2] for each in owners}, catalogue)

@@ -18,7 +18,7 @@ from redbroker.security.acls import (
     AclFilter,
     Operation,
     PatternType,
-    Permission,
+    PermissionType,
     ResourceType,
 )
 
@@ -93,7 +93,9 @@ def wanted_acls(
         usual[ResourceType.GROUP] |= {Operation.READ}
     named = [operation_named(word) for word in operations]
     acls = [
-        AclBinding(kind, pattern, name, principal_of(user), host, each, Permission.DENY if deny else Permission.ALLOW)
+        AclBinding(
+            kind, pattern, name, principal_of(user), host, each, PermissionType.DENY if deny else PermissionType.ALLOW
+        )
         for kind, pattern, name in resources
         for host in hosts or [ANY_HOST]
         for each in sorted(usual[kind].union(named))
@@ -117,9 +119,11 @@ def operation_named(word: str) -> Operation:
 
 def useless(acl: AclBinding) -> str | None:
     """Return a sentence if no API checks this operation on this type of resource."""
-    from redbroker.security.rights import Right
+    from redbroker.security.permissions import Permission
 
-    checked = {right.operation for right in Right if right.resource_type is acl.resource_type} | {Operation.ALL}
+    checked = {permission.operation for permission in Permission if permission.resource_type is acl.resource_type} | {
+        Operation.ALL
+    }
     if acl.operation in checked:
         return None
     names = ", ".join(word_of(each) for each in sorted(checked))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended
 from redbroker.remote.leaders import Shape
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.base.background import Tasks
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 PRODUCE = Shape(
     "produce",
-    Right.WRITE_TOPIC,
+    Permission.WRITE_TOPIC,
     has_ids=True,
     topics=("topic_data", "responses"),
     partitions=("partition_data", "partition_responses"),
@@ -90,7 +90,7 @@ class Appends:
                 leader,
                 PRODUCE,
                 list(request.parts.values()),
-                (Right.WRITE_TRANSACTIONAL_ID, name or ""),
+                (Permission.WRITE_TRANSACTIONAL_ID, name or ""),
                 lane="produce",
                 acks=acks,
                 timeout_ms=timeout_ms,
@@ -127,7 +127,7 @@ class RemoteProducerIds:
             if not self._is_free(topic, partition):
                 response = await self._brokers.ask("init_producer_id", transactional_id=None)
                 if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
-                    raise self._brokers.refusal(Right.WRITE_TOPIC, topic.name)
+                    raise self._brokers.refusal(Permission.WRITE_TOPIC, topic.name)
                 self._id = self._brokers.check(response).producer_id
                 self._taken = set()
 

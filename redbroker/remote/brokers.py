@@ -22,7 +22,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.remote.channel import OWN_KEYS, table
 from redbroker.remote.lane import Lane
 from redbroker.remote.target import Address
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.remote.target import Target
@@ -137,7 +137,9 @@ class Brokers:
         """The coordinator of a GROUP or TRANSACTION. If the block raises a retriable error, it is looked up again."""
         if (address := self._coordinators.get((kind, name))) is None:
             [found] = (await self.ask("find_coordinator", key_type=kind, coordinator_keys=[name])).coordinators
-            self.check(found, (Right.READ_GROUP, name), (Right.WRITE_TRANSACTIONAL_ID, name))  # they include Describe
+            self.check(
+                found, (Permission.READ_GROUP, name), (Permission.WRITE_TRANSACTIONAL_ID, name)
+            )  # they include Describe
             if len(self._coordinators) >= COORDINATORS_MAX:
                 self._coordinators.clear()
             address = self._coordinators[kind, name] = Address(found.host, found.port)
@@ -160,22 +162,22 @@ class Brokers:
 
     # --- errors ----------------------------------------------------------------------------------------------------
 
-    def error(self, result: Any, *needed: tuple[Right, str]) -> KafkaError | None:
-        """The error in a response, or in a part of it. If one of the `needed` rights is missing, it names that."""
-        for right, name in needed if result.error_code else ():
-            if result.error_code == right.error_code:
-                return self.refusal(right, name)
+    def error(self, result: Any, *needed: tuple[Permission, str]) -> KafkaError | None:
+        """The error in a response, or in a part of it. If one of the `needed` permissions is missing, it names that."""
+        for permission, name in needed if result.error_code else ():
+            if result.error_code == permission.error_code:
+                return self.refusal(permission, name)
         return error_of(result)
 
-    def check(self, result: Any, *needed: tuple[Right, str]) -> Any:
+    def check(self, result: Any, *needed: tuple[Permission, str]) -> Any:
         """Return the result, or raise its `error`."""
         if error := self.error(result, *needed):
             raise error
         return result
 
-    def refusal(self, right: Right, name: str) -> KafkaError:
+    def refusal(self, permission: Permission, name: str) -> KafkaError:
         """The error for a missing right, with the command that adds it."""
-        return KafkaError(right.error_code, right.missing(self.principal, name))
+        return KafkaError(permission.error_code, permission.missing(self.principal, name))
 
     # --- inside ----------------------------------------------------------------------------------------------------
 

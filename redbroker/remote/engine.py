@@ -25,7 +25,7 @@ from redbroker.remote.queues.store import RemoteStore
 from redbroker.remote.target import Target
 from redbroker.remote.topics import RemoteTopics
 from redbroker.remote.transactions import RemoteTransactions
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -97,7 +97,7 @@ class RemoteEngine:
         response = await self.brokers.ask("report", report="group.hidden_retries", name=group, options=options)
         return [
             f"{count} records wait for a retry in {name}, and only processes on Redis handle them."
-            f" {self.brokers.refusal(Right.READ_TOPIC, name).message}"
+            f" {self.brokers.refusal(Permission.READ_TOPIC, name).message}"
             for name, count in ({} if response.error_code else orjson.loads(response.json)).items()
         ]
 

@@ -17,7 +17,7 @@ from redbroker.base.timeouts import timeout
 from redbroker.engine.log.log import Read, ReadResult, StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction
 from redbroker.remote.leaders import Shape
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.records import HEADER_BYTES, LENGTH_END, read_header
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 FETCH = Shape(
     "fetch",
-    Right.READ_TOPIC,
+    Permission.READ_TOPIC,
     "topic",
     has_ids=True,
     topics=("topics", "responses"),

@@ -15,7 +15,7 @@ from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.remote.brokers import GROUP, SERVER
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.machines.assignors import Partitions
@@ -87,7 +87,7 @@ class RemoteGroups:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")
             if response.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
                 await self._topics.catch_up(heartbeat.topics or ())  # its error names the topic
-            self._brokers.check(response, (Right.READ_GROUP, name))
+            self._brokers.check(response, (Permission.READ_GROUP, name))
         if response.member_epoch != heartbeat.member_epoch or response.assignment is not None:
             seen.changed_s = time.monotonic()
         if response.heartbeat_interval_ms not in (0, seen.settings.group_consumer_heartbeat_interval_ms):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.remote.outage import Outage
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
@@ -45,7 +45,7 @@ class Shape(NamedTuple):
     """An API with partitions in topics. Each pair has the name of a field in the request, and in the response."""
 
     api: str
-    right: Right
+    permission: Permission
     name: str = "name"
     has_ids: bool = False
     topics: tuple[str, str] = ("topics", "topics")
@@ -62,8 +62,10 @@ class Shape(NamedTuple):
             topics[topic.hex][self.partitions[0]].append({self.number[0]: number, **fields})
         return {self.topics[0]: list(topics.values())}
 
-    def results(self, brokers: Brokers, parts: Sequence[Part], response: Any, *needed: tuple[Right, str]) -> list[Any]:
-        """The struct or the error of each partition in a response. `needed`: rights besides that on the topic."""
+    def results(
+        self, brokers: Brokers, parts: Sequence[Part], response: Any, *needed: tuple[Permission, str]
+    ) -> list[Any]:
+        """The struct or the error of each partition in a response. `needed`: permissions besides that on the topic."""
         found = {
             (getattr(topic, self.name) or topic.topic_id.int, getattr(each, self.number[1])): each
             for topic in getattr(response, self.topics[1])
@@ -77,7 +79,7 @@ class Shape(NamedTuple):
             elif each.error_code in EXPLAINED and not getattr(each, "error_message", None):
                 each = KafkaError(ErrorCode(each.error_code), f"{topic.name}:{number}: {EXPLAINED[each.error_code]}")
             elif each.error_code:
-                each = brokers.error(each, (self.right, topic.name), *needed)
+                each = brokers.error(each, (self.permission, topic.name), *needed)
             results.append(each)
         return results
 
@@ -121,7 +123,7 @@ class Leaders:
         leader: Address | KafkaError,
         shape: Shape,
         parts: Sequence[Part],
-        *needed: tuple[Right, str],
+        *needed: tuple[Permission, str],
         **fields: Any,
     ) -> tuple[list[Any], float]:
         """The same for one leader. Also returns for how many seconds it throttles this client."""

@@ -15,7 +15,7 @@ from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, R
 from redbroker.remote.appends import Appends
 from redbroker.remote.fetches import BYTES_MAX, FETCH, RemoteFetches, part_of, result_of
 from redbroker.remote.leaders import MOVED, Shape
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.base.background import Tasks
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.remote.leaders import Leaders, Part
 
-LIST_OFFSETS = Shape("list_offsets", Right.DESCRIBE_TOPIC)
-EPOCH_END = Shape("offset_for_leader_epoch", Right.DESCRIBE_TOPIC, "topic", number=("partition", "partition"))
-DELETE_RECORDS = Shape("delete_records", Right.DELETE_TOPIC)
+LIST_OFFSETS = Shape("list_offsets", Permission.DESCRIBE_TOPIC)
+EPOCH_END = Shape("offset_for_leader_epoch", Permission.DESCRIBE_TOPIC, "topic", number=("partition", "partition"))
+DELETE_RECORDS = Shape("delete_records", Permission.DELETE_TOPIC)
 EARLIEST = -2
 LATEST = -1
 TIMEOUT_MS = 10_000

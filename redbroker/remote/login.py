@@ -56,7 +56,7 @@ async def _scram(channel: Channel, mechanism: Mechanism, user: str, password: st
     signed = b",".join((first, challenge, final))
     key = hmac.digest(salted, b"Client Key", hash_name)
     signature = hmac.digest(credential.stored_key, signed, hash_name)
-    proof = bytes(left ^ right for left, right in zip(key, signature, strict=True))
+    proof = bytes(left ^ permission for left, permission in zip(key, signature, strict=True))
     last = await _send(channel, b"%b,p=%b" % (final, b64encode(proof)))
     expected = b"v=" + b64encode(hmac.digest(credential.server_key, signed, hash_name))
     if not hmac.compare_digest(bytes(last.auth_bytes), expected):

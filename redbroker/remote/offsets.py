@@ -17,7 +17,7 @@ from redbroker.remote.appends import as_of_engine
 from redbroker.remote.brokers import GROUP
 from redbroker.remote.leaders import Shape
 from redbroker.remote.log import MOVE_S
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.remote.brokers import Brokers
@@ -49,8 +49,11 @@ class RemoteOffsets:
     ) -> list[KafkaError | None]:
         """`transaction`: the other fields of TxnOffsetCommit. A topic that was just deleted is no error."""
         check_group_id(name)
-        shape = Shape("txn_offset_commit" if transaction else "offset_commit", Right.READ_TOPIC, has_ids=True)
-        needed = (Right.READ_GROUP, name), (Right.WRITE_TRANSACTIONAL_ID, transaction.get("transactional_id", ""))
+        shape = Shape("txn_offset_commit" if transaction else "offset_commit", Permission.READ_TOPIC, has_ids=True)
+        needed = (
+            (Permission.READ_GROUP, name),
+            (Permission.WRITE_TRANSACTIONAL_ID, transaction.get("transactional_id", "")),
+        )
         parts = [await self._part(each) for each in commits]
         errors: list[KafkaError | None] = []
         async with self._brokers.coordinator(GROUP, name) as coordinator:
@@ -117,14 +120,14 @@ class RemoteOffsets:
         found = {}
         async with self._brokers.coordinator(GROUP, name) as to:
             [group] = (await self._brokers.ask("offset_fetch", to=to, groups=groups, require_stable=stable)).groups
-            for result in self._brokers.check(group, (Right.DESCRIBE_GROUP, name)).topics:
+            for result in self._brokers.check(group, (Permission.DESCRIBE_GROUP, name)).topics:
                 if (topic := self._topics.by_id(result.topic_id) or self._topics.get(result.name)) is None:
                     continue
                 for each in result.partitions:
                     at = TopicPartition(topic.name, each.partition_index)
                     if each.error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT:
                         found[at] = UNSTABLE
-                    elif error := self._brokers.error(each, (Right.DESCRIBE_TOPIC, topic.name)):
+                    elif error := self._brokers.error(each, (Permission.DESCRIBE_TOPIC, topic.name)):
                         self._topics.changed()
                         raise error
                     elif each.committed_offset >= 0:

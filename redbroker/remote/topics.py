@@ -17,10 +17,10 @@ from uuid import UUID
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
 from redbroker.remote.outage import Outage
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.settings.kafka_configs.values import parse_configs, topic_defaults
 
@@ -168,7 +168,7 @@ class RemoteTopics:
         with contextlib.suppress(KafkaError):  # a consumer can also begin during an outage
             await (self.refresh() if names else self.reload())
         for name in self.refused.keys() & names:
-            raise self._brokers.refusal(Right.READ_TOPIC, name)
+            raise self._brokers.refusal(Permission.READ_TOPIC, name)
 
     async def find(self, name: str) -> Topic | None:
         return self.get(name) or await self._look_up(name)
@@ -178,7 +178,7 @@ class RemoteTopics:
         async with self._turn:
             [found] = await self._metadata([name], create=create)
             if found.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                raise self._brokers.refusal(Right.CREATE_TOPIC if create else Right.DESCRIBE_TOPIC, name)
+                raise self._brokers.refusal(Permission.CREATE_TOPIC if create else Permission.DESCRIBE_TOPIC, name)
             await self._update([found])
         if found.error_code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             self._brokers.check(found)
@@ -200,14 +200,14 @@ class RemoteTopics:
             if not each.error_code:
                 self._put(each, configs.get(each.name))
             elif each.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                self.refused[each.name] = self._brokers.refusal(Right.DESCRIBE_TOPIC, each.name)
+                self.refused[each.name] = self._brokers.refusal(Permission.DESCRIBE_TOPIC, each.name)
             elif each.error_code in MISSING:
                 self._remove(each.name)
 
     async def _configs(self, names: Sequence[str]) -> dict[str, tuple[Mapping[str, str], Mapping[str, str]]]:
         """The configs that are set on each topic, and the values of the others."""
         found: dict[str, tuple[Mapping[str, str], Mapping[str, str]]] = {}
-        for some in portions(names, DESCRIBED_AT_ONCE):
+        for some in split_into_chunks(names, DESCRIBED_AT_ONCE):
             wanted = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None} for name in some]
             for result in (await self._brokers.ask("describe_configs", resources=wanted)).results:
                 if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
@@ -258,7 +258,7 @@ class RemoteTopics:
         fields = {"allow_auto_topic_creation": False, "include_topic_authorized_operations": True}
         [found] = (await self._brokers.metadata(topics=[{"name": name}], **fields)).topics
         if not found.error_code:
-            return bool(found.topic_authorized_operations >> Right.WRITE_TOPIC.operation & 1)
+            return bool(found.topic_authorized_operations >> Permission.WRITE_TOPIC.operation & 1)
         if found.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             wanted = {"name": name, "num_partitions": 1, "replication_factor": -1}
             [found] = (await self._brokers.ask("create_topics", topics=[wanted], validate_only=True)).topics
@@ -269,7 +269,7 @@ class RemoteTopics:
             topic = await self.find(name)
         except KafkaError as error:
             hidden = error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED
-            raise self._brokers.refusal(Right.WRITE_TOPIC, name) if hidden else error from None
+            raise self._brokers.refusal(Permission.WRITE_TOPIC, name) if hidden else error from None
         if topic is not None or self.forbids_creation:
             return topic
         topic = await self._look_up(name, create=True)
@@ -288,7 +288,7 @@ class RemoteTopics:
         async def create() -> None:
             [result] = (await self._brokers.ask("create_topics", topics=[wanted])).topics
             if result.error_code != ErrorCode.TOPIC_ALREADY_EXISTS:
-                self._brokers.check(result, (Right.CREATE_TOPIC, name))
+                self._brokers.check(result, (Permission.CREATE_TOPIC, name))
 
         await Backoff(0.25, 2.0).retry(
             create, lambda error: error.code is ErrorCode.THROTTLING_QUOTA_EXCEEDED, within_s=QUOTA_S
@@ -300,7 +300,7 @@ class RemoteTopics:
         configs = [{"name": key, "value": value} for key, value in parsed.items()]
         resources = [{"resource_type": TOPIC, "resource_name": name, "configs": configs}]
         [result] = (await self._brokers.ask("incremental_alter_configs", resources=resources)).responses
-        self._brokers.check(result, (Right.ALTER_CONFIGS_TOPIC, name))
+        self._brokers.check(result, (Permission.ALTER_CONFIGS_TOPIC, name))
         return _arrived(name, await self._arrival(name, parsed))
 
     async def _arrival(self, name: str, configs: Collection[str]) -> Topic | None:

@@ -15,7 +15,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ENDED, ProducerEpoch
 from redbroker.remote.appends import as_of_engine
 from redbroker.remote.brokers import TRANSACTION
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Commit
@@ -148,7 +148,7 @@ class RemoteTransactions:
                 response = await self._brokers.ask(
                     api, to=to, transactional_id=name, producer_id=producer.id, producer_epoch=producer.epoch, **fields
                 )
-                if error := self._brokers.error(response, (Right.WRITE_TRANSACTIONAL_ID, name)):
+                if error := self._brokers.error(response, (Permission.WRITE_TRANSACTIONAL_ID, name)):
                     raise as_of_engine(error)
             return ProducerEpoch(response.producer_id, response.producer_epoch)
 

@@ -70,7 +70,7 @@ class PatternType(enum.IntEnum):
     PREFIXED = 4
 
 
-class Permission(enum.IntEnum):
+class PermissionType(enum.IntEnum):
     """Whether an ACL allows or denies. ANY occurs only in filters."""
 
     ANY = 1
@@ -87,7 +87,7 @@ class AclBinding(NamedTuple):
     principal: str
     host: str
     operation: Operation
-    permission: Permission
+    permission: PermissionType
 
     def __str__(self) -> str:
         """Return for example "ALLOW User:alice READ on TOPIC orders* from *"."""
@@ -114,7 +114,7 @@ class AclBinding(NamedTuple):
             str(principal),
             str(host),
             Operation(operation),
-            Permission(permission),
+            PermissionType(permission),
         )
 
     def mistake(self) -> str | None:
@@ -125,7 +125,7 @@ class AclBinding(NamedTuple):
             return "The pattern type must be LITERAL or PREFIXED."
         if self.operation is Operation.ANY:
             return "The operation must not be ANY. Use ALL for all operations."
-        if self.permission is Permission.ANY:
+        if self.permission is PermissionType.ANY:
             return "The permission must be ALLOW or DENY."
         if not self.name:
             return "The resource name must not be empty. Use * for all resources."
@@ -157,7 +157,7 @@ class AclFilter(NamedTuple):
     principal: str | None = None
     host: str | None = None
     operation: Operation = Operation.ANY
-    permission: Permission = Permission.ANY
+    permission: PermissionType = PermissionType.ANY
 
     def matches(self, acl: AclBinding) -> bool:
         """Return True if the filter selects the ACL.
@@ -172,7 +172,7 @@ class AclFilter(NamedTuple):
             and self.principal in (None, acl.principal)
             and self.host in (None, acl.host)
             and self.operation in (Operation.ANY, acl.operation)
-            and self.permission in (Permission.ANY, acl.permission)
+            and self.permission in (PermissionType.ANY, acl.permission)
         )
 
     def _matches_name(self, acl: AclBinding) -> bool:
@@ -188,23 +188,23 @@ COUNT_BITS = 16
 """The number of bits that count equal ACLs, which exist only if one address was written in several ways."""
 
 
-def unit(operation: Operation, permission: Permission) -> int:
+def unit(operation: Operation, permission: PermissionType) -> int:
     """Return the number of one ACL. Each operation and permission has its own bits in a sum of ACLs."""
-    return 1 << COUNT_BITS * (operation if permission is Permission.ALLOW else operation + 16)
+    return 1 << COUNT_BITS * (operation if permission is PermissionType.ALLOW else operation + 16)
 
 
-def mask(permission: Permission, *operations: Operation) -> int:
+def mask(permission: PermissionType, *operations: Operation) -> int:
     """Return the bits of the ACLs for these operations, or for all operations."""
     return sum(unit(each, permission) for each in (Operation.ALL, *operations)) * ((1 << COUNT_BITS) - 1)
 
 
-DENYING = {each: mask(Permission.DENY, each) for each in Operation}
+DENYING = {each: mask(PermissionType.DENY, each) for each in Operation}
 """The bits of the ACLs that deny an operation."""
-ALLOWING = {each: mask(Permission.ALLOW, each) for each in Operation} | {
+ALLOWING = {each: mask(PermissionType.ALLOW, each) for each in Operation} | {
     Operation.DESCRIBE: mask(
-        Permission.ALLOW, Operation.DESCRIBE, Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER
+        PermissionType.ALLOW, Operation.DESCRIBE, Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER
     ),
-    Operation.DESCRIBE_CONFIGS: mask(Permission.ALLOW, Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS),
+    Operation.DESCRIBE_CONFIGS: mask(PermissionType.ALLOW, Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS),
 }
 """The bits of the ACLs that allow an operation."""
 
@@ -254,7 +254,7 @@ CLIENTS_MAX = 10_000
 
 OPEN_BY_DEFAULT = frozenset({ResourceType.TOPIC, ResourceType.GROUP, ResourceType.TRANSACTIONAL_ID})
 """What `open_by_default` applies to. Apache Kafka also opens the cluster, and with it users, ACLs and quotas: each user
-could give themselves all rights, and change the passwords of others.
+could give themselves all permissions, and change the passwords of others.
 
 Transactional ids are open, because a producer with transactions needs one. Who knows the id of another producer can end
 its transaction, but could delete its topics, too.

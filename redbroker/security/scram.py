@@ -200,7 +200,7 @@ class ScramServer:
         found = _parse(CLIENT_FIRST, message, "first")
         self.name = sasl_name(found["name"])
         if found["authzid"] and sasl_name(found["authzid"]) != self.name:
-            raise ScramError("the client requests the rights of another user")
+            raise ScramError("the client requests the permissions of another user")
         if re.search(r"(?i),tokenauth=true(,|$)", found["extensions"]):
             raise ScramError("the client uses a delegation token, which RedBroker does not have")
         form = likely_form(self._forms, self._secret, self.name)

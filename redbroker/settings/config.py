@@ -367,10 +367,10 @@ class Settings(ClusterRules, InnerLimits):
         "sub", pattern=".+", description="Claim of a token that has the name of the user, for example client_id."
     )
 
-    # --- rights ----------------------------------------------------------------------------------------------
+    # --- permissions ----------------------------------------------------------------------------------------------
     acls: bool | None = field(
         None,
-        description="Check the rights of clients. If unset: if a listener requires a login or a client certificate.",
+        description="Check the permissions of clients. If unset: if a listener requires a login or a client certificate.",
     )
     super_users: tuple[str, ...] = field(
         (),

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean, known_later
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.description import PRIVATE, Application, read_application
@@ -258,7 +258,7 @@ class Query:
     async def _values(self, task: TaskKeys, field: bytes, first_ms: int, last_ms: int) -> dict[int, bytes]:
         """The value of a field in each window of a task, by the start of the window."""
         values: dict[int, bytes] = {}
-        for starts in portions(await self._starts(task, first_ms, last_ms), PAGE_KEYS):
+        for starts in split_into_chunks(await self._starts(task, first_ms, last_ms), PAGE_KEYS):
             names = [task.window(self._store, start_ms) for start_ms in starts]
             found = await asyncio.gather(*(self._stores.call(name, "HGET", name, field) for name in names))
             values |= {

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 
 
 def test_portions_hold_all_items_in_order() -> None:
-    assert list(portions(range(7), 3)) == [range(3), range(3, 6), range(6, 7)]
-    assert list(portions("", 3)) == []
+    assert list(split_into_chunks(range(7), 3)) == [range(3), range(3, 6), range(6, 7)]
+    assert list(split_into_chunks("", 3)) == []

@@ -28,9 +28,9 @@ from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.metadata import security
-from redbroker.engine.redis.rights import acl_rules
+from redbroker.engine.redis.permissions import acl_rules
 from redbroker.metrics import Text
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
 from redbroker.settings.config import Settings
 from tests.support.failures import paused
@@ -119,7 +119,7 @@ async def test_one_client_cannot_fill_the_log(lines: Any) -> None:
 
 
 ACL = AclBinding(
-    ResourceType.TOPIC, PatternType.LITERAL, "orders", "User:alice", "*", Operation.READ, Permission.ALLOW
+    ResourceType.TOPIC, PatternType.LITERAL, "orders", "User:alice", "*", Operation.READ, PermissionType.ALLOW
 ).pack()
 
 

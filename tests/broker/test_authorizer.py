@@ -1,4 +1,4 @@
-"""Every API requires the rights that it declares, in every version, with Kafka's error codes."""
+"""Every API requires the permissions that it declares, in every version, with Kafka's error codes."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ from redbroker.broker.authorizer import (
     AclAuthorizer,
     Authorizer,
     Operation,
+    Permission,
     ResourceType,
-    Right,
 )
 from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.requests.config_resources import AUTHORIZER
@@ -47,8 +47,8 @@ from redbroker.engine.log.log import Append
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.machines.streams.heartbeat import StreamsHeartbeat
 from redbroker.machines.streams.topology import Subtopology, Topology
-from redbroker.security.acls import AclBinding, PatternType, Permission
-from redbroker.security.rights import ERRORS
+from redbroker.security.acls import AclBinding, PatternType, PermissionType
+from redbroker.security.permissions import ERRORS
 from redbroker.settings.config import Settings
 from tests.support.memberships import Membership, joined
 from tests.support.raw import RawEngine
@@ -67,12 +67,12 @@ VALIDATED_FIRST = {"Fetch", "FindCoordinator"}
 
 
 class Denying(Authorizer):
-    """Denies some rights to every client."""
+    """Denies some permissions to every client."""
 
-    def __init__(self, denied: Collection[Right]) -> None:
+    def __init__(self, denied: Collection[Permission]) -> None:
         self.denied = denied
 
-    def allows(self, session: Session, right: Right, name: str) -> bool:
+    def allows(self, session: Session, right: Permission, name: str) -> bool:
         return right not in self.denied
 
 
@@ -107,7 +107,7 @@ async def values(worker: DirectWorker) -> dict[str, Any]:
 
 
 def test_every_api_declares_a_right_or_is_open() -> None:
-    assert {api.name for api in APIS.values() if not api.request_right and not api.resource_rights} == OPEN
+    assert {api.name for api in APIS.values() if not api.request_permission and not api.resource_permissions} == OPEN
 
 
 @pytest.mark.parametrize("api", [api for api in APIS.values() if api.name not in OPEN], ids=lambda api: api.name)
@@ -119,7 +119,11 @@ async def test_a_user_without_acls_learns_nothing_in_any_version(
     filtered = api.name in FILTERED
     for version in range(api.low, api.high + 1):
         between_brokers = api.name == "AddPartitionsToTxn" and version >= add_partitions_to_txn.BATCHED_SINCE
-        first = Right.CLUSTER_ACTION_CLUSTER if between_brokers else api.request_right or api.resource_rights[0]
+        first = (
+            Permission.CLUSTER_ACTION_CLUSTER
+            if between_brokers
+            else api.request_permission or api.resource_permissions[0]
+        )
         for number in (None, -7, 101):
             responses = []
             for names in ({}, {"topic": "absent", "group": "missing"}):
@@ -138,98 +142,98 @@ async def test_a_user_without_acls_learns_nothing_in_any_version(
                 assert set(error_codes(response)) <= set(ERRORS.values()), f"v{version} with {number}"
 
 
-@pytest.mark.parametrize("api", [api for api in APIS.values() if api.request_right], ids=lambda api: api.name)
+@pytest.mark.parametrize("api", [api for api in APIS.values() if api.request_permission], ids=lambda api: api.name)
 async def test_the_right_for_a_request_applies_to_what_it_names_or_to_the_cluster(
     api: Api, worker: DirectWorker, values: dict[str, Any]
 ) -> None:
     names = []
 
     class Recording(Authorizer):
-        def allows(self, session: Session, right: Right, name: str) -> bool:
+        def allows(self, session: Session, right: Permission, name: str) -> bool:
             names.append(name)
             return False
 
     worker.broker.authorizer = Recording()
     await worker.send(api, api.high, **filled(api.request, api.high, values))
-    assert api.request_right
-    assert names == [CLUSTER_NAME if api.request_right.resource_type is ResourceType.CLUSTER else "readers"]
+    assert api.request_permission
+    assert names == [CLUSTER_NAME if api.request_permission.resource_type is ResourceType.CLUSTER else "readers"]
 
 
-OTHER_RIGHTS = [
+OTHER_PERMISSIONS = [
     (api, right)
     for api in APIS.values()
-    for right in api.resource_rights[not api.request_right :]
-    if (api.name, right) != ("DescribeTransactions", Right.DESCRIBE_TOPIC)  # omits topics instead
-    and (api.name, right) != ("StreamsGroupHeartbeat", Right.CREATE_TOPIC)  # has a status instead
+    for right in api.resource_permissions[not api.request_permission :]
+    if (api.name, right) != ("DescribeTransactions", Permission.DESCRIBE_TOPIC)  # omits topics instead
+    and (api.name, right) != ("StreamsGroupHeartbeat", Permission.CREATE_TOPIC)  # has a status instead
 ]
-VERSIONS = {("AddPartitionsToTxn", Right.WRITE_TOPIC): add_partitions_to_txn.BATCHED_SINCE - 1}
+VERSIONS = {("AddPartitionsToTxn", Permission.WRITE_TOPIC): add_partitions_to_txn.BATCHED_SINCE - 1}
 """Versions that require the right, if the newest one does not."""
-REQUESTS: dict[tuple[str, Right], dict[str, Any]] = {
-    ("Metadata", Right.CREATE_TOPIC): {"topic": "new"},
-    ("CreateTopics", Right.DESCRIBE_CONFIGS_TOPIC): {
+REQUESTS: dict[tuple[str, Permission], dict[str, Any]] = {
+    ("Metadata", Permission.CREATE_TOPIC): {"topic": "new"},
+    ("CreateTopics", Permission.DESCRIBE_CONFIGS_TOPIC): {
         "topic": "new",
         "assignments": [],
         "configs": [],
         "num_partitions": -1,
         "replication_factor": -1,
     },
-    ("FindCoordinator", Right.DESCRIBE_TRANSACTIONAL_ID): {"key_type": 1},
-    ("Report", Right.DESCRIBE_CONFIGS_TOPIC): {"report": "topic.configs"},
-    ("Report", Right.DESCRIBE_GROUP): {"report": "group.lag"},
-    ("Report", Right.DESCRIBE_TRANSACTIONAL_ID): {"report": "transaction.snapshot"},
-    ("Report", Right.READ_TOPIC): {"report": "queue.jobs"},
-    ("ChangeQueue", Right.ALTER_CONFIGS_GROUP): {"change": "pause"},
-    ("CallQueues", Right.WRITE_TOPIC): {"call": "add"},
+    ("FindCoordinator", Permission.DESCRIBE_TRANSACTIONAL_ID): {"key_type": 1},
+    ("Report", Permission.DESCRIBE_CONFIGS_TOPIC): {"report": "topic.configs"},
+    ("Report", Permission.DESCRIBE_GROUP): {"report": "group.lag"},
+    ("Report", Permission.DESCRIBE_TRANSACTIONAL_ID): {"report": "transaction.snapshot"},
+    ("Report", Permission.READ_TOPIC): {"report": "queue.jobs"},
+    ("ChangeQueue", Permission.ALTER_CONFIGS_GROUP): {"change": "pause"},
+    ("CallQueues", Permission.WRITE_TOPIC): {"call": "add"},
     **{
         ("CallQueues", right): {"call": "create", "queue": "orders"}
-        for right in (Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_GROUP, Right.ALTER_CONFIGS_GROUP)
+        for right in (Permission.DESCRIBE_TOPIC, Permission.DESCRIBE_CONFIGS_GROUP, Permission.ALTER_CONFIGS_GROUP)
     },
-    ("ShareGroupDescribe", Right.DESCRIBE_TOPIC): {"group": "jobs"},
-    ("StreamsGroupDescribe", Right.DESCRIBE_TOPIC): {"group": "counts"},
-    ("ShareFetch", Right.READ_TOPIC): {"acknowledgement_batches": [], "max_records": 1, "max_bytes": 1},
-    ("ShareAcknowledge", Right.READ_TOPIC): {"share_session_epoch": 1},
-    ("InitProducerId", Right.WRITE_TRANSACTIONAL_ID): {"transactional_id": "payments"},
-    ("Produce", Right.WRITE_TRANSACTIONAL_ID): {
+    ("ShareGroupDescribe", Permission.DESCRIBE_TOPIC): {"group": "jobs"},
+    ("StreamsGroupDescribe", Permission.DESCRIBE_TOPIC): {"group": "counts"},
+    ("ShareFetch", Permission.READ_TOPIC): {"acknowledgement_batches": [], "max_records": 1, "max_bytes": 1},
+    ("ShareAcknowledge", Permission.READ_TOPIC): {"share_session_epoch": 1},
+    ("InitProducerId", Permission.WRITE_TRANSACTIONAL_ID): {"transactional_id": "payments"},
+    ("Produce", Permission.WRITE_TRANSACTIONAL_ID): {
         "transactional_id": "payments",
         "records": a_batch(producer_id=7, producer_epoch=0, base_sequence=0, transactional=True),
     },
     **{
         (name, right): {"resource_type": 32 if right.resource_type.name == "GROUP" else 4, "resource_name": ""}
         for name in ("DescribeConfigs", "AlterConfigs", "IncrementalAlterConfigs")
-        for right in Right
+        for right in Permission
     },
 }
 """Fields that a request needs, so that the API requires the right."""
 
 
-@pytest.mark.parametrize(("api", "right"), OTHER_RIGHTS, ids=lambda each: each.name)
-async def test_a_client_without_one_of_several_rights_is_rejected(
+@pytest.mark.parametrize(("api", "right"), OTHER_PERMISSIONS, ids=lambda each: each.name)
+async def test_a_client_without_one_of_several_permissions_is_rejected(
     api: Api,
-    right: Right,
+    right: Permission,
     worker: DirectWorker,
     values: dict[str, Any],
 ) -> None:
-    worker.broker.authorizer = Denying({right, Right.CREATE_CLUSTER, Right.ALTER_CLUSTER})
+    worker.broker.authorizer = Denying({right, Permission.CREATE_CLUSTER, Permission.ALTER_CLUSTER})
     version = VERSIONS.get((api.name, right), api.high)
     request = filled(api.request, version, values | REQUESTS.get((api.name, right), {}))
     assert set(error_codes(await worker.send(api, version, **request))) == {right.error_code}
 
 
 async def test_without_a_right_to_create_no_topic_is_created(worker: DirectWorker) -> None:
-    worker.broker.authorizer = Denying({Right.CREATE_TOPIC, Right.CREATE_CLUSTER})
+    worker.broker.authorizer = Denying({Permission.CREATE_TOPIC, Permission.CREATE_CLUSTER})
     for api in (metadata.API, create_topics.API):
         await worker.send(api, api.high, **filled(api.request, api.high, VALUES | {"topic": "new", "group": ""}))
     assert not worker.engine.topics.all()
 
 
 async def test_the_cluster_right_to_create_is_enough(worker: DirectWorker) -> None:
-    worker.broker.authorizer = Denying({Right.CREATE_TOPIC})
+    worker.broker.authorizer = Denying({Permission.CREATE_TOPIC})
     wanted = metadata.API.request.struct("topics")(name="new")
     assert only(await worker.send(metadata.API, 12, topics=[wanted]), "topics").error_code == ErrorCode.NONE
 
 
 async def test_hidden_configs_of_a_new_topic_are_no_error_in_the_metrics(worker: DirectWorker) -> None:
-    worker.broker.authorizer = Denying({Right.DESCRIBE_CONFIGS_TOPIC})
+    worker.broker.authorizer = Denying({Permission.DESCRIBE_CONFIGS_TOPIC})
     wanted = create_topics.API.request.struct("topics")(name="new", num_partitions=1, replication_factor=1)
     response = await worker.send(create_topics.API, 7, topics=[wanted], timeout_ms=1_000)
     assert only(response, "topics").topic_config_error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
@@ -240,19 +244,19 @@ async def test_hidden_configs_of_a_new_topic_are_no_error_in_the_metrics(worker:
 async def test_a_coordinator_is_denied_with_the_right_that_the_next_request_needs(
     worker: DirectWorker, key_type: int, needed: str
 ) -> None:
-    worker.broker.authorizer = Denying(Right)
+    worker.broker.authorizer = Denying(Permission)
     response = await worker.send(find_coordinator.API, 6, key_type=key_type, coordinator_keys=["billing"])
     assert only(response, "coordinators").error_message.endswith(f"-o {needed} billing")
 
 
 async def test_all_topics_are_those_that_the_client_may_describe(worker: DirectWorker) -> None:
     await worker.topic("orders")
-    worker.broker.authorizer = Denying({Right.DESCRIBE_TOPIC})
+    worker.broker.authorizer = Denying({Permission.DESCRIBE_TOPIC})
     assert not (await worker.send(metadata.API, 12, topics=None)).topics
 
 
 async def test_a_client_that_may_write_to_a_topic_may_be_idempotent(worker: DirectWorker) -> None:
-    worker.broker.authorizer = Denying({Right.IDEMPOTENT_WRITE_CLUSTER})
+    worker.broker.authorizer = Denying({Permission.IDEMPOTENT_WRITE_CLUSTER})
     assert (await worker.send(init_producer_id.API, 5, transactional_id=None)).producer_id > 0
 
 
@@ -262,16 +266,18 @@ async def test_authorized_operations_are_those_that_the_client_may_do(worker: Di
         return int((await worker.send(describe_cluster.API, 2, **flags)).cluster_authorized_operations)
 
     assert await operations() == 8096  # as in Kafka without an authorizer
-    worker.broker.authorizer = Denying({Right.ALTER_CLUSTER})
+    worker.broker.authorizer = Denying({Permission.ALTER_CLUSTER})
     assert await operations() == 8096 - (1 << 7)
-    worker.broker.authorizer = Denying({Right.DESCRIBE_CLUSTER})
+    worker.broker.authorizer = Denying({Permission.DESCRIBE_CLUSTER})
     assert await operations() == 0
 
 
 # --- with ACLs ------------------------------------------------------------------------------------------------------
 
 
-def an_acl(kind: ResourceType, name: str, operation: Operation, permission: Permission = Permission.ALLOW) -> str:
+def an_acl(
+    kind: ResourceType, name: str, operation: Operation, permission: PermissionType = PermissionType.ALLOW
+) -> str:
     """Return a stored ACL of the user alice."""
     return AclBinding(kind, PatternType.LITERAL, name, "User:alice", "*", operation, permission).pack()
 
@@ -285,7 +291,7 @@ async def test_an_acl_has_an_effect_at_once_and_until_it_is_removed(secured: Dir
         return int(only(await secured.send(metadata.API, 12, topics=[wanted]), "topics").error_code)
 
     allowing = an_acl(ResourceType.TOPIC, "orders", Operation.READ)
-    denying = an_acl(ResourceType.TOPIC, "*", Operation.DESCRIBE, Permission.DENY)
+    denying = an_acl(ResourceType.TOPIC, "*", Operation.DESCRIBE, PermissionType.DENY)
     change = secured.engine.security.change
     assert await error() == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     await change(acls={allowing: ""})
@@ -307,7 +313,7 @@ async def test_a_fetch_that_waits_loses_its_right(secured: DirectWorker) -> None
     wanted = Topic(topic="orders", partitions=[Partition(partition=0, partition_max_bytes=1_000)])
     secured.session = Session("127.0.0.1", "User:alice")
     waiting = asyncio.create_task(secured.send(fetch.API, 4, max_wait_ms=10_000, min_bytes=1, topics=[wanted]))
-    assert await still_waits(waiting, secured.engine.announcements)
+    assert await still_waits(waiting, secured.engine.notifications)
     await secured.engine.security.change(acls={right: None})
     assert not waiting.done()
     await secured.engine.log.append([Append.of(topic, 0, memoryview(a_batch()))], acks=1, timeout_ms=5_000)
@@ -375,7 +381,7 @@ async def test_a_member_of_a_share_group_loses_its_right_and_its_records(
     await put()
     assert len(only(await fetched("alice", 0, 10_000), "responses", "partitions").acquired_records) == 1
     waiting = asyncio.create_task(fetched("alice", 1, 10_000)) if waits else None
-    assert waiting is None or await still_waits(waiting, secured.engine.announcements)
+    assert waiting is None or await still_waits(waiting, secured.engine.notifications)
     await secured.engine.security.change(acls={reads[kind is ResourceType.GROUP]: None})
     assert waiting is None or not waiting.done()
     await put()
@@ -408,7 +414,7 @@ async def test_a_member_that_waits_loses_its_right_and_leaves_the_group(
         await asyncio.gather(other.join(), waiting)
         assert other.join_response.leader == other.id
         waiting = asyncio.create_task(alice.sync())
-        assert await still_waits(waiting, secured.engine.announcements)
+        assert await still_waits(waiting, secured.engine.notifications)
     await secured.engine.security.change(acls={right: None})
     assert not waiting.done()
     await asyncio.wait_for(other.settle(), 5)
@@ -516,8 +522,8 @@ async def test_what_is_remembered_is_bounded(secured: DirectWorker) -> None:
     authorizer = secured.broker.authorizer
     assert isinstance(authorizer, AclAuthorizer)
     for number in range(REMEMBERED_MAX + 10):
-        assert authorizer.allows(secured.session, Right.READ_TOPIC, str(number))
-        assert not authorizer.allows(Session("::1", "User:mallory"), Right.READ_TOPIC, str(number))
+        assert authorizer.allows(secured.session, Permission.READ_TOPIC, str(number))
+        assert not authorizer.allows(Session("::1", "User:mallory"), Permission.READ_TOPIC, str(number))
     assert len(authorizer._allowed) <= REMEMBERED_MAX
 
 

@@ -161,7 +161,7 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     may_change = {
         api.name
         for api in APIS.values()
-        if {right.operation for right in (api.request_right, *api.resource_rights) if right} & CHANGING
+        if {right.operation for right in (api.request_permission, *api.resource_permissions) if right} & CHANGING
     }
     assert may_change - CHANGE_NOTHING - {"OffsetDelete"} <= alice.logged
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from redbroker.broker.authorizer import CLUSTER_NAME, ResourceType
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from tests.support.command import Result, as_json, command, failure
 
 pytestmark = pytest.mark.usefixtures("storage")
@@ -50,8 +50,8 @@ def test_everything_with_a_prefix() -> None:
     }
 
 
-@pytest.mark.parametrize("right", Right)
-def test_the_error_for_a_missing_right_contains_the_command_that_adds_it(right: Right) -> None:
+@pytest.mark.parametrize("right", Permission)
+def test_the_error_for_a_missing_right_contains_the_command_that_adds_it(right: Permission) -> None:
     name = {ResourceType.CLUSTER: CLUSTER_NAME, ResourceType.TOPIC: "orders"}.get(right.resource_type, "it's mine, too")
     message = right.missing("User:CN=a b,O=Acme", name)
     added = add(*shlex.split(message.partition("redbroker acl add ")[2]))

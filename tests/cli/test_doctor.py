@@ -134,7 +134,7 @@ def test_a_high_setting_is_reported_without_the_topics_that_it_applies_to(monkey
     assert "orders" not in result.out
 
 
-def test_the_rights_of_apps_for_the_user_of_workers_have_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_permissions_of_apps_for_the_user_of_workers_have_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not command("doctor", "--redis-acl", "app").err
     monkeypatch.setenv("REDBROKER_STORAGE_USERNAME", "redbroker")
     assert "workers cannot use it" in command("doctor", "--redis-acl", "app").err

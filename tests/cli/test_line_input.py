@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from redbroker.base.errors import UsageError
-from redbroker.cli.line_input import portions
+from redbroker.cli.line_input import read_line_chunks
 
 TEXT = "naïve:first\n👍:second\n"
 
@@ -32,7 +32,9 @@ async def read(content: bytes, *, step: int = 1 << 16, line_bytes_max: int = 100
     writing.start()
     advanced: list[int] = []
     try:
-        found = [line async for portion in portions(source, line_bytes_max, advanced.append) for line in portion]
+        found = [
+            line async for portion in read_line_chunks(source, line_bytes_max, advanced.append) for line in portion
+        ]
         assert sum(advanced) == len(content)
         return found
     finally:

@@ -1,4 +1,4 @@
-"""`redbroker voter`: TLS, passwords and limited rights between all parts, and errors at the start."""
+"""`redbroker voter`: TLS, passwords and limited permissions between all parts, and errors at the start."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PASSWORD = "of-all-parts"
 
 
 class SecureCopy(Server):
-    """A Redis server with TLS only. Its users have the rights that `redbroker doctor --redis-acl` prints."""
+    """A Redis server with TLS only. Its users have the permissions that `redbroker doctor --redis-acl` prints."""
 
     def __init__(self, *options: str, authority: Authority, binary: str | None) -> None:
         super().__init__(binary=binary, password="of-an-administrator")
@@ -57,7 +57,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def quorum(authority: Authority) -> Iterator[Quorum]:
-    """A quorum with TLS, passwords and limited rights between all parts."""
+    """A quorum with TLS, passwords and limited permissions between all parts."""
     need("redis-server")
     file = authority.folder / "password"
     file.write_text(PASSWORD)
@@ -86,11 +86,11 @@ def copied_voter(quorum: Quorum) -> Iterator[Voter]:
 
 
 def as_worker(quorum: Quorum) -> Settings:
-    """The settings of a worker: its Redis user has other rights."""
+    """The settings of a worker: its Redis user has other permissions."""
     return quorum.settings.model_copy(update={"storage_username": "redbroker"})
 
 
-def test_workers_report_the_rights_that_voters_make_necessary(quorum: Quorum, copied_voter: Voter) -> None:
+def test_workers_report_the_permissions_that_voters_make_necessary(quorum: Quorum, copied_voter: Voter) -> None:
     async def findings() -> list[str]:
         async with Engine.open(as_worker(quorum)) as engine:
             return [finding.sentence for finding in engine.findings]
@@ -99,7 +99,7 @@ def test_workers_report_the_rights_that_voters_make_necessary(quorum: Quorum, co
     replica = quorum.replicas()[0]
     for server, wrong, right in ((master, "-role", "+role"), (master, "resetkeys ~rb:*", "%R~rb-copies*")):
         server.command("ACL", "SETUSER", "redbroker", *wrong.split())
-        with pytest.raises(StorageError, match=f"lacks rights on {server.address}: {re.escape(right)}"):
+        with pytest.raises(StorageError, match=f"lacks permissions on {server.address}: {re.escape(right)}"):
             asyncio.run(findings())
         server.command("ACL", "SETUSER", "redbroker", right, "~rb-security:*")
     replica.command("ACL", "SETUSER", "redbroker", "-role")
@@ -107,7 +107,7 @@ def test_workers_report_the_rights_that_voters_make_necessary(quorum: Quorum, co
     replica.command("ACL", "SETUSER", "redbroker", "+role")
 
 
-def test_voters_report_the_rights_that_they_lack(quorum: Quorum) -> None:
+def test_voters_report_the_permissions_that_they_lack(quorum: Quorum) -> None:
     """Otherwise the first failover would show it."""
     replica = quorum.replicas()[0]
     replica.command("ACL", "SETUSER", "redbroker-voter", "-replicaof")
@@ -117,7 +117,7 @@ def test_voters_report_the_rights_that_they_lack(quorum: Quorum) -> None:
     replica.command("ACL", "SETUSER", "redbroker-voter", "+replicaof")
 
 
-def test_a_failover_needs_only_the_printed_rights(quorum: Quorum) -> None:
+def test_a_failover_needs_only_the_printed_permissions(quorum: Quorum) -> None:
     master = quorum.master()
     for server in quorum.shards[0]:
         server.command("ACL", "LOG", "RESET")

@@ -1,4 +1,4 @@
-"""Users with few rights: what real clients can do, and how they report what they cannot."""
+"""Users with few permissions: what real clients can do, and how they report what they cannot."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ ANY_ACL = AclBindingFilter(
 
 @pytest.fixture
 async def worker(valkey: Server) -> AsyncIterator[Worker]:
-    """A worker with the super user alice, and bob, who has no rights."""
+    """A worker with the super user alice, and bob, who has no permissions."""
     async with login_required(valkey.url, super_users=("User:alice",), num_partitions=1) as worker:
         await set_password(worker.engine, "bob", PASSWORD)
         yield worker
@@ -103,7 +103,7 @@ async def test_an_administrator_creates_describes_and_deletes_acls(worker: Worke
 
 
 async def test_without_acls_data_can_be_open_but_not_the_cluster(valkey: Server) -> None:
-    """With `allow_everyone_if_no_acl_found`, a user could give himself all rights, and take over other users."""
+    """With `allow_everyone_if_no_acl_found`, a user could give himself all permissions, and take over other users."""
     async with login_required(valkey.url, allow_everyone_if_no_acl_found=True, num_partitions=1) as worker:
         await set_password(worker.engine, "bob", PASSWORD)
         admin = AdminClient(as_user(worker, "bob"))
@@ -202,7 +202,7 @@ async def test_a_pattern_skips_topics_that_the_user_may_not_see(worker: Worker) 
     assert await in_thread(assigned) == {"orders"}
 
 
-async def test_the_rights_of_a_service_with_transactions(worker: Worker, valkey: Server) -> None:
+async def test_the_permissions_of_a_service_with_transactions(worker: Worker, valkey: Server) -> None:
     """Those that docs/guides/security.md lists are enough, and the one for the transactional id is needed."""
     await worker.engine.topics.create("orders", 1)
     await worker.engine.topics.create("invoices", 1)

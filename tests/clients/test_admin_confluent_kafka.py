@@ -152,7 +152,7 @@ def test_no_election_is_needed(admin: AdminClient, topic: str) -> None:
 
 
 def test_without_security_there_are_no_acls_and_no_users(admin: AdminClient) -> None:
-    rights = AclOperation.READ, AclPermissionType.ALLOW
-    acl = AclBinding(ResourceType.TOPIC, "orders", ResourcePatternType.LITERAL, "User:*", "*", *rights)
+    permissions = AclOperation.READ, AclPermissionType.ALLOW
+    acl = AclBinding(ResourceType.TOPIC, "orders", ResourcePatternType.LITERAL, "User:*", "*", *permissions)
     assert error_code(admin.create_acls([acl])) == KafkaError.SECURITY_DISABLED
     assert admin.describe_user_scram_credentials().result(WAIT_S) == {}

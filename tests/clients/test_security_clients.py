@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, TopicPartition
 
 from redbroker.engine.log.log import Append
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from tests.support.certificates import Authority
 from tests.support.logins import PASSWORD, login_required
 from tests.support.secure_clients import exchange, librdkafka, need_client
@@ -44,7 +44,7 @@ def test_a_client_logs_in_writes_and_reads(
 async def test_a_consumer_loses_its_right_during_a_long_poll(valkey: Server) -> None:
     """The worker must reject the waiting request, and not answer it with the next record."""
     read, group = (
-        AclBinding(kind, PatternType.LITERAL, "orders", "User:alice", "*", Operation.READ, Permission.ALLOW).pack()
+        AclBinding(kind, PatternType.LITERAL, "orders", "User:alice", "*", Operation.READ, PermissionType.ALLOW).pack()
         for kind in (ResourceType.TOPIC, ResourceType.GROUP)
     )
     async with login_required(valkey.url) as worker:

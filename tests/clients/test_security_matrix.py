@@ -180,8 +180,8 @@ def test_a_consumer_reports_that_it_has_lost_its_right(servers: SecureServers, c
     assert re.search("Topic.?authorization", reported, re.IGNORECASE), reported
 
 
-def test_producers_and_consumers_need_no_other_rights(tmp_path: Path, issuer: Issuer) -> None:
-    """The rights that `redbroker acl add` gives them are enough for every client."""
+def test_producers_and_consumers_need_no_other_permissions(tmp_path: Path, issuer: Issuer) -> None:
+    """The permissions that `redbroker acl add` gives them are enough for every client."""
     closed = {"allow_everyone_if_no_acl_found": "false"}
     with (
         Server() as storage,

@@ -19,7 +19,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "guides" / "security.md"
 
 
 @pytest.mark.needs("kcat", "openssl")
-def test_ten_commands_lead_to_tls_a_login_and_rights(valkey: Server, tmp_path: Path) -> None:
+def test_ten_commands_lead_to_tls_a_login_and_permissions(valkey: Server, tmp_path: Path) -> None:
     start, send = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), re.M | re.S)
     assert len(re.sub(r"<<END$.*?^END$", "", start + send, flags=re.M | re.S).splitlines()) <= 10
 

@@ -1,6 +1,6 @@
 """Kafka Streams with `group.protocol=streams`, and Kafka's tools for it. `make clients` runs these tests.
 
-With KAFKA_PORTS=9092 they use an Apache Kafka on that port. The test of rights always compares with Apache Kafka.
+With KAFKA_PORTS=9092 they use an Apache Kafka on that port. The test of permissions always compares with Apache Kafka.
 """
 
 from __future__ import annotations

@@ -158,7 +158,7 @@ def routes() -> Iterator[tuple[str, str, bool]]:
                 yield method, path, named
 
 
-async def few_rights(connection: Connection) -> None:
+async def few_permissions(connection: Connection) -> None:
     """Let alice read `orders`, change the group `billing`, and describe names that do not exist."""
     async with Admin(connection) as admin, Producer(connection) as producer:
         for name in ("orders", "salaries", "salaries.billing.retry-1"):
@@ -174,8 +174,8 @@ async def few_rights(connection: Connection) -> None:
     await allow(connection, "kafka-cluster", ResourceType.CLUSTER, Operation.DESCRIBE)
 
 
-def test_with_few_rights_no_page_has_a_name_of_others(guarded: Site) -> None:
-    guarded.run(few_rights)
+def test_with_few_permissions_no_page_has_a_name_of_others(guarded: Site) -> None:
+    guarded.run(few_permissions)
     wait_until(lambda: "billing" in as_alice(guarded, "GET", "/").text)
     for path, status in {
         "/": 200,
@@ -197,7 +197,7 @@ def test_with_few_rights_no_page_has_a_name_of_others(guarded: Site) -> None:
     assert as_alice(guarded, "GET", "/group/seek?name=billing&to=start&topic=salarie").status_code == 403
 
 
-def test_with_few_rights_no_page_has_a_number_of_others(valkey: Server) -> None:
+def test_with_few_permissions_no_page_has_a_number_of_others(valkey: Server) -> None:
     async def fail(connection: Connection) -> None:
         failure = {"attempt": "1", "group": "payroll", "cause": "x", "origin": "salaries/0/0/1"}
         headers = {f"redbroker-{name}": text for name, text in failure.items()}
@@ -206,7 +206,7 @@ def test_with_few_rights_no_page_has_a_number_of_others(valkey: Server) -> None:
             await producer.send("orders.dlq", b"1", headers=headers)
         await allow(connection, "orders.dlq", ResourceType.TOPIC, Operation.READ)
 
-    Site("", valkey.url).run(few_rights)  # before the first sample
+    Site("", valkey.url).run(few_permissions)  # before the first sample
     with running_console(valkey.url, secret="s", acls=True) as site:
         site.run(fail)
         wait_until(lambda: "billing" in as_alice(site, "GET", "/").text)
@@ -219,7 +219,7 @@ def test_with_few_rights_no_page_has_a_number_of_others(valkey: Server) -> None:
         assert 'href="/topics/salaries' not in letter, "a link would show that the topic exists"
 
 
-def test_with_few_rights_no_error_names_a_server() -> None:
+def test_with_few_permissions_no_error_names_a_server() -> None:
     async def fill(connection: Connection) -> None:
         await connection.engine.topics.create("orders", 1)
         await connection.engine.offsets.commit("billing", [Commit("orders", 0, 0)])
@@ -284,7 +284,7 @@ def test_a_change_that_redis_may_have_stored_is_in_the_audit_log(caplog: pytest.
 FORM = {"name": "payroll", "topic": "salaries", "plan": '[["salaries",0,1,0]]', "value": "x", "change": "pause"}
 
 
-def test_without_rights_no_page_has_a_name_and_no_change_is_possible(guarded: Site, valkey: Server) -> None:
+def test_without_permissions_no_page_has_a_name_and_no_change_is_possible(guarded: Site, valkey: Server) -> None:
     guarded.run(secrets)
     mallory = {name.decode(): value.decode() for name, value in visitor_headers("s", "User:mallory", "10.0.0.7")}
     for method, path, named in routes():

@@ -1,6 +1,6 @@
 """What RedBroker needs from a machine and from Redis.
 
-This list must not grow: the Redis users of installations have the rights that an earlier version printed, and no more.
+This list must not grow: the Redis users of installations have only the permissions that an earlier version printed.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from redbroker.engine.redis.checks import VERSION_MIN
-from redbroker.engine.redis.rights import acl_rules, voter_rules
+from redbroker.engine.redis.permissions import acl_rules, voter_rules
 
 PROJECT = Path(__file__).parents[2] / "pyproject.toml"
 

@@ -71,7 +71,7 @@ def test_a_search_of_a_principal_finds_only_visible_topics() -> None:
     topics, matches = resolve([], searches[:1], CATALOGUE, visible)
     assert (list(topics), matches) == ([names[0]], {searches[0]: names[:1]})
     assert [*resolve([], searches, CATALOGUE, visible)[1].values()] == [names[:1], (), names]
-    # A process that does not know the rights keeps what a worker has found.
+    # A process that does not know the permissions keeps what a worker has found.
     assert resolve([], searches[:1], CATALOGUE, None, matches)[1] == matches
     assert resolve([], searches[:1], CATALOGUE)[1] == {searches[0]: ()}
 

@@ -15,12 +15,12 @@ from redbroker.security.acls import (
     AclRules,
     Operation,
     PatternType,
-    Permission,
+    PermissionType,
     ResourceType,
 )
 
-ALLOW = Permission.ALLOW
-DENY = Permission.DENY
+ALLOW = PermissionType.ALLOW
+DENY = PermissionType.DENY
 LITERAL = PatternType.LITERAL
 PREFIXED = PatternType.PREFIXED
 TOPIC = ResourceType.TOPIC
@@ -144,7 +144,7 @@ def test_a_filter_compares_each_field() -> None:
         {"name": ""},
         {"pattern_type": PatternType.ANY},
         {"pattern_type": PatternType.MATCH},
-        {"permission": Permission.ANY},
+        {"permission": PermissionType.ANY},
         {"operation": Operation.ANY},
         {"principal": "alice"},
         {"principal": "User:"},

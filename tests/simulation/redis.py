@@ -143,7 +143,7 @@ class Redis(MemoryServer):
                 return self._info("role:slave", "master_link_status:up")
             case [b"CONFIG", b"GET", *names]:
                 return _configs(names)
-            case [b"EVAL", *_]:  # which rights are missing
+            case [b"EVAL", *_]:  # which permissions are missing
                 return None
         return []
 

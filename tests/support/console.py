@@ -19,7 +19,7 @@ from redbroker import Connection
 from redbroker.console.access import visitor_headers
 from redbroker.console.history import History
 from redbroker.console.hosting import serving
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.settings.config import Settings
 
 T = TypeVar("T")
@@ -128,5 +128,5 @@ def as_alice(site: Site, method: str, path: str, fields: Mapping[str, str] | Non
 
 async def allow(connection: Connection, name: str, kind: ResourceType, operation: Operation) -> None:
     """Add an ACL for alice."""
-    acl = AclBinding(kind, PatternType.LITERAL, name, "User:alice", "*", operation, Permission.ALLOW)
+    acl = AclBinding(kind, PatternType.LITERAL, name, "User:alice", "*", operation, PermissionType.ALLOW)
     await connection.engine.security.change(acls={acl.pack(): ""})

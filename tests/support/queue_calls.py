@@ -12,9 +12,9 @@ from redbroker.broker.api import call_queues, lock_jobs
 from redbroker.broker.session import Session
 from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.call_format import format_of
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import QuotaEntity, pack_quotas
-from redbroker.security.rights import Right
 from tests.support.worker import DirectWorker, a_batch, only
 
 ID = "0123456789abcdef"
@@ -65,14 +65,14 @@ class Team:
     async def of(cls, worker: DirectWorker, name: str) -> Team:
         team = cls(worker, name, await worker.topic(f"{name}.jobs"))
         for kind in (ResourceType.TOPIC, ResourceType.GROUP):
-            await team._acl(kind, f"{name}.", Operation.ALL, Permission.ALLOW)
+            await team._acl(kind, f"{name}.", Operation.ALL, PermissionType.ALLOW)
         assert await team.call("create") is None
         return team
 
-    async def deny(self, right: Right, prefix: str = "") -> None:
-        await self._acl(right.resource_type, prefix or self.name, right.operation, Permission.DENY)
+    async def deny(self, right: Permission, prefix: str = "") -> None:
+        await self._acl(right.resource_type, prefix or self.name, right.operation, PermissionType.DENY)
 
-    async def _acl(self, kind: ResourceType, prefix: str, operation: Operation, permission: Permission) -> None:
+    async def _acl(self, kind: ResourceType, prefix: str, operation: Operation, permission: PermissionType) -> None:
         acl = AclBinding(kind, PatternType.PREFIXED, prefix, f"User:{self.name}", "*", operation, permission)
         await self.engine.security.change(acls={acl.pack(): ""})
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine.announcements import Announcements, WaitingTask
+from redbroker.engine.notifications import Notifications, WaitingTask
 from tests.support.waiting import until
 
 
@@ -28,12 +28,12 @@ async def until_called(owner: Any, name: str, times: int = 2) -> None:
         await until(lambda: ended >= times)
 
 
-async def still_waits(call: asyncio.Future[Any], announcements: Announcements) -> bool:
-    """Whether a call gets as far as its wait for an announcement, and stays there."""
+async def still_waits(call: asyncio.Future[Any], notifications: Notifications) -> bool:
+    """Whether a call gets as far as its wait for a notification, and stays there."""
 
     def has_waiter() -> bool:
         waiters = [
-            each for channel in announcements._channels.values() if channel.confirmed for each in channel.waiters
+            each for channel in notifications._channels.values() if channel.confirmed for each in channel.waiters
         ]
         return any(not (isinstance(each, WaitingTask) and each.woken.done()) for each in waiters)
 

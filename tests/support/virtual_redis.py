@@ -18,7 +18,7 @@ from redbroker.engine import Engine
 from redbroker.engine.assembly import assemble
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.memory.server import MemoryServer
-from redbroker.engine.memory.storage import MemoryAnnouncements, MemoryDurability, MemoryStorage
+from redbroker.engine.memory.storage import MemoryDurability, MemoryNotifications, MemoryStorage
 from redbroker.settings.config import Settings
 from tests.support.virtual_time import VirtualLoop
 
@@ -40,14 +40,14 @@ class VirtualRedis:
     async def _open(self, settings: Settings) -> AsyncIterator[Engine]:
         assert settings.storage_url == self.url, "virtual time does not wait for a real server"
         storage = MemoryStorage(lambda: 0)
-        announcements = MemoryAnnouncements(storage)
+        notifications = MemoryNotifications(storage)
         subscriber = storage.server.publish
         storage.server = self._server
         self._subscribers.append(subscriber)
         try:
             async with Lifetime() as lifetime:
-                lifetime.at_end(announcements.close)
-                yield await assemble(settings, storage, announcements, MemoryDurability(settings, 0), lifetime)
+                lifetime.at_end(notifications.close)
+                yield await assemble(settings, storage, notifications, MemoryDurability(settings, 0), lifetime)
         finally:
             self._subscribers.remove(subscriber)
 

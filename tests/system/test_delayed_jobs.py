@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from redbroker import RedBroker
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from tests.support.clusters import Cluster
 from tests.support.servers import wait_until
 
@@ -34,7 +34,7 @@ async def test_delayed_jobs_start_once_over_a_failover(cluster: Cluster) -> None
 
     async with app, asyncio.timeout(120):
         first = datetime.now(UTC) + timedelta(seconds=15)
-        for some in portions(range(JOBS), AT_ONCE):
+        for some in split_into_chunks(range(JOBS), AT_ONCE):
             await asyncio.gather(*(jobs.send(each, at=first + timedelta(milliseconds=each)) for each in some))
         await started(JOBS // 5)
         engine = app.connection.engine

@@ -229,7 +229,7 @@ def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path:
         send()
         lag = keda_of(namespace)
         run(first, "redbroker user create keda-billing --password-file -", "keda-secret")
-        wait_until(lambda: lag() == "TOPIC_AUTHORIZATION_FAILED", what="KEDA logs in, and has no rights")
+        wait_until(lambda: lag() == "TOPIC_AUTHORIZATION_FAILED", what="KEDA logs in, and has no permissions")
         run(first, *re.findall(r"^redbroker acl add keda-billing .*", MANUAL, re.M))
         wait_until(lambda: lag() == 30, what="without commits, all records are lag")
         with closing(Consumer({**options, "group.id": "billing"}, logger=QUIET)) as consumer:

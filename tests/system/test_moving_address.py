@@ -14,7 +14,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from redbroker import RedBroker
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import SLOW_BINARIES
 from tests.support.clusters import a_master
@@ -50,20 +50,20 @@ async def test_writes_go_on_at_the_new_master_and_each_is_stored_once(address: M
 
 async def test_subscriptions_move_to_the_new_master(address: MovingAddress) -> None:
     async with opened(address.url) as storage:
-        announcements = RedisAnnouncements(storage, Settings())
+        notifications = RedisNotifications(storage, Settings())
         try:
-            assert await announcements.wait({TAIL: 0}, 1_000_000, 5)  # subscribed
+            assert await notifications.wait({TAIL: 0}, 1_000_000, 5)  # subscribed
             await address.separate()
             storage.refresh_soon()
 
             async def receives() -> bool:
                 address.master.command("SPUBLISH", TAIL.decode(), "1 7")
-                return announcements.counter(TAIL) == 7
+                return notifications.counter(TAIL) == 7
 
             await until(receives)
             assert not address.replica.command("PUBSUB", "SHARDCHANNELS")
         finally:
-            await announcements.close()
+            await notifications.close()
 
 
 async def test_a_process_that_only_reads_follows_the_address(address: MovingAddress) -> None:

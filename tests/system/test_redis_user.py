@@ -1,4 +1,4 @@
-"""Workers and apps run with the rights that `redbroker doctor --redis-acl` prints: `ACL LOG` stays empty."""
+"""Workers and apps run with the permissions that `redbroker doctor --redis-acl` prints: `ACL LOG` stays empty."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def url(nodes: list[Server], kind: str) -> str:
     return f"redis://{USERS[kind]}:{ESCAPED}@{','.join(node.address for node in nodes)}"
 
 
-def test_the_printed_rights_are_enough(nodes: list[Server], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_printed_permissions_are_enough(nodes: list[Server], monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in OFTEN.items():
         monkeypatch.setenv(name, value)
     with running_workers(url(nodes, "worker")) as workers:
@@ -113,7 +113,7 @@ def test_the_printed_rights_are_enough(nodes: list[Server], monkeypatch: pytest.
     assert [entry for node in nodes for entry in node.command("ACL", "LOG")] == []
 
 
-def test_a_worker_needs_more_rights_than_an_app(redis7: Server) -> None:
+def test_a_worker_needs_more_permissions_than_an_app(redis7: Server) -> None:
     redis7.command(*command("doctor", "--redis-acl", "app").out.split(), f">{PASSWORD}")
     try:
         with pytest.raises(RuntimeError, match=r"may not use a key .*doctor --redis-acl worker"):

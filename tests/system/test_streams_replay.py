@@ -9,7 +9,7 @@ from random import Random
 import orjson
 import pytest
 
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Bounds
 from redbroker.settings.config import Settings
@@ -42,7 +42,7 @@ async def fill(engine: Engine, events: list[Event]) -> None:
     """Append all events to their partitions."""
     topic = await engine.topics.create("events", 4, {"retention.ms": "-1"})
     for partition in range(4):
-        for some in portions([each for each in events if each.partition == partition], 1_000):
+        for some in split_into_chunks([each for each in events if each.partition == partition], 1_000):
             records = [
                 Record(place, each.time_ms, None, orjson.dumps([*each.value, each.kind]))
                 for place, each in enumerate(some)

@@ -13,7 +13,7 @@ from redbroker.remote.brokers import Brokers, checked, is_lost
 
 if TYPE_CHECKING:
     from redbroker.remote.leaders import Part, Shape
-    from redbroker.security.rights import Right
+    from redbroker.security.permissions import Permission
 
 RETRY_S = 30.0
 """For so long, a request is repeated. So after a worker that hangs, another one still gets it."""
@@ -67,14 +67,14 @@ class PortConnection:
         response = await self.ask("report", report=kind, name=name, ranges=wanted, options=pairs)
         return orjson.loads(checked(response).json)
 
-    async def error(self, result: Any, right: Right, name: str) -> KafkaError | None:
+    async def error(self, result: Any, permission: Permission, name: str) -> KafkaError | None:
         """The error of a result. If the client lacks the `right` on `name`, it says so: some APIs have no message."""
-        error = self.brokers.error(result, (right, name))
+        error = self.brokers.error(result, (permission, name))
         return error and _worded(error, name)
 
-    async def refusal(self, right: Right, name: str) -> KafkaError:
+    async def refusal(self, permission: Permission, name: str) -> KafkaError:
         """The error of a worker for a missing right."""
-        return self.brokers.refusal(right, name)
+        return self.brokers.refusal(permission, name)
 
 
 def _worded(error: KafkaError, name: str) -> KafkaError:

@@ -12,7 +12,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.remote.brokers import GROUP, checked
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.wire.consumer_protocol import read_assignment
 
@@ -103,7 +103,9 @@ class OnKafka(ThroughEngine):
 
         async def ask() -> Any:
             async with brokers.coordinator(GROUP, name) as to:
-                return brokers.check((await brokers.ask(api, to=to, **fields)).groups[0], (Right.DESCRIBE_GROUP, name))
+                return brokers.check(
+                    (await brokers.ask(api, to=to, **fields)).groups[0], (Permission.DESCRIBE_GROUP, name)
+                )
 
         return await Backoff(0.05, 1.0).retry(ask, within_s=RETRY_S)
 

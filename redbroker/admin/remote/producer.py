@@ -18,8 +18,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
 from redbroker.remote.appends import PRODUCE
 from redbroker.remote.brokers import checked, is_lost
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import PRODUCER_BYTES
-from redbroker.security.rights import Right
 from redbroker.wire.partitioner import partition_of
 from redbroker.wire.record_set import join_records
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch
@@ -183,7 +183,7 @@ class PortProducer:
         if self._producer is None:
             response = await connection.ask("init_producer_id", transactional_id=None)
             if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
-                raise await connection.refusal(Right.WRITE_TOPIC, topic.name)
+                raise await connection.refusal(Permission.WRITE_TOPIC, topic.name)
             self._producer = checked(response)
             self._sequences.clear()
         numbered = (record._replace(offset=number) for number, record in enumerate(records))

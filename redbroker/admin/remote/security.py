@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.admin.cluster import ClusterSecurity
 from redbroker.base.errors import KafkaError
 from redbroker.remote.brokers import checked, is_lost
-from redbroker.security.acls import AclBinding, AclFilter, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, AclFilter, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.quotas import QuotaEntity, Quotas, entity_of, names_of
 from redbroker.security.scram import ITERATIONS_NEW, SALT_BYTES, Mechanism
 
@@ -67,7 +67,7 @@ class PortSecurity(ClusterSecurity):
                 acl.principal,
                 acl.host,
                 Operation(acl.operation),
-                Permission(acl.permission_type),
+                PermissionType(acl.permission_type),
             )
             for each in checked(await self._connection.ask("describe_acls", **_filter(AclFilter()))).resources
             for acl in each.acls

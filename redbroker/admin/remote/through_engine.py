@@ -16,7 +16,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.offsets import Committed
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 from redbroker.remote.topics import SPREAD_S, TOPIC
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.group_list import ListedGroup
@@ -36,7 +36,7 @@ class ThroughEngine(ThroughPort):
         """All configs of a topic, as DescribeConfigs has them."""
         wanted = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None}]
         [found] = (await self.connection.ask("describe_configs", resources=wanted)).results
-        return list(self.engine.brokers.check(found, (Right.DESCRIBE_CONFIGS_TOPIC, name)).configs)
+        return list(self.engine.brokers.check(found, (Permission.DESCRIBE_CONFIGS_TOPIC, name)).configs)
 
     async def committed(self, name: str) -> Mapping[TopicPartition, Committed]:
         """Where a group of any type continues."""

@@ -1,4 +1,4 @@
-"""A cluster for a process with a Kafka login. The worker checks the rights, and writes the audit log."""
+"""A cluster for a process with a Kafka login. The worker checks the permissions, and writes the audit log."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.remote.brokers import Brokers, checked
 from redbroker.remote.target import Target
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
@@ -64,7 +64,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         errors = {}
         for name in dict.fromkeys(names):
             [result] = (await self._change_group("delete_groups", name, groups_names=[name])).results
-            errors[name] = await self.connection.error(result, Right.DELETE_GROUP, name)
+            errors[name] = await self.connection.error(result, Permission.DELETE_GROUP, name)
         return [errors[name] for name in names]
 
     async def _change_group(self, api: str, name: str, /, **fields: Any) -> Any:
@@ -97,7 +97,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
             for result in found.partitions:
                 if result.error_code == ErrorCode.UNKNOWN_MEMBER_ID:
                     raise KafkaError(ErrorCode.NON_EMPTY_GROUP, f"Group {name} has a new member. Fix: stop it first.")
-                if error := await self.connection.error(result, Right.READ_GROUP, name):
+                if error := await self.connection.error(result, Permission.READ_GROUP, name):
                     raise error
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:

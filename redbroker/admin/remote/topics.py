@@ -14,7 +14,7 @@ from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
 from redbroker.remote.brokers import checked
 from redbroker.remote.log import TIMEOUT_MS
 from redbroker.remote.topics import MISSING, TOPIC
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.values import as_text, parse_configs, topic_defaults
 
 if TYPE_CHECKING:
@@ -44,16 +44,16 @@ class TopicRequests:
     def default_config(self, name: str) -> str:
         return HIDDEN_CONFIGS[name]
 
-    def _allows(self, right: Right, name: str) -> bool:
+    def _allows(self, permission: Permission, name: str) -> bool:
         """Whether the user had a right on a topic when it was read."""
-        return bool(self._operations.get(name, 0) >> right.operation & 1)
+        return bool(self._operations.get(name, 0) >> permission.operation & 1)
 
     def is_readable(self, name: str) -> bool:
-        return self._allows(Right.READ_TOPIC, name)
+        return self._allows(Permission.READ_TOPIC, name)
 
     async def require_readable(self, name: str) -> None:
         if not self.is_readable(name):
-            raise await self.connection.refusal(Right.READ_TOPIC, name)
+            raise await self.connection.refusal(Permission.READ_TOPIC, name)
 
     async def reload_topics(self) -> None:
         self._topics = {}
@@ -68,10 +68,10 @@ class TopicRequests:
             [result] = await self._metadata([{"name": name}])
             if result.error_code in MISSING:
                 return None
-            if error := await self.connection.error(result, Right.DESCRIBE_TOPIC, name):
+            if error := await self.connection.error(result, Permission.DESCRIBE_TOPIC, name):
                 raise error
             self._put(result)
-        if name not in self._found and self._allows(Right.DESCRIBE_CONFIGS_TOPIC, name):
+        if name not in self._found and self._allows(Permission.DESCRIBE_CONFIGS_TOPIC, name):
             own, defaults = await self._configs(name)
             self._topics[name] = replace(self._topics[name], configs=own, defaults=defaults)
             self._found.add(name)

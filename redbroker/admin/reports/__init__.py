@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from redbroker.security.rights import Right
+    from redbroker.security.permissions import Permission
 
 
 def everything(*_: object) -> bool:
-    """Whether a name is visible to a user with all rights."""
+    """Whether a name is visible to a user with all permissions."""
     return True
 
 
@@ -32,5 +32,5 @@ class Question(NamedTuple):
     sees_transaction: Callable[[str], bool] = everything
     listener: str | None = None
     shown: Callable[[str], str] = str
-    allows: Callable[[Right, str], bool] = everything
+    allows: Callable[[Permission, str], bool] = everything
     options: Mapping[str, str] = {}

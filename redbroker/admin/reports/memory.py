@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.admin.reports.applications import applications_of
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import AT_ONCE, FEW_SAMPLES, SAMPLES, partition_memory, usage
 from redbroker.engine.keys import PartitionKeys, TaskKeys, copies_key
 from redbroker.engine.storage import parse_info
 from redbroker.engine.streams.stored_state import StoreSize, measure, store_size, total
 from redbroker.jobs.records import level_names
 from redbroker.security.acls import CLUSTER_NAME
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import Question
@@ -62,7 +62,7 @@ async def report(engine: Engine, asked: Question) -> dict[str, Any]:
 
     The parts add up to `used_bytes`. Without the right to describe the cluster, that is None, and all parts have names.
     """
-    sees_all = asked.allows(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
+    sees_all = asked.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
     notes = list[str]()
     try:
         await usage(engine.storage, [TaskKeys(engine.settings.key_prefix, "", "", 0).task])
@@ -123,7 +123,7 @@ async def _named(engine: Engine, asked: Question, notes: list[str], sees_all: bo
     queues = {name for each in shared if asked.sees_group(each.name) for name in level_names(each.name)}
     wanted = [(each.name, n) for each in topics for n in range(each.partitions)]
     samples = SAMPLES if len(wanted) <= PARTITIONS_FEW else FEW_SAMPLES
-    for some in portions(wanted, AT_ONCE):
+    for some in split_into_chunks(wanted, AT_ONCE):
         found = await asyncio.gather(*(partition_memory(storage, prefix, *each, samples) for each in some))
         for (name, _), each in zip(some, found, strict=True):
             yield Part("jobs" if name in queues else "records", name, each.records, each.records_estimated)
@@ -164,7 +164,7 @@ async def sampled(engine: Engine, kinds: Container[str], most: int, notes: list[
         for kind, keys in found.items():
             sizes = Counter[str | None]()
             try:
-                for some in portions([*keys], PAGE_KEYS):
+                for some in split_into_chunks([*keys], PAGE_KEYS):
                     owners = [keys[each] if kind == "groups" and share == 1 else None for each in some]
                     if kind == "results":
                         queues = await asyncio.gather(*(storage.call(each, "HGET", each, "queue") for each in some))

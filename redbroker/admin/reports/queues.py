@@ -26,10 +26,10 @@ from redbroker.admin.reports import Question, groups
 from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.logs import text_or_base64
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.log import values
 from redbroker.engine.log.offset_ranges import load_resent
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ async def rows_of(engine: Engine, names: Collection[str], asked: Question) -> li
         return await _row(engine, seen, asked)
 
     rows: list[dict[str, Any]] = []
-    for some in portions(list(names), AT_ONCE):
+    for some in split_into_chunks(list(names), AT_ONCE):
         for name, found in zip(some, await values(map(row, some)), strict=True):
             known = {"queue": name} | dict.fromkeys(NUMBERS) | {"paused": engine.topics.configs.is_paused(name)}
             rows.append(known | {"error": asked.shown(str(found))} if isinstance(found, KafkaError) else found)
@@ -95,7 +95,7 @@ async def snapshot(engine: Engine, asked: Question) -> dict[str, Any] | None:
         for key, each in sorted((await engine.delayed.schedules(topic)).items())
         for every, tz in [times_of(each.text)]
     ]
-    reads = all(asked.allows(Right.READ_TOPIC, topic.name) for topic in topics)
+    reads = all(asked.allows(Permission.READ_TOPIC, topic.name) for topic in topics)
     configs = dict(sorted(engine.topics.configs.of_group(name).items()))
     return (
         seen
@@ -103,7 +103,7 @@ async def snapshot(engine: Engine, asked: Question) -> dict[str, Any] | None:
         | {
             "schedules": schedules,
             "functions": await functions_of(engine, name),
-            "configs": configs if asked.allows(Right.DESCRIBE_CONFIGS_GROUP, name) else None,
+            "configs": configs if asked.allows(Permission.DESCRIBE_CONFIGS_GROUP, name) else None,
             "next_delayed": await _next_delayed(engine, topics) if reads else None,
         }
     )
@@ -117,7 +117,7 @@ async def jobs(engine: Engine, asked: Question) -> dict[str, Any] | None:
     if not (limit.isdecimal() and len(limit) < 10):
         raise UsageError(f"a page cannot have {limit[:20] or 'no number of'} jobs")
     is_queue = await exists(engine, asked.name)
-    if not all(asked.allows(Right.READ_TOPIC, each) for each in topic_names(engine.topics.all(), asked.name)):
+    if not all(asked.allows(Permission.READ_TOPIC, each) for each in topic_names(engine.topics.all(), asked.name)):
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not read all topics of the queue.")
     return await list_jobs(engine, asked.name, state, after=after, limit=int(limit)) if is_queue else None
 

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import raised
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -88,7 +88,7 @@ async def _tasks(
     topics = sorted(each.topic for each in part.operations if each.operation == "source" and each.topic)
     names = ["owner", "seen", "epoch", "counting", "uncounted", "dropped", *(f"in {topic}" for topic in topics)]
     found = []
-    for numbers in portions(range(part.partitions), TASKS_AT_ONCE):
+    for numbers in split_into_chunks(range(part.partitions), TASKS_AT_ONCE):
         keys = [TaskKeys(engine.settings.key_prefix, application.id, part.name, number).task for number in numbers]
         replies = await asyncio.gather(*(engine.storage.call(key, "HMGET", key, *names) for key in keys))
         tasks = {number: dict(zip(names, each, strict=True)) for number, each in zip(numbers, replies, strict=True)}

@@ -10,7 +10,7 @@ from uuid import UUID
 from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean, raised
 from redbroker.machines.transaction import LATER_STATE, Transaction
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import Question
@@ -32,7 +32,7 @@ async def snapshot(engine: Engine, asked: Question) -> dict[str, Any]:
     """The `row` of a transactional id, with its `partitions`. As in DescribeProducers, their offsets need Read."""
     found = await existing(engine, asked.name, asked.sees_transaction)
     visible = [
-        each if asked.allows(Right.READ_TOPIC, each["topic"]) else each | {"first_offset": None, "withheld": None}
+        each if asked.allows(Permission.READ_TOPIC, each["topic"]) else each | {"first_offset": None, "withheld": None}
         for each in await partitions(engine, found)
         if asked.sees_topic(each["topic"])
     ]

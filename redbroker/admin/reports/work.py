@@ -14,7 +14,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.log.offset_ranges import load_resent
 from redbroker.engine.metadata.configs import DLQ, queue_of
 from redbroker.machines.share_group import ShareGroup
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import Question
@@ -51,9 +51,9 @@ async def hidden_retries(engine: Engine, asked: Question) -> dict[str, int]:
     """The records that wait in retry topics of a group and the option `topic`, and that its members may not read."""
     source = asked.options.get("topic", "")
     found = Counter[str]()
-    stems = retry_stems(source, asked.name) if asked.allows(Right.READ_TOPIC, source) else ()
+    stems = retry_stems(source, asked.name) if asked.allows(Permission.READ_TOPIC, source) else ()
     for name, topic in list(engine.topics.all().items()):
-        if name.rpartition(".retry-")[0] in stems and not asked.allows(Right.READ_TOPIC, name):
+        if name.rpartition(".retry-")[0] in stems and not asked.allows(Permission.READ_TOPIC, name):
             bounds = await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
             for number, log in enumerate(map(raised, bounds)):
                 span = log.log_start_offset, log.high_watermark

@@ -33,7 +33,7 @@ from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.engine import Engine
 from redbroker.engine.interface import on_redis
 from redbroker.engine.log.log import Read
-from redbroker.engine.memory.storage import MemoryAnnouncements, MemoryStorage
+from redbroker.engine.memory.storage import MemoryNotifications, MemoryStorage
 from redbroker.engine.shares.delayed import APPENDED
 from redbroker.jobs.records import function_of, level_names
 from redbroker.settings.config import Settings
@@ -298,9 +298,9 @@ class AppTest:
 
     def _move_clock(self, now_ms: int) -> None:
         self.clock.advance((now_ms - self.clock.now_ms()) / 1000)
-        announcements = self.engine.announcements
-        assert isinstance(announcements, MemoryAnnouncements)
-        announcements.moved_clock()
+        notifications = self.engine.notifications
+        assert isinstance(notifications, MemoryNotifications)
+        notifications.moved_clock()
 
     async def _wait_until(self, reached: Callable[[], Awaitable[bool]], timeout_s: float = SETTLE_S) -> None:
         try:

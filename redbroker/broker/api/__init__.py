@@ -1,11 +1,11 @@
-"""The registry of Kafka APIs. Each module contains one API: its key, versions, rights, field tables and handler.
+"""The registry of Kafka APIs. Each module contains one API: its key, versions, permissions, field tables and handler.
 
 Importing a module of this package registers its API. Workers import it for the first request, because most clients use
 only a few APIs. `make docs` writes the module and the advertised versions of each API to `api_index.py`. A module looks
 like this:
 
     API = api(
-        key=42, name="DeleteGroups", versions="0-3", flexible="2+", resource_rights=(Right.DELETE_GROUP,),
+        key=42, name="DeleteGroups", versions="0-3", flexible="2+", resource_permissions=(Permission.DELETE_GROUP,),
         request=\"\"\"…\"\"\", response=\"\"\"…\"\"\",
     )
     Response, Result = API.Response, API.response.struct("results")
@@ -32,7 +32,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.broker.api_index import INDEX
 from redbroker.broker.requests.admin import short_message
 from redbroker.engine.groups.errors import coordinator_error
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire import schema
 
 if TYPE_CHECKING:
@@ -67,9 +67,9 @@ class Api:
 
     * `low` and `high`: the implemented versions. `advertised`: the range in ApiVersions. It may begin lower, because
       some clients use the lowest version to detect features.
-    * `request_right`: dispatch requires this right before it calls the handler. `resource_field`: the field of the
+    * `request_permission`: dispatch requires this right before it calls the handler. `resource_field`: the field of the
       request with the name of the resource. Without it, the resource is the cluster.
-    * `resource_rights`: the handler requires these for each resource.
+    * `resource_permissions`: the handler requires these for each resource.
     * `delayable`: a request may wait for an event (Fetch, JoinGroup, SyncGroup). It is cancelled if its client
       disconnects. Requests of other APIs always run to their end.
     * `pipelined`: a request begins before the responses to earlier requests of this API are sent (Produce).
@@ -98,9 +98,9 @@ class Api:
         "pipelined",
         "plain_header",
         "request",
-        "request_right",
+        "request_permission",
         "resource_field",
-        "resource_rights",
+        "resource_permissions",
         "response",
     )
 
@@ -113,9 +113,9 @@ class Api:
         request: str,
         response: str,
         *,
-        request_right: Right | None = None,
+        request_permission: Permission | None = None,
         resource_field: str | None = None,
-        resource_rights: Sequence[Right] = (),
+        resource_permissions: Sequence[Permission] = (),
         advertised: str | None = None,
         delayable: bool = False,
         pipelined: bool = False,
@@ -130,9 +130,9 @@ class Api:
         self.flexible = int(flexible.rstrip("+")) if flexible else NEVER
         self.request = schema.parse(request, f"{name}Request")
         self.response = schema.parse(response, f"{name}Response")
-        self.request_right = request_right
+        self.request_permission = request_permission
         self.resource_field = resource_field
-        self.resource_rights = resource_rights
+        self.resource_permissions = resource_permissions
         self.delayable = delayable
         self.pipelined = pipelined
         self.bulk = carries_records(self.request)

@@ -11,7 +11,7 @@ These are the APIs that a worker implements. `make docs` generates the tables fr
 
 - **versions**: in brackets are those that ApiVersions advertises, if they differ. Some clients use the lowest one to
   detect features, so there are a few that do not work.
-- **right**: what an ACL must allow, as in Kafka. An API with several rights requires each of them for the resources of
+- **right**: what an ACL must allow, as in Kafka. An API with several permissions requires each of them for the resources of
   its type.
 - The keys from 21058 on are RedBroker's own, for [commands](../internals/decisions/0033-commands-with-a-login.md)
   and for [queues](../guides/queues.md). Other clients do not see them.
@@ -98,12 +98,14 @@ def row(api: Api) -> str:
     """Return the row of one API. The first line of its module's docstring is the description."""
     versions = written((api.low, api.high))
     advertised = written(api.advertised)
-    rights = [api.request_right, *api.resource_rights] if api.request_right else api.resource_rights
+    permissions = (
+        [api.request_permission, *api.resource_permissions] if api.request_permission else api.resource_permissions
+    )
     cells = [
         api.key,
         api.name,
         versions if advertised == versions else f"{versions} ({advertised})",
-        ", ".join(map(str, rights)),
+        ", ".join(map(str, permissions)),
         api.doc.removeprefix(f"{api.name}:").strip(),
     ]
     return f"| {' | '.join(map(str, cells))} |\n"

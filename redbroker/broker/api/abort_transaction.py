@@ -11,14 +11,14 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=21_060,
     name="AbortTransaction",
     versions="0",
     flexible="0+",
-    request_right=Right.WRITE_TRANSACTIONAL_ID,
+    request_permission=Permission.WRITE_TRANSACTIONAL_ID,
     resource_field="transactional_id",
     request="""
         transactional_id  str

@@ -13,16 +13,16 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.transaction import ProducerEpoch
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=25,
     name="AddOffsetsToTxn",
     versions="0-4",
     flexible="3+",
-    request_right=Right.WRITE_TRANSACTIONAL_ID,
+    request_permission=Permission.WRITE_TRANSACTIONAL_ID,
     resource_field="transactional_id",
-    resource_rights=(Right.READ_GROUP,),
+    resource_permissions=(Permission.READ_GROUP,),
     request="""
         transactional_id    str
         producer_id         i64
@@ -38,7 +38,7 @@ API = api(
 
 @API
 async def add_offsets_to_txn(request: Any, ctx: RequestContext) -> Any:
-    ctx.require(Right.READ_GROUP, request.group_id)
+    ctx.require(Permission.READ_GROUP, request.group_id)
     check_group_id(request.group_id)
     name = request.transactional_id
     producer = ProducerEpoch(request.producer_id, request.producer_epoch)

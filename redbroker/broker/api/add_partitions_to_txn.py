@@ -19,14 +19,14 @@ from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import ONGOING, ProducerEpoch
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=24,
     name="AddPartitionsToTxn",
     versions="0-5",
     flexible="3+",
-    resource_rights=(Right.WRITE_TRANSACTIONAL_ID, Right.WRITE_TOPIC, Right.CLUSTER_ACTION_CLUSTER),
+    resource_permissions=(Permission.WRITE_TRANSACTIONAL_ID, Permission.WRITE_TOPIC, Permission.CLUSTER_ACTION_CLUSTER),
     request="""
         transactions                    []   4+
             transactional_id            str  4+
@@ -71,7 +71,7 @@ BATCHED_SINCE = 4
 @API
 async def add_partitions_to_txn(request: Any, ctx: RequestContext) -> Any:
     if ctx.version >= BATCHED_SINCE:
-        ctx.require(Right.CLUSTER_ACTION_CLUSTER)
+        ctx.require(Permission.CLUSTER_ACTION_CLUSTER)
         return Response(
             results_by_transaction=[
                 TransactionResult(
@@ -89,7 +89,7 @@ async def add_partitions_to_txn(request: Any, ctx: RequestContext) -> Any:
             ]
         )
     name = request.v3_and_below_transactional_id
-    ctx.require(Right.WRITE_TRANSACTIONAL_ID, name)
+    ctx.require(Permission.WRITE_TRANSACTIONAL_ID, name)
     results = await add(
         name, request.v3_and_below_producer_id, request.v3_and_below_producer_epoch, request.v3_and_below_topics, ctx
     )
@@ -114,8 +114,8 @@ async def add(
 ) -> list[Any]:
     """Add partitions to one transaction, or only check them. Return the result of each."""
     results = failed(wanted, ErrorCode.NONE)
-    right = None if ctx.version >= BATCHED_SINCE else Right.WRITE_TOPIC
-    topics = await find_topics(ctx, right, [each.name for each in wanted])
+    permission = None if ctx.version >= BATCHED_SINCE else Permission.WRITE_TOPIC
+    topics = await find_topics(ctx, permission, [each.name for each in wanted])
     partitions = []
     for found, topic_result in zip(topics, results, strict=True):
         for result in topic_result.results_by_partition:

@@ -15,15 +15,15 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import Changes, check_quota, entity_of, in_kafka_order, pack_quotas
-from redbroker.security.rights import Right
 
 API = api(
     key=49,
     name="AlterClientQuotas",
     versions="0-1",
     flexible="1+",
-    request_right=Right.ALTER_CONFIGS_CLUSTER,
+    request_permission=Permission.ALTER_CONFIGS_CLUSTER,
     request="""
         entries          []
             entity       []

@@ -18,7 +18,14 @@ from typing import Any
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.config_resources import ALTER_RIGHTS, Changes, Current, alter, altered, required_value
+from redbroker.broker.requests.config_resources import (
+    ALTER_PERMISSIONS,
+    Changes,
+    Current,
+    alter,
+    altered,
+    required_value,
+)
 from redbroker.settings.kafka_configs.tables import OWN_DYNAMIC
 
 API = api(
@@ -26,7 +33,7 @@ API = api(
     name="AlterConfigs",
     versions="0-2",
     flexible="2+",
-    resource_rights=ALTER_RIGHTS,
+    resource_permissions=ALTER_PERMISSIONS,
     request="""
         resources        []
             resource_type i8

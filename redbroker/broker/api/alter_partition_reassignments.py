@@ -14,14 +14,14 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import check_replicas, in_turns, invalid_assignment, refresh_topics, short_message
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=45,
     name="AlterPartitionReassignments",
     versions="0-1",
     flexible="0+",
-    request_right=Right.ALTER_CLUSTER,
+    request_permission=Permission.ALTER_CLUSTER,
     request="""
         timeout_ms       i32   0+  =60000
         allow_replication_factor_change bool 1+ =true

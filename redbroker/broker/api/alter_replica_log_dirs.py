@@ -17,14 +17,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns, refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=34,
     name="AlterReplicaLogDirs",
     versions="1-2",
     flexible="2+",
-    request_right=Right.ALTER_CLUSTER,
+    request_permission=Permission.ALTER_CLUSTER,
     request="""
         dirs             []
             path         str

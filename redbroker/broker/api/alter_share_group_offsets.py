@@ -19,16 +19,16 @@ from redbroker.broker.requests.groups import require_group_type
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=91,
     name="AlterShareGroupOffsets",
     versions="0",
     flexible="0+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     coordinator=True,
     request="""
         group_id                 str   0+
@@ -64,7 +64,7 @@ async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
     response = Response()
     offsets: dict[tuple[Topic, int], int] = {}
     results: dict[tuple[Topic, int], list[Any]] = {}
-    topics = await find_topics(ctx, Right.READ_TOPIC, [each.topic_name for each in request.topics])
+    topics = await find_topics(ctx, Permission.READ_TOPIC, [each.topic_name for each in request.topics])
     for wanted, topic in zip(request.topics, topics, strict=True):
         found = TopicResult(wanted.topic_name)
         response.responses.append(found)

@@ -12,7 +12,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.security.scram import ITERATIONS_MAX, ITERATIONS_MIN, Mechanism, from_salted_password
 from redbroker.security.users import ONLY_SUPER_USERS, Users, field_of, is_protected, name_problem
 
@@ -21,7 +21,7 @@ API = api(
     name="AlterUserScramCredentials",
     versions="0",
     flexible="0+",
-    request_right=Right.ALTER_CLUSTER,
+    request_permission=Permission.ALTER_CLUSTER,
     request="""
         deletions           []
             name            str

@@ -1,7 +1,7 @@
 """CallQueues: Delays, schedules, cancels and ends jobs of the SDK, and has their results. Kafka does not have this API.
 
 * `Calls` in `redbroker/jobs/store.py` lists the calls, with their arguments and limits. Another one is
-  UNSUPPORTED_VERSION. `broker/requests/queue_calls.py` has the rights of each.
+  UNSUPPORTED_VERSION. `broker/requests/queue_calls.py` has the permissions of each.
 * The calls of a request run at the same time. Each has its own error, and none waits for an event.
 * Those that can read much take turns. When they have used the bytes or the time of a request, the others do not begin.
   They are THROTTLING_QUOTA_EXCEEDED, and the client sends them again.
@@ -26,21 +26,21 @@ from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.queue_calls import LOADING, run
 from redbroker.engine.log.log import values
 from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, JSON_BYTES_MAX
+from redbroker.security.permissions import ERRORS, Permission
 from redbroker.security.quotas import CONSUMER_BYTES, REQUEST_TIME
-from redbroker.security.rights import ERRORS, Right
 
 API = api(
     key=21_062,
     name="CallQueues",
     versions="0",
     flexible="0+",
-    resource_rights=(
-        Right.READ_GROUP,
-        Right.READ_TOPIC,
-        Right.WRITE_TOPIC,
-        Right.DESCRIBE_TOPIC,
-        Right.DESCRIBE_CONFIGS_GROUP,
-        Right.ALTER_CONFIGS_GROUP,
+    resource_permissions=(
+        Permission.READ_GROUP,
+        Permission.READ_TOPIC,
+        Permission.WRITE_TOPIC,
+        Permission.DESCRIBE_TOPIC,
+        Permission.DESCRIBE_CONFIGS_GROUP,
+        Permission.ALTER_CONFIGS_GROUP,
     ),
     request="""
         calls              []

@@ -1,7 +1,7 @@
 """ChangeQueue: Cancels or starts a job, or pauses, resumes or empties a job queue. Kafka does not have this API.
 
 * `change` is cancel, run, pause, resume or empty; another one is UNSUPPORTED_VERSION. `redbroker/admin/queues.py` has
-  the rights of each, and `redbroker/admin/cluster.py` the outcomes.
+  the permissions of each, and `redbroker/admin/cluster.py` the outcomes.
 * The jobs that it loads count for the client's quota to consume; with run, for its quota to produce.
 * A change of many jobs stops after 15 seconds, or far above the quota. A repeated request continues it.
 """
@@ -11,22 +11,27 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import Any
 
-from redbroker.admin.queues import RIGHTS, rights_for
+from redbroker.admin.queues import PERMISSIONS, permissions_for
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.queue_calls import require
 from redbroker.broker.requests.queue_quotas import turn
 from redbroker.engine.loads import count_load
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
-from redbroker.security.rights import Right
 
 API = api(
     key=21_061,
     name="ChangeQueue",
     versions="0",
     flexible="0+",
-    resource_rights=(Right.READ_GROUP, Right.READ_TOPIC, Right.WRITE_TOPIC, Right.ALTER_CONFIGS_GROUP),
+    resource_permissions=(
+        Permission.READ_GROUP,
+        Permission.READ_TOPIC,
+        Permission.WRITE_TOPIC,
+        Permission.ALTER_CONFIGS_GROUP,
+    ),
     request="""
         queue             str
         change            str
@@ -44,12 +49,12 @@ QUOTAS = {"cancel": CONSUMER_BYTES, "empty": CONSUMER_BYTES, "run": PRODUCER_BYT
 
 @API
 async def change_queue(request: Any, ctx: RequestContext) -> Any:
-    if request.change not in RIGHTS:
+    if request.change not in PERMISSIONS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
     await ctx.engine.topics.reload()
-    for right, name in rights_for(request.change, request.queue, ctx.engine.topics.all()):
-        ctx.require(right, name)
+    for permission, name in permissions_for(request.change, request.queue, ctx.engine.topics.all()):
+        ctx.require(permission, name)
     async with turn(request.change, QUOTAS[request.change], ctx) if request.change in QUOTAS else nullcontext():
-        require(ctx, RIGHTS[request.change], request.queue)  # also after the wait
+        require(ctx, PERMISSIONS[request.change], request.queue)  # also after the wait
         count_load(len(request.job))
         return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))

@@ -18,14 +18,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import assignment_of, error_response, groups_response, require_group
 from redbroker.machines.assignors import NONE
 from redbroker.machines.consumer_group import ConsumerGroup
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=69,
     name="ConsumerGroupDescribe",
     versions="0-1",
     flexible="0+",
-    resource_rights=(Right.DESCRIBE_GROUP, Right.DESCRIBE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_GROUP, Permission.DESCRIBE_TOPIC),
     request="""
         group_ids                      []str  0+
         include_authorized_operations  bool   0+

@@ -27,7 +27,7 @@ from redbroker.broker.requests.group_descriptions import assignment_of
 from redbroker.broker.requests.groups import invalid_ids
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.config import Settings
 
 API = api(
@@ -35,9 +35,9 @@ API = api(
     name="ConsumerGroupHeartbeat",
     versions="0-1",
     flexible="0+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.DESCRIBE_TOPIC,),
+    resource_permissions=(Permission.DESCRIBE_TOPIC,),
     coordinator=True,
     request="""
         group_id                 str    0+
@@ -74,7 +74,7 @@ CLIENT_CREATES_ID_SINCE = 1
 @API
 async def consumer_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
     for name in request.subscribed_topic_names or ():
-        ctx.require(Right.DESCRIBE_TOPIC, name)
+        ctx.require(Permission.DESCRIBE_TOPIC, name)
     if message := invalid_field(request, ctx.version, ctx.settings):
         raise KafkaError(ErrorCode.INVALID_REQUEST, message)
     result = await ctx.engine.groups.consumer_heartbeat(request.group_id, event_of(request, ctx))

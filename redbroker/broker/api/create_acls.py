@@ -13,15 +13,15 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.api.describe_acls import current_rules
 from redbroker.broker.request_context import RequestContext
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
-from redbroker.security.rights import Right
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
+from redbroker.security.permissions import Permission
 
 API = api(
     key=30,
     name="CreateAcls",
     versions="1-3",
     flexible="2+",
-    request_right=Right.ALTER_CLUSTER,
+    request_permission=Permission.ALTER_CLUSTER,
     request="""
         creations        []
             resource_type i8
@@ -71,7 +71,7 @@ def parsed(wanted: Any) -> AclBinding | KafkaError:
             wanted.principal,
             wanted.host,
             Operation(wanted.operation),
-            Permission(wanted.permission_type),
+            PermissionType(wanted.permission_type),
         )
         mistake = acl.mistake()
     except ValueError as error:  # for example: 99 is not a valid ResourceType

@@ -24,14 +24,14 @@ from redbroker.broker.requests.admin import (
     repeated,
     short_message,
 )
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=37,
     name="CreatePartitions",
     versions="0-3",
     flexible="2+",
-    resource_rights=(Right.ALTER_TOPIC,),
+    resource_permissions=(Permission.ALTER_TOPIC,),
     request="""
         topics           []
             name         str
@@ -80,7 +80,7 @@ def rejected(wanted: Any, error: KafkaError) -> Any:
 
 async def add_partitions(wanted: Any, validate_only: bool, ctx: RequestContext) -> None:
     """Add partitions until the topic has `wanted.count` of them, or raise KafkaError."""
-    ctx.require(Right.ALTER_TOPIC, wanted.name)
+    ctx.require(Permission.ALTER_TOPIC, wanted.name)
     topic = existing_topic(ctx, wanted.name)
     added = wanted.count - topic.partitions
     if added == 0:

@@ -31,14 +31,14 @@ from redbroker.broker.requests.admin import (
 )
 from redbroker.broker.requests.config_resources import topic_configs
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=19,
     name="CreateTopics",
     versions="2-7",
     flexible="5+",
-    resource_rights=(Right.CREATE_TOPIC, Right.DESCRIBE_CONFIGS_TOPIC),
+    resource_permissions=(Permission.CREATE_TOPIC, Permission.DESCRIBE_CONFIGS_TOPIC),
     request="""
         topics           []
             name         str
@@ -102,8 +102,8 @@ def error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext, *, rejects: bool) -> Topic:
     """Create a topic, or raise KafkaError. `rejects`: an exceeded quota is an error, and not only a delay."""
-    if not ctx.allows(Right.CREATE_CLUSTER, quiet=True):
-        ctx.require(Right.CREATE_TOPIC, wanted.name)
+    if not ctx.allows(Permission.CREATE_CLUSTER, quiet=True):
+        ctx.require(Permission.CREATE_TOPIC, wanted.name)
     if ctx.engine.topics.get(wanted.name):
         raise KafkaError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{wanted.name}' already exists.")
     refuse_internal(wanted.name, ErrorCode.INVALID_TOPIC_EXCEPTION, ctx)
@@ -151,7 +151,7 @@ def requested_partitions(wanted: Any, ctx: RequestContext) -> int | None:
 
 def created(topic: Topic, ctx: RequestContext) -> Any:
     result = Result(name=topic.name, topic_id=topic.id, error_message=None)
-    if not ctx.allows(Right.DESCRIBE_CONFIGS_TOPIC, topic.name, quiet=True):
+    if not ctx.allows(Permission.DESCRIBE_CONFIGS_TOPIC, topic.name, quiet=True):
         result.topic_config_error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
         return result
     result.num_partitions = topic.partitions

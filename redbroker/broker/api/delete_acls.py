@@ -16,14 +16,14 @@ from redbroker.broker.api import api
 from redbroker.broker.api.describe_acls import current_rules, filter_of
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.acls import AclBinding
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=31,
     name="DeleteAcls",
     versions="1-3",
     flexible="2+",
-    request_right=Right.ALTER_CLUSTER,
+    request_permission=Permission.ALTER_CLUSTER,
     request="""
         filters          []
             resource_type_filter i8

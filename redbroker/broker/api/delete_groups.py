@@ -14,14 +14,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.groups import rejected_groups
 from redbroker.engine.groups.errors import coordinator_error
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=42,
     name="DeleteGroups",
     versions="0-3",
     flexible="2+",
-    resource_rights=(Right.DELETE_GROUP,),
+    resource_permissions=(Permission.DELETE_GROUP,),
     request="""
         groups_names      []str
     """,
@@ -40,7 +40,7 @@ Result = API.response.struct("results")
 @API
 async def delete_groups(request: Any, ctx: RequestContext) -> Any:
     names = list(dict.fromkeys(request.groups_names))
-    errors: dict[str, KafkaError | None] = {**(await rejected_groups(ctx, Right.DELETE_GROUP, names))}
+    errors: dict[str, KafkaError | None] = {**(await rejected_groups(ctx, Permission.DELETE_GROUP, names))}
     accepted = [name for name in names if name not in errors]
     errors |= zip(accepted, await ctx.cluster.delete_groups(accepted), strict=True)
     return Response(results=[result(name, errors[name]) for name in names])

@@ -17,14 +17,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics, repeated
 from redbroker.broker.requests.topic_lookup import known_topic, with_partition
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=21,
     name="DeleteRecords",
     versions="0-2",
     flexible="2+",
-    resource_rights=(Right.DELETE_TOPIC,),
+    resource_permissions=(Permission.DELETE_TOPIC,),
     request="""
         topics           []
             name         str
@@ -56,7 +56,7 @@ async def delete_records(request: Any, ctx: RequestContext) -> Any:
     deletions: list[tuple[Topic, int, int]] = []
     results: list[Any] = []  # in the order of `deletions`
     for wanted in request.topics:
-        found = known_topic(ctx, Right.DELETE_TOPIC, wanted.name)
+        found = known_topic(ctx, Permission.DELETE_TOPIC, wanted.name)
         topic_result = TopicResult(name=wanted.name)
         response.topics.append(topic_result)
         for each in wanted.partitions:

@@ -17,16 +17,16 @@ from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=92,
     name="DeleteShareGroupOffsets",
     versions="0",
     flexible="0+",
-    request_right=Right.DELETE_GROUP,
+    request_permission=Permission.DELETE_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     coordinator=True,
     request="""
         group_id           str   0+
@@ -54,7 +54,7 @@ NOTHING = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The group has no off
 async def delete_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
     check_group_id(request.group_id)
     names = list(dict.fromkeys(each.topic_name for each in request.topics))
-    topics = await find_topics(ctx, Right.READ_TOPIC, names)
+    topics = await find_topics(ctx, Permission.READ_TOPIC, names)
     known = [topic for topic in topics if not isinstance(topic, ErrorCode)]
     async with ctx.trying("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in known)):
         read = await ctx.engine.share_offsets.forget(request.group_id, known) if known else ()

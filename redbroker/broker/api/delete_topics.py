@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import existing_topic, for_each, refresh_topics, repeated, short_message
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.schema import NULL_UUID
 
 API = api(
@@ -24,7 +24,7 @@ API = api(
     name="DeleteTopics",
     versions="1-6",
     flexible="4+",
-    resource_rights=(Right.DELETE_TOPIC,),
+    resource_permissions=(Permission.DELETE_TOPIC,),
     request="""
         topics           []    6+
             name         str   6+  ?6+ =null
@@ -81,11 +81,11 @@ async def delete_topic(wanted: Any, duplicates: set[Hashable], ctx: RequestConte
     topics = ctx.engine.topics
     topic = topics.by_id(wanted.topic_id) if wanted.name is None else topics.get(wanted.name)
     name = topic.name if topic else wanted.name
-    may_know = name is not None and topic is None and ctx.allows(Right.DESCRIBE_TOPIC, name, quiet=True)
-    if name is not None and not may_know and not ctx.allows(Right.DELETE_CLUSTER, quiet=True):
+    may_know = name is not None and topic is None and ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True)
+    if name is not None and not may_know and not ctx.allows(Permission.DELETE_CLUSTER, quiet=True):
         if wanted.name is not None:
-            ctx.require(Right.DELETE_TOPIC, name)
-        elif not ctx.allows(Right.DELETE_TOPIC, name):
+            ctx.require(Permission.DELETE_TOPIC, name)
+        elif not ctx.allows(Permission.DELETE_TOPIC, name):
             raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)  # the client may not know the name
     if identity(wanted, ctx) in duplicates:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains this topic more than once.")

@@ -3,7 +3,7 @@
 * With the pattern type MATCH, the filter has the name of a resource and selects all ACLs that apply to it. With ANY, it
   selects those that have this name.
 * If the filter contains a number that Kafka does not know, it selects nothing.
-* If the setting `acls` is off, the error is SECURITY_DISABLED. Tools then report that every client has all rights.
+* If the setting `acls` is off, the error is SECURITY_DISABLED. Tools then report that every client has all permissions.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.security.acls import AclFilter, AclRules, Operation, PatternType, Permission, ResourceType
-from redbroker.security.rights import Right
+from redbroker.security.acls import AclFilter, AclRules, Operation, PatternType, PermissionType, ResourceType
+from redbroker.security.permissions import Permission
 
 API = api(
     key=29,
     name="DescribeAcls",
     versions="1-3",
     flexible="2+",
-    request_right=Right.DESCRIBE_CLUSTER,
+    request_permission=Permission.DESCRIBE_CLUSTER,
     request="""
         resource_type_filter i8
         resource_name_filter str 0+ ?0+
@@ -83,7 +83,7 @@ def filter_of(wanted: Any) -> AclFilter | None:
             wanted.principal_filter,
             wanted.host_filter,
             Operation(wanted.operation),
-            Permission(wanted.permission_type),
+            PermissionType(wanted.permission_type),
         )
     except ValueError:
         return None

@@ -15,15 +15,15 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import invalid
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import KINDS, in_kafka_order, names_of, unpack_quotas
-from redbroker.security.rights import Right
 
 API = api(
     key=48,
     name="DescribeClientQuotas",
     versions="0-1",
     flexible="1+",
-    request_right=Right.DESCRIBE_CONFIGS_CLUSTER,
+    request_permission=Permission.DESCRIBE_CONFIGS_CLUSTER,
     request="""
         components       []
             entity_type  str

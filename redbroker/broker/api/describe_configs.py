@@ -19,7 +19,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics, short_message
-from redbroker.broker.requests.config_resources import DESCRIBE_RIGHTS, describe, require_config_right
+from redbroker.broker.requests.config_resources import DESCRIBE_PERMISSIONS, describe, require_config_right
 from redbroker.settings.kafka_configs.types import ConfigType, Described
 
 API = api(
@@ -27,7 +27,7 @@ API = api(
     name="DescribeConfigs",
     versions="1-4",
     flexible="4+",
-    resource_rights=DESCRIBE_RIGHTS,
+    resource_permissions=DESCRIBE_PERMISSIONS,
     request="""
         resources        []
             resource_type i8
@@ -89,7 +89,7 @@ def error_response(request: Any, error: KafkaError, version: int) -> Any:
 def result(resource_type: int, name: str, keys: set[str] | None, request: Any, ctx: RequestContext) -> Any:
     """Return one resource with the configs in `keys`. None means all."""
     try:
-        require_config_right(ctx, DESCRIBE_RIGHTS, resource_type, name)
+        require_config_right(ctx, DESCRIBE_PERMISSIONS, resource_type, name)
         described = describe(resource_type, name, ctx)
     except KafkaError as error:
         return rejected(resource_type, name, error)

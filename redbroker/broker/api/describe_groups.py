@@ -19,14 +19,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.group_descriptions import described_groups, require_group
 from redbroker.engine.groups.errors import coordinator_error
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=15,
     name="DescribeGroups",
     versions="0-6",
     flexible="5+",
-    resource_rights=(Right.DESCRIBE_GROUP,),
+    resource_permissions=(Permission.DESCRIBE_GROUP,),
     request="""
         groups                         []str
         include_authorized_operations  bool   3+

@@ -16,20 +16,20 @@ from collections import defaultdict
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import CHUNK, refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=35,
     name="DescribeLogDirs",
     versions="1-5",
     flexible="2+",
-    request_right=Right.DESCRIBE_CLUSTER,
+    request_permission=Permission.DESCRIBE_CLUSTER,
     request="""
         topics           []    0+  ?0+
             topic        str
@@ -66,7 +66,7 @@ async def describe_log_dirs(request: Any, ctx: RequestContext) -> Any:
     await refresh_topics(ctx)
     sizes: dict[str, list[Any]] = defaultdict(list)
     result = Result(log_dir=log_dir(ctx.settings))
-    for chunk in portions(led_partitions(request, ctx), CHUNK):
+    for chunk in split_into_chunks(led_partitions(request, ctx), CHUNK):
         for (topic, partition), bounds in zip(chunk, await ctx.engine.log.bounds(chunk), strict=True):
             if not isinstance(bounds, KafkaError):
                 sizes[topic.name].append(PartitionResult(partition_index=partition, partition_size=bounds.nbytes))

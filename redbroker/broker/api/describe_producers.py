@@ -10,19 +10,19 @@ from __future__ import annotations
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import CHUNK
 from redbroker.broker.requests.topic_lookup import find_topics
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=61,
     name="DescribeProducers",
     versions="0",
     flexible="0+",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     request="""
         topics           []
             name         str
@@ -56,7 +56,7 @@ PRODUCERS_MAX = 10_000
 async def describe_producers(request: Any, ctx: RequestContext) -> Any:
     response = error_response(request, KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION), ctx.version)
     described = []
-    topics = await find_topics(ctx, Right.READ_TOPIC, [each.name for each in request.topics])
+    topics = await find_topics(ctx, Permission.READ_TOPIC, [each.name for each in request.topics])
     for topic_result, topic in zip(response.topics, topics, strict=True):
         for result in topic_result.partitions:
             if isinstance(topic, ErrorCode):
@@ -64,7 +64,7 @@ async def describe_producers(request: Any, ctx: RequestContext) -> Any:
             elif 0 <= result.partition_index < topic.partitions:
                 described.append((topic, result.partition_index, result))
     limit = max(1, PRODUCERS_MAX // max(1, len(described)))
-    for chunk in portions(described, CHUNK):
+    for chunk in split_into_chunks(described, CHUNK):
         found = await ctx.engine.log.producers([(topic, index) for topic, index, _ in chunk], limit)
         for (_, _, result), producers in zip(chunk, found, strict=True):
             if isinstance(producers, KafkaError):

@@ -25,14 +25,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.report import QuorumReport
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=55,
     name="DescribeQuorum",
     versions="0-2",
     flexible="0+",
-    request_right=Right.DESCRIBE_CLUSTER,
+    request_permission=Permission.DESCRIBE_CLUSTER,
     request="""
         topics           []
             topic_name   str

@@ -20,7 +20,7 @@ from redbroker.engine.groups.errors import coordinator_error
 from redbroker.engine.groups.lag import Lag
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.share_group import ShareGroup
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.primitives import NULL_UUID
 
 API = api(
@@ -28,7 +28,7 @@ API = api(
     name="DescribeShareGroupOffsets",
     versions="0-1",
     flexible="0+",
-    resource_rights=(Right.DESCRIBE_GROUP, Right.DESCRIBE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_GROUP, Permission.DESCRIBE_TOPIC),
     request="""
         groups                       []    0+
             group_id                 str   0+
@@ -77,17 +77,17 @@ def rejected(group: Any, error: KafkaError) -> Any:
 
 async def described(group: Any, ctx: RequestContext) -> Any:
     """Return how far a group has read the wanted topics, or raise the error of the group."""
-    ctx.require(Right.DESCRIBE_GROUP, group.group_id)
+    ctx.require(Permission.DESCRIBE_GROUP, group.group_id)
     [found] = map(raised, await ctx.engine.lags.read([group.group_id]))
     lags = found.partitions if isinstance(found.group, ShareGroup) else {}
     wanted: dict[str, list[int]] = {}
     if group.topics is None:
         for each in lags:
-            if each.topic in wanted or ctx.allows(Right.DESCRIBE_TOPIC, each.topic, quiet=True):
+            if each.topic in wanted or ctx.allows(Permission.DESCRIBE_TOPIC, each.topic, quiet=True):
                 wanted.setdefault(each.topic, []).append(each.partition)
     else:
         wanted = {each.topic_name: list(dict.fromkeys(each.partitions)) for each in group.topics}
-    topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, list(wanted))
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, list(wanted))
     results = [
         TopicResult(
             name,

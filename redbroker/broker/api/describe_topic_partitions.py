@@ -21,14 +21,14 @@ from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import INTERNAL_TOPICS, in_turns, refresh_topics
 from redbroker.engine.metadata.topic import Topic, check_name
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=75,
     name="DescribeTopicPartitions",
     versions="0",
     flexible="0+",
-    resource_rights=(Right.DESCRIBE_TOPIC,),
+    resource_permissions=(Permission.DESCRIBE_TOPIC,),
     request="""
         topics           []
             name         str
@@ -80,7 +80,7 @@ async def describe_topic_partitions(request: Any, ctx: RequestContext) -> Any:
     response = Response()
     remaining = max(1, min(PARTITIONS_MAX, request.response_partition_limit))
     async for name in in_turns(sorted(name for name in wanted if not cursor or name >= cursor.topic_name)):
-        allowed = ctx.allows(Right.DESCRIBE_TOPIC, name, quiet=all_topics)
+        allowed = ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=all_topics)
         topic = topics.get(name) if allowed else None
         if topic is None:
             if not all_topics:

@@ -16,14 +16,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import for_each
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.machines.transaction import Transaction
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=65,
     name="DescribeTransactions",
     versions="0",
     flexible="0+",
-    resource_rights=(Right.DESCRIBE_TRANSACTIONAL_ID, Right.DESCRIBE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_TRANSACTIONAL_ID, Permission.DESCRIBE_TOPIC),
     request="""
         transactional_ids []str
     """,
@@ -53,7 +53,7 @@ OFFSETS_TOPIC = "__consumer_offsets"
 async def describe_transactions(request: Any, ctx: RequestContext) -> Any:
     async def describe(name: str) -> Any:
         try:
-            ctx.require(Right.DESCRIBE_TRANSACTIONAL_ID, name)
+            ctx.require(Permission.DESCRIBE_TRANSACTIONAL_ID, name)
             known = await ctx.engine.transactions.get(name)
             if known is None:
                 raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND)
@@ -77,9 +77,9 @@ def topics_of(transaction: Transaction, ctx: RequestContext) -> list[Any]:
     by_name: dict[str, list[int]] = {}
     for topic_id, partition in sorted(transaction.partitions):
         topic = ctx.engine.topics.by_id(UUID(topic_id))
-        if topic is not None and ctx.allows(Right.DESCRIBE_TOPIC, topic.name, quiet=True):
+        if topic is not None and ctx.allows(Permission.DESCRIBE_TOPIC, topic.name, quiet=True):
             by_name.setdefault(topic.name, []).append(partition)
-    if transaction.groups and ctx.allows(Right.DESCRIBE_TOPIC, OFFSETS_TOPIC, quiet=True):
+    if transaction.groups and ctx.allows(Permission.DESCRIBE_TOPIC, OFFSETS_TOPIC, quiet=True):
         by_name[OFFSETS_TOPIC] = [0]
     return [TopicResult(name, partitions) for name, partitions in by_name.items()]
 

@@ -11,7 +11,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.security.scram import Mechanism, ScramCredential
 from redbroker.security.users import users_of
 
@@ -20,7 +20,7 @@ API = api(
     name="DescribeUserScramCredentials",
     versions="0",
     flexible="0+",
-    request_right=Right.DESCRIBE_CLUSTER,
+    request_permission=Permission.DESCRIBE_CLUSTER,
     request="""
         users            []    0+  ?0+ =null
             name         str

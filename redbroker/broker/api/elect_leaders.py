@@ -14,14 +14,14 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=43,
     name="ElectLeaders",
     versions="0-2",
     flexible="2+",
-    request_right=Right.ALTER_CLUSTER,
+    request_permission=Permission.ALTER_CLUSTER,
     request="""
         election_type    i8    1+
         topic_partitions []    0+  ?0+

@@ -17,14 +17,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.machines.transaction import ProducerEpoch
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=26,
     name="EndTxn",
     versions="0-5",
     flexible="3+",
-    request_right=Right.WRITE_TRANSACTIONAL_ID,
+    request_permission=Permission.WRITE_TRANSACTIONAL_ID,
     resource_field="transactional_id",
     request="""
         transactional_id    str

@@ -2,7 +2,7 @@
 
 * The response is sent if there are `min_bytes`, if a partition has an error, after `max_wait_ms`, or if the worker
   drains. An append ends the wait at once. Settings limit the duration and the size.
-* If ACLs have changed during the wait, the rights are checked again.
+* If ACLs have changed during the wait, the permissions are checked again.
 * A batch is returned whole, even if the wanted offset is inside it. Its bytes are those from the producer, except for
   base offset and leader epoch, which are not part of the CRC.
 * `max_bytes` limits all partitions together. Only the first partition with records may exceed it, by one batch. A
@@ -39,8 +39,8 @@ from redbroker.broker.requests.topic_lookup import find_topics, outdated
 from redbroker.broker.state.fetch_sessions import FetchContext, Results, WantedPartition
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES
-from redbroker.security.rights import Right
 from redbroker.wire.records import count_records, with_offset
 
 API = api(
@@ -48,7 +48,7 @@ API = api(
     name="Fetch",
     versions="4-18",
     flexible="12+",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     delayable=True,
     request="""
         cluster_id                      str     12+  ?12+  #0  =null
@@ -124,7 +124,7 @@ Node = API.response.struct("node_endpoints")
 SESSIONS_SINCE = 7
 IDS_SINCE = 13
 READ_COMMITTED = 1
-READ_TOPIC = Right.READ_TOPIC  # in Python 3.11, the attribute of an enum is slow
+READ_TOPIC = Permission.READ_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
 EXPECTED_ERRORS = frozenset(
     {
@@ -246,7 +246,7 @@ async def read_enough(reads: Sequence[Read], request: Any, ctx: RequestContext, 
             changed = await ctx.delay(log.wait(waiting, min_bytes - nbytes, remaining_s))
         except Draining:
             return outcomes
-        if ctx.rights_changed:
+        if ctx.permissions_changed:
             denied = [index for index, read in enumerate(reads) if not ctx.allows(READ_TOPIC, read.topic.name)]
             if denied:
                 for index in denied:

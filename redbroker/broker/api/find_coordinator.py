@@ -18,14 +18,14 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=10,
     name="FindCoordinator",
     versions="0-6",
     flexible="3+",
-    resource_rights=(Right.DESCRIBE_GROUP, Right.DESCRIBE_TRANSACTIONAL_ID),
+    resource_permissions=(Permission.DESCRIBE_GROUP, Permission.DESCRIBE_TRANSACTIONAL_ID),
     request="""
         key                 str     0-3
         key_type            i8      1+
@@ -91,11 +91,11 @@ def check(key: str, key_type: int, ctx: RequestContext) -> None:
             ErrorCode.INVALID_REQUEST, f"{key_type} is not a coordinator key type of version {ctx.version}."
         )
     if key_type == GROUP:
-        ctx.require(Right.DESCRIBE_GROUP, key, then=Right.READ_GROUP)
+        ctx.require(Permission.DESCRIBE_GROUP, key, then=Permission.READ_GROUP)
     elif key_type == TRANSACTION:
-        ctx.require(Right.DESCRIBE_TRANSACTIONAL_ID, key, then=Right.WRITE_TRANSACTIONAL_ID)
+        ctx.require(Permission.DESCRIBE_TRANSACTIONAL_ID, key, then=Permission.WRITE_TRANSACTIONAL_ID)
     else:
-        ctx.require(Right.CLUSTER_ACTION_CLUSTER)
+        ctx.require(Permission.CLUSTER_ACTION_CLUSTER)
         if not is_share_partition(key):
             raise KafkaError(ErrorCode.INVALID_REQUEST, f"{key!r} is not GROUP:TOPIC_ID:PARTITION.")
 

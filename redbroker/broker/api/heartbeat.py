@@ -14,14 +14,14 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.machines.classic_group import Heartbeat as HeartbeatEvent
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=12,
     name="Heartbeat",
     versions="0-4",
     flexible="4+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
     coordinator=True,
     request="""

@@ -19,7 +19,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import (
-    ALTER_RIGHTS,
+    ALTER_PERMISSIONS,
     Changes,
     Current,
     alter,
@@ -34,7 +34,7 @@ API = api(
     name="IncrementalAlterConfigs",
     versions="0-1",
     flexible="1+",
-    resource_rights=ALTER_RIGHTS,
+    resource_permissions=ALTER_PERMISSIONS,
     request="""
         resources        []
             resource_type i8

@@ -20,14 +20,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.machines.transaction import ProducerEpoch
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=22,
     name="InitProducerId",
     versions="0-5",
     flexible="2+",
-    resource_rights=(Right.IDEMPOTENT_WRITE_CLUSTER, Right.WRITE_TRANSACTIONAL_ID),
+    resource_permissions=(Permission.IDEMPOTENT_WRITE_CLUSTER, Permission.WRITE_TRANSACTIONAL_ID),
     request="""
         transactional_id         str  ?0+
         transaction_timeout_ms   i32
@@ -50,9 +50,9 @@ NONE = -1
 async def init_producer_id(request: Any, ctx: RequestContext) -> Any:
     name = request.transactional_id
     if name is not None:
-        ctx.require(Right.WRITE_TRANSACTIONAL_ID, name)
-    elif not ctx.allows_any(Right.WRITE_TOPIC):  # a client that may write to any topic may be idempotent (KIP-679)
-        ctx.require(Right.IDEMPOTENT_WRITE_CLUSTER)
+        ctx.require(Permission.WRITE_TRANSACTIONAL_ID, name)
+    elif not ctx.allows_any(Permission.WRITE_TOPIC):  # a client that may write to any topic may be idempotent (KIP-679)
+        ctx.require(Permission.IDEMPOTENT_WRITE_CLUSTER)
     if (request.producer_id == NONE) != (request.producer_epoch == NONE):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The producer id and the epoch must both be set, or neither.")
     if name is None:

@@ -26,14 +26,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.groups import delayed, remove_member
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=11,
     name="JoinGroup",
     versions="0-9",
     flexible="6+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
     delayable=True,
     request="""

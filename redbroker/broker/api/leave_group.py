@@ -15,14 +15,14 @@ from typing import Any
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.machines.classic_group import Leave, LeaveGroup, LeaveGroupResponse
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=13,
     name="LeaveGroup",
     versions="0-5",
     flexible="4+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
     coordinator=True,
     request="""

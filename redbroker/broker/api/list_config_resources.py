@@ -13,14 +13,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
 from redbroker.broker.requests.config_resources import ConfigResourceType
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=74,
     name="ListConfigResources",
     versions="0-1",
     flexible="0+",
-    request_right=Right.DESCRIBE_CONFIGS_CLUSTER,
+    request_permission=Permission.DESCRIBE_CONFIGS_CLUSTER,
     request="""
         resource_types   []i8  1+
     """,

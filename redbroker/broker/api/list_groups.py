@@ -15,14 +15,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import lists_all
 from redbroker.engine.groups.group_types import GROUP_TYPES
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=16,
     name="ListGroups",
     versions="0-5",
     flexible="3+",
-    resource_rights=(Right.DESCRIBE_GROUP,),
+    resource_permissions=(Permission.DESCRIBE_GROUP,),
     coordinator=True,
     request="""
         states_filter     []str  4+
@@ -60,12 +60,12 @@ async def list_groups(request: Any, ctx: RequestContext) -> Any:
     types = matching(TYPES, request.types_filter)
     if (request.states_filter and not states) or (request.types_filter and not types) or not lists_all(ctx):
         return Response()
-    all_allowed = ctx.allows(Right.DESCRIBE_CLUSTER, quiet=True)
+    all_allowed = ctx.allows(Permission.DESCRIBE_CLUSTER, quiet=True)
     return Response(
         groups=[
             GroupEntry(group.name, group.protocol_type, group.state, group.type)
             for group in sorted(await ctx.engine.groups.list(types, states))
-            if all_allowed or ctx.allows(Right.DESCRIBE_GROUP, group.name, quiet=True)
+            if all_allowed or ctx.allows(Permission.DESCRIBE_GROUP, group.name, quiet=True)
         ]
     )
 

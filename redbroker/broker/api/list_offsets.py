@@ -35,14 +35,14 @@ from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.log.log import Bounds
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.status import tier_offsets
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=2,
     name="ListOffsets",
     versions="1-11",
     flexible="6+",
-    resource_rights=(Right.DESCRIBE_TOPIC,),
+    resource_permissions=(Permission.DESCRIBE_TOPIC,),
     request="""
         replica_id                    i32
         isolation_level               i8   2+
@@ -104,7 +104,7 @@ async def list_offsets(request: Any, ctx: RequestContext) -> Any:
     occurrences = Counter((topic.name, each.partition_index) for topic in request.topics for each in topic.partitions)
     response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
     lookups = []
-    topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, [each.name for each in request.topics])
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [each.name for each in request.topics])
     for wanted_topic, found, topic_result in zip(request.topics, topics, response.topics, strict=True):
         for wanted, result in zip(wanted_topic.partitions, topic_result.partitions, strict=True):
             topic = with_partition(found, wanted.partition_index)

@@ -9,14 +9,14 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=46,
     name="ListPartitionReassignments",
     versions="0",
     flexible="0+",
-    request_right=Right.DESCRIBE_CLUSTER,
+    request_permission=Permission.DESCRIBE_CLUSTER,
     request="""
         timeout_ms       i32   0+  =60000
         topics           []    0+  ?0+ =null

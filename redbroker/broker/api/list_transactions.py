@@ -15,14 +15,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns, lists_all
 from redbroker.machines.subscriptions import matcher
 from redbroker.machines.transaction import Transaction
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=66,
     name="ListTransactions",
     versions="0-2",
     flexible="0+",
-    resource_rights=(Right.DESCRIBE_TRANSACTIONAL_ID,),
+    resource_permissions=(Permission.DESCRIBE_TRANSACTIONAL_ID,),
     coordinator=True,
     request="""
         state_filters    []str
@@ -63,7 +63,7 @@ async def list_transactions(request: Any, ctx: RequestContext) -> Any:
     names = [
         name
         async for name in in_turns(sorted(await ctx.engine.transactions.names()) if lists_all(ctx) else ())
-        if matches(name) and ctx.allows(Right.DESCRIBE_TRANSACTIONAL_ID, name, quiet=True)
+        if matches(name) and ctx.allows(Permission.DESCRIBE_TRANSACTIONAL_ID, name, quiet=True)
     ]
     states = set(request.state_filters)
     producers = set(request.producer_id_filters)

@@ -33,7 +33,7 @@ API = api(
     name="LockJobs",
     versions="0",
     flexible="0+",
-    resource_rights=MEMBER,
+    resource_permissions=MEMBER,
     delayable=True,
     request="""
         queue                 str

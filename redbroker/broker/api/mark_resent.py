@@ -15,14 +15,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.log.offset_ranges import LEASE_MS, load_resent, save_resent, take_resending
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=21_059,
     name="MarkResent",
     versions="0",
     flexible="0+",
-    resource_rights=(Right.READ_TOPIC, Right.WRITE_TOPIC),
+    resource_permissions=(Permission.READ_TOPIC, Permission.WRITE_TOPIC),
     request="""
         topic             str
         holder            str
@@ -45,8 +45,8 @@ HOLDER_LENGTH_MAX = 64
 
 @API
 async def mark_resent(request: Any, ctx: RequestContext) -> Any:
-    for right in API.resource_rights:
-        ctx.require(right, request.topic)
+    for permission in API.resource_permissions:
+        ctx.require(permission, request.topic)
     topic = await ctx.engine.topics.find(request.topic)
     if topic is None or not all(0 <= each.partition < topic.partitions for each in request.letters):
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)

@@ -27,7 +27,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import INTERNAL_TOPICS, for_each, in_turns, refuse_internal
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.metadata.topic import Topic, check_name
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.schema import NULL_UUID, Encoded, Struct, encoder
 
 API = api(
@@ -35,7 +35,7 @@ API = api(
     name="Metadata",
     versions="0-13",
     flexible="9+",
-    resource_rights=(Right.DESCRIBE_TOPIC, Right.CREATE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_TOPIC, Permission.CREATE_TOPIC),
     request="""
         topics                                  []     ?1+  =null
             topic_id                            uuid   10+
@@ -133,14 +133,14 @@ async def find_wanted(request: Any, ctx: RequestContext) -> Sequence[Any]:
     """Return a `Topic` for each wanted topic, or its `TopicResult` with an error."""
     if request.topics is None or (ctx.version < NULL_MEANS_ALL_SINCE and not request.topics):
         existing = ctx.engine.topics.all()
-        return [topic for name, topic in existing.items() if ctx.allows(Right.DESCRIBE_TOPIC, name, quiet=True)]
+        return [topic for name, topic in existing.items() if ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True)]
     if ctx.version < IDS_SINCE and any(each.name is None or each.topic_id != NULL_UUID for each in request.topics):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"Version {ctx.version} of Metadata does not support topic ids.")
     create = ctx.engine.settings.auto_create_topics and request.allow_auto_topic_creation
     # Clients store the topics in a map, so a topic that occurs twice is returned once.
     distinct = {each.name if each.topic_id == NULL_UUID else each.topic_id: each for each in request.topics}
     keys = [NULL_UUID if key is None else key for key in distinct]
-    topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, keys)
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, keys)
 
     async def result(found: tuple[Any, Topic | ErrorCode]) -> Any:
         wanted, topic = found
@@ -164,8 +164,8 @@ async def create_or_reject(wanted: Any, code: ErrorCode, create: bool, ctx: Requ
     refuse_internal(wanted.name, code, ctx)
     if not create:
         raise KafkaError(code)
-    if not ctx.allows(Right.CREATE_CLUSTER, quiet=True):
-        ctx.require(Right.CREATE_TOPIC, wanted.name)
+    if not ctx.allows(Permission.CREATE_CLUSTER, quiet=True):
+        ctx.require(Permission.CREATE_TOPIC, wanted.name)
     partitions = ctx.engine.settings.num_partitions
     ctx.broker.quotas.change_partitions(partitions, ctx, rejects=True)  # the client retries
     return await ctx.cluster.ensure_topic(wanted.name)

@@ -26,16 +26,16 @@ from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import values
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=8,
     name="OffsetCommit",
     versions="2-10",
     flexible="8+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     request="""
         group_id                       str
         generation_id_or_member_epoch  i32   1+   =-1

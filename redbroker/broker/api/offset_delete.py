@@ -16,16 +16,16 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=47,
     name="OffsetDelete",
     versions="0",
     flexible=None,
-    request_right=Right.DELETE_GROUP,
+    request_permission=Permission.DELETE_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     coordinator=True,
     request="""
         group_id             str
@@ -55,7 +55,7 @@ async def offset_delete(request: Any, ctx: RequestContext) -> Any:
     response = Response()
     deletions: list[TopicPartition] = []
     results: list[Any] = []  # in the order of `deletions`
-    topics = await find_topics(ctx, Right.READ_TOPIC, [each.name for each in request.topics])
+    topics = await find_topics(ctx, Permission.READ_TOPIC, [each.name for each in request.topics])
     for wanted, found in zip(request.topics, topics, strict=True):
         topic_result = TopicResult(wanted.name, [PartitionResult(each.partition_index) for each in wanted.partitions])
         response.topics.append(topic_result)

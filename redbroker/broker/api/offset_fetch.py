@@ -24,14 +24,14 @@ from redbroker.broker.requests.admin import for_each
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Committed
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=9,
     name="OffsetFetch",
     versions="1-10",
     flexible="6+",
-    resource_rights=(Right.DESCRIBE_GROUP, Right.DESCRIBE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_GROUP, Permission.DESCRIBE_TOPIC),
     request="""
         group_id                            str     0-7
         topics                              []      0-7  ?2-7
@@ -126,7 +126,7 @@ def old_response(group: Any, request: Any, version: int) -> Any:
 
 async def committed_offsets(group: Any, ctx: RequestContext, *, stable: bool) -> list[Any]:
     """Return the committed offsets of one group in the wanted topics, or raise the error of the group."""
-    ctx.require(Right.DESCRIBE_GROUP, group.group_id)
+    ctx.require(Permission.DESCRIBE_GROUP, group.group_id)
     check_group_id(group.group_id)
     member = {"member_id": group.member_id, "epoch": group.member_epoch, "stable": stable}
     if group.topics is None:
@@ -151,12 +151,12 @@ async def topic_names(wanted: Sequence[Any], ctx: RequestContext) -> list[str | 
     The topic of a name need not exist: a group keeps its offsets after the topic was deleted.
     """
     if ctx.version >= IDS_SINCE:
-        topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, [each.topic_id for each in wanted])
+        topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [each.topic_id for each in wanted])
         return [
             coordinator_error(KafkaError(topic)) if isinstance(topic, ErrorCode) else topic.name for topic in topics
         ]
     return [
-        each.name if ctx.allows(Right.DESCRIBE_TOPIC, each.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        each.name if ctx.allows(Permission.DESCRIBE_TOPIC, each.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED
         for each in wanted
     ]
 
@@ -180,12 +180,12 @@ async def all_topics(committed: Mapping[TopicPartition, Committed], ctx: Request
     by_name: dict[str, list[Any]] = {}
     for partition in sorted(committed):
         known = committed[partition].offset >= 0 or committed[partition] is UNSTABLE
-        if known and ctx.allows(Right.DESCRIBE_TOPIC, partition.topic, quiet=True):
+        if known and ctx.allows(Permission.DESCRIBE_TOPIC, partition.topic, quiet=True):
             result = partition_result(partition.partition, committed[partition])
             by_name.setdefault(partition.topic, []).append(result)
     if ctx.version < IDS_SINCE:
         return [TopicResult(name, partitions=partitions) for name, partitions in by_name.items()]
-    topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, list(by_name))
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, list(by_name))
     return [
         TopicResult("", topic.id, partitions)
         for topic, partitions in zip(topics, by_name.values(), strict=True)

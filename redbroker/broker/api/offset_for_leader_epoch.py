@@ -18,14 +18,14 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
 from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=23,
     name="OffsetForLeaderEpoch",
     versions="2-4",
     flexible="4+",
-    resource_rights=(Right.DESCRIBE_TOPIC,),
+    resource_permissions=(Permission.DESCRIBE_TOPIC,),
     request="""
         replica_id                  i32  3+  =-2
         topics                      []
@@ -55,7 +55,7 @@ PartitionResult = API.response.struct("topics.partitions")
 async def offset_for_leader_epoch(request: Any, ctx: RequestContext) -> Any:
     response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
     lookups: list[tuple[Topic, Any, Any]] = []
-    topics = await find_topics(ctx, Right.DESCRIBE_TOPIC, [each.topic for each in request.topics])
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [each.topic for each in request.topics])
     for wanted_topic, found, topic_result in zip(request.topics, topics, response.topics, strict=True):
         for wanted, result in zip(wanted_topic.partitions, topic_result.partitions, strict=True):
             if isinstance(topic := with_partition(found, wanted.partition), ErrorCode):

@@ -35,7 +35,7 @@ from redbroker.broker.session import CloseConnection
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.records import (
     has_null_keys,
     iter_records,
@@ -51,7 +51,7 @@ API = api(
     versions="3-13",
     advertised="0-13",
     flexible="9+",
-    resource_rights=(Right.WRITE_TOPIC, Right.WRITE_TRANSACTIONAL_ID),
+    resource_permissions=(Permission.WRITE_TOPIC, Permission.WRITE_TRANSACTIONAL_ID),
     pipelined=True,
     request="""
         transactional_id                str    3+    ?3+  =null
@@ -99,7 +99,7 @@ IDS_SINCE = 13
 ZSTD_SINCE = 7
 ZSTD = 4
 UNKNOWN_OFFSET = -1
-WRITE_TOPIC = Right.WRITE_TOPIC  # in Python 3.11, the attribute of an enum is slow
+WRITE_TOPIC = Permission.WRITE_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
 READ_BYTES_MAX = 1 << 20
 COMPRESSION_THREADS = ThreadPoolExecutor(2, "compression")

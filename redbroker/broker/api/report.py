@@ -25,20 +25,20 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
 from redbroker.broker.requests.queue_quotas import turn
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES
-from redbroker.security.rights import Right
 
 API = api(
     key=21_058,
     name="Report",
     versions="0",
     flexible="0+",
-    resource_rights=(
-        Right.DESCRIBE_TOPIC,
-        Right.DESCRIBE_CONFIGS_TOPIC,
-        Right.DESCRIBE_GROUP,
-        Right.DESCRIBE_TRANSACTIONAL_ID,
-        Right.READ_TOPIC,
+    resource_permissions=(
+        Permission.DESCRIBE_TOPIC,
+        Permission.DESCRIBE_CONFIGS_TOPIC,
+        Permission.DESCRIBE_GROUP,
+        Permission.DESCRIBE_TRANSACTIONAL_ID,
+        Permission.READ_TOPIC,
     ),
     request="""
         report            str
@@ -59,13 +59,13 @@ API = api(
     """,
 )
 
-RIGHTS = {
-    "topic.configs": Right.DESCRIBE_CONFIGS_TOPIC,
-    "topic.resent": Right.READ_TOPIC,
-    "topic": Right.DESCRIBE_TOPIC,
-    "group": Right.DESCRIBE_GROUP,
-    "transaction": Right.DESCRIBE_TRANSACTIONAL_ID,
-    "queue": Right.DESCRIBE_GROUP,
+PERMISSIONS = {
+    "topic.configs": Permission.DESCRIBE_CONFIGS_TOPIC,
+    "topic.resent": Permission.READ_TOPIC,
+    "topic": Permission.DESCRIBE_TOPIC,
+    "group": Permission.DESCRIBE_GROUP,
+    "transaction": Permission.DESCRIBE_TRANSACTIONAL_ID,
+    "queue": Permission.DESCRIBE_GROUP,
     "groups": None,
     "queues": None,
     "transactions": None,
@@ -86,19 +86,19 @@ async def report(request: Any, ctx: RequestContext) -> Any:
 
 
 async def json_of(request: Any, ctx: RequestContext) -> bytes:
-    """The report, if the client has its rights now."""
-    if right := RIGHTS.get(request.report) or RIGHTS[request.report.partition(".")[0]]:
-        ctx.require(right, request.name)
+    """The report, if the client has its permissions now."""
+    if permission := PERMISSIONS.get(request.report) or PERMISSIONS[request.report.partition(".")[0]]:
+        ctx.require(permission, request.name)
     await refresh_topics(ctx)
     if request.report.partition(".")[0] == "queue":
         for name in topic_names(ctx.engine.topics.all(), request.name):
-            ctx.require(Right.READ_TOPIC if request.report == "queue.jobs" else Right.DESCRIBE_TOPIC, name)
+            ctx.require(Permission.READ_TOPIC if request.report == "queue.jobs" else Permission.DESCRIBE_TOPIC, name)
     asked = Question(
         request.name,
         [(each.partition, each.start, each.end) for each in request.ranges],
-        sees_topic=partial(ctx.allows, Right.DESCRIBE_TOPIC, quiet=True),
-        sees_group=partial(ctx.allows, Right.DESCRIBE_GROUP, quiet=True),
-        sees_transaction=partial(ctx.allows, Right.DESCRIBE_TRANSACTIONAL_ID, quiet=True),
+        sees_topic=partial(ctx.allows, Permission.DESCRIBE_TOPIC, quiet=True),
+        sees_group=partial(ctx.allows, Permission.DESCRIBE_GROUP, quiet=True),
+        sees_transaction=partial(ctx.allows, Permission.DESCRIBE_TRANSACTIONAL_ID, quiet=True),
         listener=ctx.session.listener,
         shown=without_servers,
         allows=partial(ctx.allows, quiet=True),

@@ -18,16 +18,16 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import short_message
 from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
 from redbroker.broker.state.share_sessions import BEGIN, END
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=79,
     name="ShareAcknowledge",
     versions="1-2",
     flexible="0+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     request="""
         group_id                       str    0+  ?0+
         member_id                      str    0+  ?0+

@@ -5,7 +5,7 @@
 * `max_records` limits the acquired records. With `share_acquire_mode` 0, batches are not divided, so there can be more;
   with 1 (v2+), there never are. `max_bytes` may be exceeded by one batch.
 * If there is nothing to acquire, the request waits up to `max_wait_ms`. A new record, a release or the end of a lock
-  ends the wait. If ACLs have changed meanwhile, the rights are checked again. What a member has acquired is released
+  ends the wait. If ACLs have changed meanwhile, the permissions are checked again. What a member has acquired is released
   when it may not read the topic or the group any more.
 * `broker/share_sessions.py` describes the session. The first request has no acknowledgements. -1 ends the session, and
   returns no records.
@@ -32,8 +32,8 @@ from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_p
 from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSession
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import Delivery
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES
-from redbroker.security.rights import Right
 from redbroker.wire.records import count_records, with_offset
 
 API = api(
@@ -41,9 +41,9 @@ API = api(
     name="ShareFetch",
     versions="1-2",
     flexible="0+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.READ_TOPIC,),
+    resource_permissions=(Permission.READ_TOPIC,),
     delayable=True,
     request="""
         group_id                       str    0+  ?0+
@@ -101,7 +101,7 @@ TopicResult = API.response.struct("responses")
 PartitionResult = API.response.struct("responses.partitions")
 Acquired = API.response.struct("responses.partitions.acquired_records")
 
-READ_TOPIC = Right.READ_TOPIC
+READ_TOPIC = Permission.READ_TOPIC
 RECORD_LIMIT = 1
 """The mode in which `max_records` is never exceeded."""
 
@@ -213,7 +213,9 @@ async def fetch(request: Any, session: ShareSession, ctx: RequestContext) -> Out
                 await ctx.delay(session.reader.wait(list(found.values()), left_s))
         except Draining:
             break
-        if ctx.rights_changed and not all(ctx.allows(READ_TOPIC, each.name, quiet=True) for each, _ in found.values()):
+        if ctx.permissions_changed and not all(
+            ctx.allows(READ_TOPIC, each.name, quiet=True) for each, _ in found.values()
+        ):
             request.max_wait_ms = 0
             return await fetch(request, session, ctx)
     session.served(each for each, result in received.items() if isinstance(result, Delivery))

@@ -15,14 +15,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import assignment_of, error_response, groups_response, require_group
 from redbroker.machines.share_group import ShareGroup
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=77,
     name="ShareGroupDescribe",
     versions="1",
     flexible="0+",
-    resource_rights=(Right.DESCRIBE_GROUP, Right.DESCRIBE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_GROUP, Permission.DESCRIBE_TOPIC),
     request="""
         group_ids                      []str  0+
         include_authorized_operations  bool   0+

@@ -23,7 +23,7 @@ from redbroker.broker.requests.groups import require_group_type
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.share_group import JOIN, ShareHeartbeat
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.config import Settings
 
 API = api(
@@ -31,9 +31,9 @@ API = api(
     name="ShareGroupHeartbeat",
     versions="1",
     flexible="0+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.DESCRIBE_TOPIC,),
+    resource_permissions=(Permission.DESCRIBE_TOPIC,),
     coordinator=True,
     request="""
         group_id                 str    0+
@@ -64,7 +64,7 @@ RACK_ID_CHARACTERS_MAX = 4_096
 @API
 async def share_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
     for name in request.subscribed_topic_names or ():
-        ctx.require(Right.DESCRIBE_TOPIC, name)
+        ctx.require(Permission.DESCRIBE_TOPIC, name)
     if message := invalid_field(request, ctx.settings):
         raise KafkaError(ErrorCode.INVALID_REQUEST, message)
     if request.member_epoch == JOIN:

@@ -1,6 +1,6 @@
 """StreamsGroupDescribe: Returns the state, the topology, the members and the tasks of streams groups (KIP-1071).
 
-* Errors and rights are those of ConsumerGroupDescribe.
+* Errors and permissions are those of ConsumerGroupDescribe.
 * The topology has the numbers of partitions of its internal topics as soon as all topics exist.
 * v1 adds the assignor and the description of the topology. As in Kafka without a plugin, none is stored.
 """
@@ -19,7 +19,7 @@ from redbroker.machines.streams.assignor import Task, Tasks
 from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.member import Member
 from redbroker.machines.streams.topology import InternalTopic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 TOPIC = """
                         name               str    0+
@@ -45,7 +45,7 @@ API = api(
     name="StreamsGroupDescribe",
     versions="0-1",
     flexible="0+",
-    resource_rights=(Right.DESCRIBE_GROUP, Right.DESCRIBE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_GROUP, Permission.DESCRIBE_TOPIC),
     request="""
         group_ids                          []str  0+
         include_authorized_operations      bool   0+

@@ -1,7 +1,7 @@
 """StreamsGroupHeartbeat: Adds a member of Kafka Streams to its group, keeps it there, and returns its tasks (KIP-1071).
 
 * Member epochs and unchanged fields are as in ConsumerGroupHeartbeat. A join contains the topology, and no tasks.
-* The worker creates missing internal topics with the rights of the client. If it cannot, the status has the reason.
+* The worker creates missing internal topics with the permissions of the client. If it cannot, the status has the reason.
 * The response contains the member's tasks if it joins, or if they changed. Unlike Kafka, it also has them if the member
   reports other ones: a response may be lost with its worker, and the member would never learn of its tasks.
 * Unlike in Kafka, a static member can repeat its join with the same member id.
@@ -24,7 +24,7 @@ from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.heartbeat import StreamsResponse
 from redbroker.machines.streams.internal_topics import Status
 from redbroker.machines.streams.topology import InternalTopic, Topology, check, check_names
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.config import Settings
 
 API = api(
@@ -32,9 +32,9 @@ API = api(
     name="StreamsGroupHeartbeat",
     versions="0-1",
     flexible="0+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
-    resource_rights=(Right.DESCRIBE_TOPIC, Right.CREATE_TOPIC),
+    resource_permissions=(Permission.DESCRIBE_TOPIC, Permission.CREATE_TOPIC),
     coordinator=True,
     request="""
         group_id                       str    0+
@@ -183,7 +183,7 @@ async def check_join(group_id: str, topology: Topology, ctx: RequestContext) -> 
     require_group_type(ctx, "streams")
     check_names(topology)
     for name in sorted(topology.names):
-        ctx.require(Right.DESCRIBE_TOPIC, name)
+        ctx.require(Permission.DESCRIBE_TOPIC, name)
     check(topology)
     [group] = await ctx.engine.groups.describe([group_id])  # an error is left to the heartbeat
     if isinstance(group, StreamsGroup):

@@ -17,14 +17,14 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.groups import delayed
 from redbroker.machines.classic_group import SyncGroup, SyncGroupResponse
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=14,
     name="SyncGroup",
     versions="0-5",
     flexible="4+",
-    request_right=Right.READ_GROUP,
+    request_permission=Permission.READ_GROUP,
     resource_field="group_id",
     delayable=True,
     coordinator=True,

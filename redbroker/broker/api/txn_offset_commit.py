@@ -22,16 +22,16 @@ from redbroker.broker.requests.transaction_errors import transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.transaction import ProducerEpoch
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=28,
     name="TxnOffsetCommit",
     versions="0-6",
     flexible="3+",
-    request_right=Right.WRITE_TRANSACTIONAL_ID,
+    request_permission=Permission.WRITE_TRANSACTIONAL_ID,
     resource_field="transactional_id",
-    resource_rights=(Right.READ_GROUP, Right.READ_TOPIC),
+    resource_permissions=(Permission.READ_GROUP, Permission.READ_TOPIC),
     request="""
         transactional_id                    str
         group_id                            str
@@ -69,7 +69,7 @@ STALE = frozenset({ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.GROUP_ID_NOT_FOUND})
 
 @API
 async def txn_offset_commit(request: Any, ctx: RequestContext) -> Any:
-    ctx.require(Right.READ_GROUP, request.group_id)
+    ctx.require(Permission.READ_GROUP, request.group_id)
     check_group_id(request.group_id)
 
     async def store(commits: list[Commit]) -> Sequence[KafkaError | None]:

@@ -15,14 +15,14 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.metadata.features import FEATURES, common_levels
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=57,
     name="UpdateFeatures",
     versions="0-2",
     flexible="0+",
-    request_right=Right.ALTER_CLUSTER,
+    request_permission=Permission.ALTER_CLUSTER,
     request="""
         timeout_ms       i32   0+  =60000
         feature_updates  []

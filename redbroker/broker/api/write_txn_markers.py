@@ -21,14 +21,14 @@ from redbroker.broker.requests.admin import for_each
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import ProducerEpoch
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 API = api(
     key=27,
     name="WriteTxnMarkers",
     versions="1-2",
     flexible="1+",
-    resource_rights=(Right.CLUSTER_ACTION_CLUSTER,),
+    resource_permissions=(Permission.CLUSTER_ACTION_CLUSTER,),
     request="""
         markers                     []
             producer_id             i64
@@ -57,8 +57,8 @@ PartitionResult = API.response.struct("markers.topics.partitions")
 
 @API
 async def write_txn_markers(request: Any, ctx: RequestContext) -> Any:
-    if not ctx.allows(Right.ALTER_CLUSTER, quiet=True):
-        ctx.require(Right.CLUSTER_ACTION_CLUSTER)
+    if not ctx.allows(Permission.ALTER_CLUSTER, quiet=True):
+        ctx.require(Permission.CLUSTER_ACTION_CLUSTER)
     response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
     names = [topic.name for marker in request.markers for topic in marker.topics]
     topics = dict(zip(names, await find_topics(ctx, None, names), strict=True))

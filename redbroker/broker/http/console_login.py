@@ -1,4 +1,4 @@
-"""The login of the console on the HTTP port. Visitors have the rights of Kafka's users, and do not get the metrics.
+"""The login of the console on the HTTP port. Visitors have the permissions of Kafka's users, and do not get the metrics.
 
     a visitor sends                                           is
     user and password of a Kafka client                       User:name

@@ -135,10 +135,10 @@ class HttpLogin:
         if login.scheme == "bearer" and self._tokens and (tokens := self._tokens.current()):
             digest = hashlib.sha256(login.secret).digest()
 
-            def right() -> bool:
+            def permission() -> bool:
                 return any(hmac.compare_digest(digest, each) for each in tokens)
 
-            return await self._tokens_seen.check(b"".join(tokens), login.secret, right, host)
+            return await self._tokens_seen.check(b"".join(tokens), login.secret, permission, host)
         return await self.is_person(login, host)
 
     @property
@@ -152,8 +152,8 @@ class HttpLogin:
             return login.user.decode() in self._subjects
         if login.scheme == "basic" and self._users and (hashes := self._users.current()):
             stored = login.user + b":" + hashes.get(login.user, b"")
-            right = functools.partial(matches, hashes, login.user, login.secret)
-            return await self._passwords.check(stored, login.secret, right, host)
+            permission = functools.partial(matches, hashes, login.user, login.secret)
+            return await self._passwords.check(stored, login.secret, permission, host)
         return False
 
 

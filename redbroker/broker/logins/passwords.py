@@ -73,8 +73,8 @@ class PasswordChecks:
                 async with self._turns.setdefault(client, anyio.Semaphore(CLIENT_CHECKS_MAX)), self._threads:
                     pause_s = FAILURE_S
                     with anyio.CancelScope(shield=True):  # a client that disconnects uses as much time
-                        right = await self._compare(matches)
-                if not right:
+                        permission = await self._compare(matches)
+                if not permission:
                     remember(self._wrong, proof_here)
                     return False
                 pause_s = 0.0
@@ -86,10 +86,10 @@ class PasswordChecks:
 
     async def _compare(self, matches: Callable[[], bool]) -> bool:
         began_s = time.monotonic()
-        right = await anyio.to_thread.run_sync(matches)
-        if not right:
+        permission = await anyio.to_thread.run_sync(matches)
+        if not permission:
             await anyio.sleep(time.monotonic() - began_s)
-        return right
+        return permission
 
     def _digest(self, *parts: bytes | str) -> bytes:
         return hashlib.blake2b(repr(parts).encode(), key=self._key).digest()

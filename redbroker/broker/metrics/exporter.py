@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.memory import sampled
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.broker.metrics.cluster import write_groups, write_janitor, write_partitions, write_transactions
 from redbroker.broker.metrics.quorum import write_kafka_health, write_quorum
 from redbroker.broker.metrics.redis import replica_offsets, write_masters
@@ -312,7 +312,7 @@ async def oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tu
             if not isinstance(lag, KafkaError) and lag.backlog:
                 holders.setdefault(name, set()).update(lag.backlog.members)
     found = []
-    for some in portions(list(holders), AT_ONCE):
+    for some in split_into_chunks(list(holders), AT_ONCE):
         for name, report in zip(
             some, await values(running_of(engine, each, holders[each]) for each in some), strict=True
         ):
@@ -325,7 +325,7 @@ async def oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tu
 async def open_transactions(engine: Engine, names: Sequence[str]) -> list[float]:
     """For how many seconds each open transaction of these transactional ids has been open."""
     found = []
-    for some in portions(names, AT_ONCE):
+    for some in split_into_chunks(names, AT_ONCE):
         for name, known in zip(some, await values(map(engine.transactions.get, some)), strict=True):
             if isinstance(known, Transaction) and known.is_open:
                 found.append(known.open_ms(engine.transactions.now_ms(name)) / 1000)

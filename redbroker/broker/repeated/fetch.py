@@ -97,7 +97,7 @@ class Following:
         return encode(request, response(session, results))
 
     def _may_send(self, results: list[ReadResult]) -> bool:
-        """Whether the records fit, and the rights and quotas are as before the wait."""
+        """Whether the records fit, and the permissions and quotas are as before the wait."""
         broker = self._broker
         nbytes = sum([each.nbytes for each in results])
         free_bytes = broker.budget.bytes_max - broker.budget.unread_bytes

@@ -51,7 +51,7 @@ class LearnedRequests:
         self.repeats = 0
 
     def forget(self) -> None:
-        """Forget all requests: the client has other rights now."""
+        """Forget all requests: the client has other permissions now."""
         self.produces.clear()
 
     def find(self, frames: list[Any], order: AppendOrder) -> Repetition | None:

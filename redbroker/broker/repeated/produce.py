@@ -197,7 +197,7 @@ class RepeatedProduce:
 def repeated_produce(broker: Broker, request: Request, session: Session) -> RepeatedProduce | None:
     """Return what later requests may repeat of one that has its response, or None.
 
-    Its rights are checked again: the request may have been rejected, or the ACLs may have changed since it began.
+    Its permissions are checked again: the request may have been rejected, or the ACLs may have changed since it began.
     """
     body = request.body
     if (

@@ -9,7 +9,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.engine.groups.offsets import Commit
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.schema import Struct
 
 
@@ -31,7 +31,7 @@ async def store_offsets(
     commits = []
     results = []
     keys = [each.topic_id if by_id else each.name for each in request.topics]
-    topics = await find_topics(ctx, Right.READ_TOPIC, keys)
+    topics = await find_topics(ctx, Permission.READ_TOPIC, keys)
     for wanted, found, topic_result in zip(request.topics, topics, response.topics, strict=True):
         for each, result in zip(wanted.partitions, topic_result.partitions, strict=True):
             topic = with_partition(found, each.partition_index)

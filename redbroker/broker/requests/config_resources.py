@@ -26,7 +26,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import existing_topic, in_turns, refresh_topics, repeated, short_message
 from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.machines.classic_group import INITIAL_DELAY_MS
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.config import Settings
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import Config, ConfigSource, Described, Source
@@ -40,8 +40,12 @@ from redbroker.settings.kafka_configs.values import (
 )
 from redbroker.wire.schema import Struct
 
-DESCRIBE_RIGHTS = (Right.DESCRIBE_CONFIGS_TOPIC, Right.DESCRIBE_CONFIGS_GROUP, Right.DESCRIBE_CONFIGS_CLUSTER)
-ALTER_RIGHTS = (Right.ALTER_CONFIGS_TOPIC, Right.ALTER_CONFIGS_GROUP, Right.ALTER_CONFIGS_CLUSTER)
+DESCRIBE_PERMISSIONS = (
+    Permission.DESCRIBE_CONFIGS_TOPIC,
+    Permission.DESCRIBE_CONFIGS_GROUP,
+    Permission.DESCRIBE_CONFIGS_CLUSTER,
+)
+ALTER_PERMISSIONS = (Permission.ALTER_CONFIGS_TOPIC, Permission.ALTER_CONFIGS_GROUP, Permission.ALTER_CONFIGS_CLUSTER)
 
 
 class ConfigResourceType(enum.IntEnum):
@@ -167,9 +171,9 @@ def find_worker(resource_type: int, name: str, ctx: RequestContext) -> Worker | 
     raise invalid(f"There is no live broker with the id {name}.")
 
 
-def require_config_right(ctx: RequestContext, rights: Sequence[Right], resource_type: int, name: str) -> None:
-    """Raise KafkaError if the client does not have the one of `rights` that applies to this resource."""
-    topic_right, group_right, cluster_right = rights
+def require_config_right(ctx: RequestContext, permissions: Sequence[Permission], resource_type: int, name: str) -> None:
+    """Raise KafkaError if the client does not have the one of `permissions` that applies to this resource."""
+    topic_right, group_right, cluster_right = permissions
     if resource_type == ConfigResourceType.TOPIC:
         ctx.require(topic_right, name)
     elif resource_type == ConfigResourceType.GROUP:
@@ -185,7 +189,7 @@ async def alter(request: Any, response: Struct, plan: Plan, ctx: RequestContext)
     errors: list[KafkaError | None] = []
     async for each in in_turns(request.resources):
         try:
-            require_config_right(ctx, ALTER_RIGHTS, each.resource_type, each.resource_name)
+            require_config_right(ctx, ALTER_PERMISSIONS, each.resource_type, each.resource_name)
             if (each.resource_type, each.resource_name) in duplicates:
                 raise invalid("Each resource must appear at most once.")
             if repeated(entry.name for entry in each.configs):

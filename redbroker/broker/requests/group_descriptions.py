@@ -12,7 +12,7 @@ from typing import Any
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import in_turns, short_message
@@ -21,7 +21,7 @@ from redbroker.engine.groups.errors import coordinator_error
 from redbroker.machines.assigned_group import AssignedGroup
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.reconciliation import partitions_to_json
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.schema import Struct
 
 CHUNK = 50
@@ -45,10 +45,10 @@ async def described_groups(
     """
     entries: list[Any] = []
     remaining_bytes = ctx.settings.fetch_bytes_max
-    async for chunk in in_turns(portions(list(dict.fromkeys(names)), CHUNK)):
+    async for chunk in in_turns(split_into_chunks(list(dict.fromkeys(names)), CHUNK)):
         errors = dict.fromkeys(chunk, TOO_LARGE)
         if remaining_bytes > 0:
-            errors = await rejected_groups(ctx, Right.DESCRIBE_GROUP, chunk)
+            errors = await rejected_groups(ctx, Permission.DESCRIBE_GROUP, chunk)
         accepted = [name for name in chunk if name not in errors]
         groups = dict(zip(accepted, await ctx.engine.groups.describe(accepted), strict=True))
         for name in chunk:
@@ -100,7 +100,7 @@ def require_group(name: str, group: Any, wanted: str, ctx: RequestContext) -> No
 
 def require_topics(names: Iterable[str], ctx: RequestContext) -> None:
     """Raise an error unless the client may describe all these topics of a group."""
-    if not all(ctx.allows(Right.DESCRIBE_TOPIC, name) for name in names):
+    if not all(ctx.allows(Permission.DESCRIBE_TOPIC, name) for name in names):
         message = "The group uses topics that the client may not describe."
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
 

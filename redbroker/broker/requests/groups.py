@@ -14,7 +14,7 @@ from redbroker.broker.requests.admin import in_turns
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.reconciliation import LEAVE_STATIC
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 REMOVE_TIMEOUT_S = 5.0
 NAME_CHARACTERS_MAX = 4_096
@@ -23,12 +23,14 @@ NAME_CHARACTERS_MAX = 4_096
 T = TypeVar("T")
 
 
-async def rejected_groups(ctx: RequestContext, right: Right, group_ids: Sequence[str]) -> dict[str, KafkaError]:
+async def rejected_groups(
+    ctx: RequestContext, permission: Permission, group_ids: Sequence[str]
+) -> dict[str, KafkaError]:
     """Return the groups that the client may not use, or that cannot exist, with the error of each."""
     rejected = {}
     async for group_id in in_turns(group_ids):
         try:
-            ctx.require(right, group_id)
+            ctx.require(permission, group_id)
             check_group_id(group_id)
         except KafkaError as error:
             rejected[group_id] = error

@@ -1,4 +1,4 @@
-"""Runs one of `Calls` for a client, after a check of its rights, its arguments and its quota."""
+"""Runs one of `Calls` for a client, after a check of its permissions, its arguments and its quota."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import level_names, state_id
 from redbroker.jobs.redis_store import RedisStore
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
-from redbroker.security.rights import Right
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
     from redbroker.engine.shares.results import Results, StoredJob
 
-SENDER = (Right.WRITE_TOPIC,)
-READER = (Right.READ_TOPIC,)
-MEMBER = (Right.READ_GROUP, Right.READ_TOPIC)
-RIGHTS: dict[str, Sequence[Right]] = {
-    "create": (Right.DESCRIBE_TOPIC, Right.DESCRIBE_CONFIGS_GROUP),
+SENDER = (Permission.WRITE_TOPIC,)
+READER = (Permission.READ_TOPIC,)
+MEMBER = (Permission.READ_GROUP, Permission.READ_TOPIC)
+PERMISSIONS: dict[str, Sequence[Permission]] = {
+    "create": (Permission.DESCRIBE_TOPIC, Permission.DESCRIBE_CONFIGS_GROUP),
     **dict.fromkeys(("add", "register"), SENDER),
     "schedule": (*SENDER, *MEMBER),  # it can replace another one, and its jobs use the quota of the members
     **dict.fromkeys(("read", "find", "scheduled"), READER),
@@ -54,21 +54,21 @@ MEMORY_SHARE_MAX = 1.02
 """The scripts of states also write beyond `maxmemory`. From this share of it on, they do not run."""
 
 
-def require(ctx: RequestContext, rights: Sequence[Right], queue: str) -> list[Topic]:
-    """Raise unless the client has the rights on the group of a queue, and on all its topics. Returns these."""
+def require(ctx: RequestContext, permissions: Sequence[Permission], queue: str) -> list[Topic]:
+    """Raise unless the client has the permissions on the group of a queue, and on all its topics. Returns these."""
     if not 0 < len(queue) <= NAME_LENGTH_MAX:
         message = f"The name of a queue has 1 to {NAME_LENGTH_MAX} characters."
         raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
     topics = QueueChanges(ctx.engine, queue).topics
     owner = queue_of(queue)
     is_queue = ctx.engine.topics.configs.is_queue
-    for right in rights:
-        ctx.require(right, queue)
-        if right is Right.READ_GROUP and owner != queue and is_queue(owner) and not is_queue(queue):
-            ctx.require(right, owner)  # the name is that of a priority
-        for each in topics if right.error_code is ErrorCode.TOPIC_AUTHORIZATION_FAILED else ():
+    for permission in permissions:
+        ctx.require(permission, queue)
+        if permission is Permission.READ_GROUP and owner != queue and is_queue(owner) and not is_queue(queue):
+            ctx.require(permission, owner)  # the name is that of a priority
+        for each in topics if permission.error_code is ErrorCode.TOPIC_AUTHORIZATION_FAILED else ():
             if each.name != queue:
-                ctx.require(right, each.name)
+                ctx.require(permission, each.name)
     return topics
 
 
@@ -85,7 +85,7 @@ def no_topic() -> KafkaError:
 async def may_store(queue: str, ctx: RequestContext) -> bool:
     """The right to read an ordinary topic is not enough to store states and reports."""
     is_queue = ctx.engine.topics.configs.is_queue
-    if is_queue(queue) or ctx.allows(Right.WRITE_TOPIC, queue, quiet=True):
+    if is_queue(queue) or ctx.allows(Permission.WRITE_TOPIC, queue, quiet=True):
         return True
     await ctx.engine.topics.reload()  # an app may have just created the queue
     return is_queue(queue)
@@ -163,16 +163,16 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
     """The result of a call of a CallQueues request."""
     name = call.call
     queue = call.queue
-    if (rights := RIGHTS.get(name)) is None:
+    if (permissions := PERMISSIONS.get(name)) is None:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the SDK. fix: update it")
 
     def topics() -> list[Topic]:
-        return [] if name == "read" and not queue else require(ctx, rights, queue)  # `OwnResults` finds the queue
+        return [] if name == "read" and not queue else require(ctx, permissions, queue)  # `OwnResults` finds the queue
 
     if name in FREE:
         async with semaphore_of("free", ctx, CALLS_MAX):
             return await result_of(call, topics(), ctx)
-    kind = "member" if rights is MEMBER else "call"  # senders must not hold up the jobs that run
+    kind = "member" if permissions is MEMBER else "call"  # senders must not hold up the jobs that run
     kind, at_once = (name, LOADING_AT_ONCE) if name in LOADING else (kind, CALLS_MAX)
     async with turn(kind, CONSUMER_BYTES if name in CONSUMING else PRODUCER_BYTES, ctx, at_once, waits=False):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
@@ -180,7 +180,7 @@ async def run(call: Any, ctx: RequestContext) -> bytes:
 
 
 async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> bytes:
-    """The same for a client that has the rights and the quota."""
+    """The same for a client that has the permissions and the quota."""
     name = call.call
     queue = call.queue
     results = cast("Results", OwnResults(ctx, call.queue))
@@ -188,9 +188,9 @@ async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> 
         arguments = await arguments_of(call, topics, ctx)
         store = RedisStore(ctx.engine, queue, ctx.settings.storage_timeout_ms / 1000, results)
         if name == "create" and await ctx.engine.groups.get(queue) is None:
-            ctx.require(Right.ALTER_CONFIGS_GROUP, queue)
+            ctx.require(Permission.ALTER_CONFIGS_GROUP, queue)
             for each in level_names(queue) if arguments["priorities"] else ():
-                ctx.require(Right.DESCRIBE_TOPIC, each)
+                ctx.require(Permission.DESCRIBE_TOPIC, each)
             async with ctx.changing("create queue", queue=queue):
                 await store.create(**arguments)
         return format_of(name).result.dump_json(await getattr(store, name)(**arguments))
@@ -215,7 +215,7 @@ async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
         if call.topic_id.int or types["topic"] is Topic:
             if isinstance(topic := topic_among(topics, *place), KafkaError):
                 await ctx.engine.topics.reload()
-                topic = topic_among(require(ctx, RIGHTS[name], call.queue), *place)
+                topic = topic_among(require(ctx, PERMISSIONS[name], call.queue), *place)
             given["topic"] = raised(topic)
     if name == "schedule":
         await check_schedule(given["topic"], given["name"], given["text"], ctx)

@@ -12,7 +12,7 @@ from redbroker.broker.requests.topic_lookup import find_topics, with_partition
 from redbroker.broker.state.share_sessions import Partition, ShareSession
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
@@ -48,7 +48,7 @@ async def acknowledge(
     }
     if not said:
         return {}
-    topics = await find_topics(ctx, Right.READ_TOPIC, [topic_id for topic_id, _ in said])
+    topics = await find_topics(ctx, Permission.READ_TOPIC, [topic_id for topic_id, _ in said])
     settings = ctx.engine.topics.configs.group_settings(session.group)
     limits = ShareLimits.of(settings)
 

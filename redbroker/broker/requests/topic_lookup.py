@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
-    from redbroker.security.rights import Right
+    from redbroker.security.permissions import Permission
 
 
 UNKNOWN = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 
 
-def known_topic(ctx: RequestContext, right: Right | None, key: str | UUID) -> Topic | ErrorCode:
+def known_topic(ctx: RequestContext, permission: Permission | None, key: str | UUID) -> Topic | ErrorCode:
     """Return the topic of this name or id, or the error code that rejects it.
 
     `right` is None if the client has a right that includes all topics.
@@ -30,21 +30,23 @@ def known_topic(ctx: RequestContext, right: Right | None, key: str | UUID) -> To
     """
     topics = ctx.engine.topics
     if isinstance(key, str):
-        if right is not None and not ctx.allows(right, key):
+        if permission is not None and not ctx.allows(permission, key):
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED
         return topics.get(key) or ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     topic = topics.by_id(key)
     if topic is None:
         return ErrorCode.UNKNOWN_TOPIC_ID
-    return topic if right is None or ctx.allows(right, topic.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    return topic if permission is None or ctx.allows(permission, topic.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 
-async def find_topics(ctx: RequestContext, right: Right | None, keys: Sequence[str | UUID]) -> list[Topic | ErrorCode]:
+async def find_topics(
+    ctx: RequestContext, permission: Permission | None, keys: Sequence[str | UUID]
+) -> list[Topic | ErrorCode]:
     """Do the same for each name or id, but ask Redis for unknown topics. If Redis does not answer, they have its error.
 
     A request may contain a million unknown topics. Therefore the worker asks Redis only once for all of them.
     """
-    topics = [known_topic(ctx, right, key) for key in keys]
+    topics = [known_topic(ctx, permission, key) for key in keys]
     if not any(topic in UNKNOWN for topic in topics if isinstance(topic, ErrorCode)):
         return topics
     try:
@@ -52,7 +54,8 @@ async def find_topics(ctx: RequestContext, right: Right | None, keys: Sequence[s
     except KafkaError as error:
         return [error.code if topic in UNKNOWN else topic for topic in topics]
     return [
-        known_topic(ctx, right, key) if topic in UNKNOWN else topic for key, topic in zip(keys, topics, strict=True)
+        known_topic(ctx, permission, key) if topic in UNKNOWN else topic
+        for key, topic in zip(keys, topics, strict=True)
     ]
 
 

@@ -11,7 +11,7 @@ from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.transactions.writes import OUTDATED
 from redbroker.machines.transaction import ProducerEpoch
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 ADDS_SINCE = 12
 ABORTABLE_SINCE = 11
@@ -28,7 +28,7 @@ async def enter_transaction(appends: Sequence[Append], name: str, ctx: RequestCo
             producers.setdefault(producer, []).append(append)
     if not producers:
         return list(appends)
-    ctx.require(Right.WRITE_TRANSACTIONAL_ID, name)
+    ctx.require(Permission.WRITE_TRANSACTIONAL_ID, name)
     words = {}
     for producer, batches in producers.items():
         partitions = [(each.topic, each.partition) for each in batches]

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -124,7 +124,7 @@ class LeaderEpochs:
         partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
         reads: list[asyncio.Task[None]] = []
         try:
-            for some in portions(partitions, TURN):
+            for some in split_into_chunks(partitions, TURN):
                 if reads:
                     await asyncio.sleep(0)
                 masters = self._engine.log.by_master(some)
@@ -141,7 +141,7 @@ class LeaderEpochs:
         self._drop_deleted()
 
     async def _read_from_master(self, partitions: Sequence[tuple[Topic, int]]) -> None:
-        for chunk in portions(partitions, CHUNK):
+        for chunk in split_into_chunks(partitions, CHUNK):
             epochs = await self._engine.log.leader_epochs(chunk)
             for (topic, partition), epoch in zip(chunk, epochs, strict=True):
                 cached = self._cache.get(topic.id) or self._cache.setdefault(topic.id, CachedEpochs())

@@ -22,7 +22,7 @@ from uuid import UUID
 
 from redbroker.base.background import Tasks
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.metadata.creators import CREATOR, limit_for
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.shares import AT_ONCE
@@ -150,7 +150,7 @@ class ShareSessions:
         shares = self._engine.shares
         known = [(topic, number) for topic_id, number in partitions if (topic := topics.by_id(topic_id))]
         read = [shares.of(topic, number, session.group) for topic, number in known if 0 <= number < topic.partitions]
-        for some in portions(read, AT_ONCE):
+        for some in split_into_chunks(read, AT_ONCE):
             try:
                 await asyncio.gather(*(each.release_member(session.member) for each in some))
             except KafkaError as error:  # the locks end by themselves

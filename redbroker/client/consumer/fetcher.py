@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.background import all_of
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.consumer.partition_state import (
     DEFAULT,
@@ -136,7 +136,7 @@ class Fetcher:
             except KafkaError as error:  # other partitions may be on a server that responds
                 self._retry_later(state, error)
 
-        for some in portions(list(zip(existing, versions, strict=True)), FOUND_AT_ONCE):
+        for some in split_into_chunks(list(zip(existing, versions, strict=True)), FOUND_AT_ONCE):
             await all_of(*(find(*each) for each in some))
         self.arrived.set()
 

@@ -46,7 +46,7 @@ CLOSED = (
 
 
 class Pages:
-    """The application. Until the storage is open, no visitor has rights, so the response names no server."""
+    """The application. Until the storage is open, no visitor has permissions, so the response names no server."""
 
     def __init__(self) -> None:
         self.app: ASGIApp | None = None

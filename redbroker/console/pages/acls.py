@@ -10,7 +10,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
 
-KINDS = {kind_name(right.resource_type): right.resource_type for right in Right}
-OPERATIONS = [word_of(each) for each in sorted({Operation.ALL, *(right.operation for right in Right)})]
+KINDS = {kind_name(permission.resource_type): permission.resource_type for permission in Permission}
+OPERATIONS = [word_of(each) for each in sorted({Operation.ALL, *(permission.operation for permission in Permission)})]
 """Those that some API checks."""
 COLUMNS: Mapping[str, Callable[[list[AclBinding]], Any]] = {
     "user": lambda same: same[0].principal,
@@ -49,7 +49,7 @@ COLUMNS: Mapping[str, Callable[[list[AclBinding]], Any]] = {
 
 async def acls(request: Request) -> Response:
     """`/access/acls?q=PART_OF_A_USER&kind=topic&name=orders&sort=…&page=…`: those that apply to this resource."""
-    await security_of(request, Right.DESCRIBE_CLUSTER)
+    await security_of(request, Permission.DESCRIBE_CLUSTER)
     listing = Listing(request, ROWS_MAX, COLUMNS, "user")
     query = request.query_params
     kind = query.get("kind", "")
@@ -73,7 +73,7 @@ def like(acl: AclBinding) -> AclBinding:
 
 async def acls_to_change(request: Request) -> Collection[AclBinding]:
     """Return all ACLs. Raises if the visitor may not change them, or if they are off."""
-    await security_of(request, Right.ALTER_CLUSTER, change=True)
+    await security_of(request, Permission.ALTER_CLUSTER, change=True)
     if console_of(request).access.acls_off:
         raise KafkaError(ErrorCode.SECURITY_DISABLED, "ACLs are off; fix: require a login, or set acls = true.")
     return stored_acls(request)
@@ -159,7 +159,7 @@ async def ask_to_remove(request: Request) -> Response:
     """`/access/acls/remove?like=…`: the ACLs of one row, to choose from."""
     stored = await acls_to_change(request)
     text = request.query_params.get("like", "")
-    visitor_of(request).require(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
+    visitor_of(request).require(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
     found = same_row(stored, text)
     return page(
         request,

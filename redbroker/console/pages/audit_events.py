@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from redbroker.broker.audit import Event
 from redbroker.broker.session import ANONYMOUS
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.engine.audit.stored_audit import VALUE_CHARACTERS_MAX
 from redbroker.security.acls import CLUSTER_NAME
 
@@ -17,20 +17,20 @@ Fields = Mapping[str, str]
 
 KINDS = {"topic": "topic", "queue": "topic", "group": "group", "application": "group"}
 """The fields that name a topic or a group."""
-RIGHTS = {
-    "topic": Right.DESCRIBE_TOPIC,
-    "queue": Right.DESCRIBE_TOPIC,
-    "group": Right.DESCRIBE_GROUP,
-    "application": Right.DESCRIBE_GROUP,
-    "transactional_id": Right.DESCRIBE_TRANSACTIONAL_ID,
+PERMISSIONS = {
+    "topic": Permission.DESCRIBE_TOPIC,
+    "queue": Permission.DESCRIBE_TOPIC,
+    "group": Permission.DESCRIBE_GROUP,
+    "application": Permission.DESCRIBE_GROUP,
+    "transactional_id": Permission.DESCRIBE_TRANSACTIONAL_ID,
 }
-CONFIG_RIGHTS = {"topic": Right.DESCRIBE_CONFIGS_TOPIC, "group": Right.DESCRIBE_CONFIGS_GROUP}
+CONFIG_PERMISSIONS = {"topic": Permission.DESCRIBE_CONFIGS_TOPIC, "group": Permission.DESCRIBE_CONFIGS_GROUP}
 CONFIGS = ("set", "unset")
 LISTS = ("offsets", "before", "partitions", "topics", "to")
 """The fields that can name several topics: `orders:0=5 returns:0=7`, or `orders, returns`."""
 OFFSETS = {"offsets", "before"}
 FOR_TEAMS = {
-    *RIGHTS,
+    *PERMISSIONS,
     "event",
     "principal",
     "author",
@@ -150,49 +150,49 @@ def users_of(fields: Fields) -> set[str]:
     return {principal, principal.removeprefix("User:"), author, author.partition("@")[0], fields.get("user", "")} - {""}
 
 
-def for_operator(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str] | None:
+def for_operator(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str] | None:
     """Return an event as a visitor with Describe on the cluster may see it.
 
     Quotas and configs need DescribeConfigs, and offsets Describe on their group and topic.
     """
     fields = without_offsets(fields, allows)
-    right = Right.DESCRIBE_CONFIGS_CLUSTER
+    permission = Permission.DESCRIBE_CONFIGS_CLUSTER
     name = CLUSTER_NAME
     if "quota" in fields:
-        return dict(fields) if allows(right, name) else None
-    right, name = next(
-        ((each, fields[field]) for field, each in CONFIG_RIGHTS.items() if field in fields), (right, name)
+        return dict(fields) if allows(permission, name) else None
+    permission, name = next(
+        ((each, fields[field]) for field, each in CONFIG_PERMISSIONS.items() if field in fields), (permission, name)
     )
-    if fields.keys().isdisjoint(CONFIGS) or allows(right, name):
+    if fields.keys().isdisjoint(CONFIGS) or allows(permission, name):
         return dict(fields)
     return {field: value for field, value in fields.items() if field not in CONFIGS}
 
 
-def without_offsets(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str]:
+def without_offsets(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str]:
     """Return an event with only the offsets of groups and topics that the visitor may describe."""
-    describes = all(allows(right, fields[field]) for field, right in RIGHTS.items() if field in fields)
+    describes = all(allows(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields)
     seen = {field: value for field, value in fields.items() if describes or field != "offset"}
     for field in OFFSETS & seen.keys():
         seen[field] = " ".join(
-            word if describes and allows(Right.DESCRIBE_TOPIC, topic) else word.partition("=")[0]
+            word if describes and allows(Permission.DESCRIBE_TOPIC, topic) else word.partition("=")[0]
             for topic, word in items(field, seen[field])
         )
     return seen
 
 
-def for_team(fields: Fields, allows: Callable[[Right, str], bool]) -> dict[str, str] | None:
+def for_team(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str] | None:
     """Return an event as a visitor without Describe on the cluster may see it, or None if it is hidden."""
     if fields.get("event") != Event.CHANGED:
         return None
-    subjects = [allows(right, fields[field]) for field, right in RIGHTS.items() if field in fields]
+    subjects = [allows(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields]
     if not all(subjects):
         return None
     seen = {field: value for field, value in fields.items() if field in FOR_TEAMS}
     for field in LISTS:
         listed = items(field, fields.get(field, ""))
-        if words := [word for topic, word in listed if not topic or allows(Right.DESCRIBE_TOPIC, topic)]:
+        if words := [word for topic, word in listed if not topic or allows(Permission.DESCRIBE_TOPIC, topic)]:
             seen[field] = " ".join(words)
-    if any(field in fields and allows(right, fields[field]) for field, right in CONFIG_RIGHTS.items()):
+    if any(field in fields and allows(permission, fields[field]) for field, permission in CONFIG_PERMISSIONS.items()):
         seen |= {field: fields[field] for field in CONFIGS if field in fields}
     if "error" in fields:
         seen["error"] = ""

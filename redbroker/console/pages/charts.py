@@ -9,7 +9,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from redbroker.broker.authorizer import CLUSTER_NAME
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, visitor_of
 from redbroker.console.history import ALL
 
@@ -24,7 +24,7 @@ async def lag(request: Request) -> Response:
     group = request.query_params.get("group", "")
     history = console_of(request).history
     visitor = visitor_of(request)
-    visitor.require(Right.DESCRIBE_GROUP, group)
+    visitor.require(Permission.DESCRIBE_GROUP, group)
     return columns(history.lag(group) if visitor.sees_whole_group(group, history.lag_rows) else (), 3)
 
 
@@ -33,9 +33,9 @@ async def traffic(request: Request) -> Response:
     topic = request.query_params.get("topic", ALL)
     visitor = visitor_of(request)
     if topic == ALL:
-        visitor.require(Right.DESCRIBE_CLUSTER, CLUSTER_NAME)
+        visitor.require(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
     else:
-        visitor.require(Right.DESCRIBE_TOPIC, topic)
+        visitor.require(Permission.DESCRIBE_TOPIC, topic)
     rows = console_of(request).history.traffic(topic)
     return columns(((time_s, None if rate is None else round(rate, rate < 10)) for time_s, rate in rows), 2)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, topic_of, visitor_of
 from redbroker.console.pages.message import HEADERS_MAX
 from redbroker.console.rendering import page
@@ -63,7 +63,7 @@ async def dead_letters(request: Request) -> Response:
     retries = [
         each
         for each in await waiting_retries(console.engine)
-        if visitor.allows(Right.READ_TOPIC, each.topic) and visitor.sees_group(each.group)
+        if visitor.allows(Permission.READ_TOPIC, each.topic) and visitor.sees_group(each.group)
     ]
     return page(
         request,
@@ -89,7 +89,9 @@ async def _dead_letter_topics(console: Console, visitor: Visitor) -> tuple[list[
         newest_ms = max((each.newest_ms for each in logs.get(topic.name, ()) if each), default=0)
         return not USUAL_NAME.search(topic.name), -newest_ms
 
-    readable = [each for each in console.engine.topics.all().values() if visitor.allows(Right.READ_TOPIC, each.name)]
+    readable = [
+        each for each in console.engine.topics.all().values() if visitor.allows(Permission.READ_TOPIC, each.name)
+    ]
     unchecked = sorted(readable, key=order)
     found = []
     while unchecked and time.monotonic() < deadline_s:
@@ -102,7 +104,7 @@ async def topic_letters(request: Request) -> Response:
     """`/dead-letters/NAME?cause=KIND&all=1&before=OFFSETS`: the newest letters, and the causes of the last 1,000."""
     console = console_of(request)
     visitor = visitor_of(request)
-    topic = await topic_of(request, Right.READ_TOPIC)
+    topic = await topic_of(request, Permission.READ_TOPIC)
     cause = request.query_params.get("cause", "")
     every = request.query_params.get("all") == "1"
     before = request.query_params.get("before", "")
@@ -137,13 +139,13 @@ async def topic_letters(request: Request) -> Response:
         waiting=waiting,
         sent=sent,
         older=offsets_text(older) if older else "",
-        may_resend=visitor.changes(Right.READ_TOPIC, topic.name),
+        may_resend=visitor.changes(Permission.READ_TOPIC, topic.name),
     )
 
 
 async def one_letter(request: Request) -> Response:
     """`/dead-letters/NAME/PARTITION/OFFSET`."""
-    topic = await topic_of(request, Right.READ_TOPIC)
+    topic = await topic_of(request, Permission.READ_TOPIC)
     return await letter_page(request, topic, (request.path_params["partition"], request.path_params["offset"]))
 
 
@@ -174,8 +176,8 @@ async def letter_page(
         fault=fault,
         editable=typed if fault else _editable(found.record.value),
         headers=[(name, shown(value)) for name, value in found.headers[:HEADERS_MAX]],
-        may_resend=visitor.changes(Right.READ_TOPIC, topic.name)
-        and visitor.allows(Right.WRITE_TOPIC, found.history.topic),
+        may_resend=visitor.changes(Permission.READ_TOPIC, topic.name)
+        and visitor.allows(Permission.WRITE_TOPIC, found.history.topic),
     )
 
 

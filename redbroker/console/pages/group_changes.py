@@ -27,7 +27,7 @@ from redbroker.admin.lookups import topic_named
 from redbroker.admin.moments import moment_ms
 from redbroker.admin.positions import Position
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, visitor_of
 from redbroker.console.faults import sentence_of
 from redbroker.console.forms import form_of
@@ -54,7 +54,7 @@ async def show_seek(request: Request, refused: str = "") -> Response:
     visitor = visitor_of(request)
     chosen = {key: request.query_params.get(key, "").strip() for key in ("topic", "partitions", "to", "value")}
     name = request.query_params.get("name", "")
-    visitor.require_change(Right.READ_GROUP, name)
+    visitor.require_change(Permission.READ_GROUP, name)
     group = await snapshot(cluster, name)
     topics = sorted({row["topic"] for row in group["partitions"] if visitor.sees_topic(row["topic"])})
     values: dict[str, Any] = {
@@ -91,7 +91,7 @@ async def _preview(cluster: Cluster, visitor: Visitor, name: str, chosen: Mappin
     position = position_of(chosen["to"], chosen["value"])
     words = []
     if topic := chosen["topic"]:
-        visitor.require(Right.READ_TOPIC, topic)
+        visitor.require(Permission.READ_TOPIC, topic)
         known = topic_named(cluster, topic)
         numbers = partition_numbers(chosen["partitions"], known.partitions)
         words = [f"{topic}:{number}" for number in numbers]
@@ -101,7 +101,7 @@ async def _preview(cluster: Cluster, visitor: Visitor, name: str, chosen: Mappin
     if not all(map(visitor.sees_topic, partitions)):
         raise UsageError("This group also reads topics that you may not see. Choose one of the others.")
     for each in partitions:
-        visitor.require(Right.READ_TOPIC, each)
+        visitor.require(Permission.READ_TOPIC, each)
     rows = await plan_seek(cluster, name, position, partitions)
     changes = [row["change"] or 0 for row in rows]
     offsets = targets_of(rows)
@@ -153,7 +153,7 @@ async def move(request: Request) -> Response:
     visitor = visitor_of(request)
     form = await form_of(request)
     name = request.query_params.get("name", "")
-    visitor.require_change(Right.READ_GROUP, name)
+    visitor.require_change(Permission.READ_GROUP, name)
     await require_no_streams(cluster, name, f"streams reset {name} --to start")
     rows = _plan(form.get("plan", ""))
     try:
@@ -183,7 +183,7 @@ async def show_delete(request: Request) -> Response:
     cluster = cluster_of(request)
     visitor = visitor_of(request)
     name = request.query_params.get("name", "")
-    visitor.require_change(Right.DELETE_GROUP, name)
+    visitor.require_change(Permission.DELETE_GROUP, name)
     group = await snapshot(cluster, name)
     blocked = ""
     try:

@@ -12,7 +12,7 @@ from redbroker.admin.groups import not_found
 from redbroker.admin.reports import Question
 from redbroker.admin.reports.groups import is_application, rows_of, snapshot
 from redbroker.base.errors import KafkaError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
@@ -109,7 +109,7 @@ async def group(request: Request) -> Response:
     console = console_of(request)
     visitor = visitor_of(request)
     name = request.query_params.get("name", "")
-    visitor.require(Right.DESCRIBE_GROUP, name)
+    visitor.require(Permission.DESCRIBE_GROUP, name)
     found = await snapshot(console.engine, Question(name, sees_topic=visitor.sees_topic))
     if found is None:
         raise await not_found(cluster_of(request), name)
@@ -129,8 +129,8 @@ async def group(request: Request) -> Response:
         lag=found["lag"],
         lag_s=found["lag_s"],
         charted=visitor.sees_whole_group(name, console.history.lag_rows),
-        may_move=visitor.changes(Right.READ_GROUP, name),
-        may_delete=visitor.changes(Right.DELETE_GROUP, name),
+        may_move=visitor.changes(Permission.READ_GROUP, name),
+        may_delete=visitor.changes(Permission.DELETE_GROUP, name),
         is_application=await is_application(console.engine, Question(name)),
     )
 

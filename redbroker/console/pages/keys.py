@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from starlette.routing import Route
 
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, topic_of
 from redbroker.console.rendering import page
 from redbroker.console.search.matching import pattern
@@ -30,7 +30,7 @@ ROWS = 20
 async def keys(request: Request) -> Response:
     """`/topics/NAME/keys`."""
     console = console_of(request)
-    topic = await topic_of(request, Right.READ_TOPIC)
+    topic = await topic_of(request, Permission.READ_TOPIC)
     engine = console.engine
     partitions = range(min(topic.partitions, PARTITIONS_MAX))
     found = await engine.log.bounds([(topic, each) for each in partitions], fail_fast=True)

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from redbroker.base.errors import UsageError, raised
 from redbroker.client.consumer.aborted import hide_aborted
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, from_console, topic_of, visitor_of
 from redbroker.console.rendering import page
 from redbroker.console.search.matching import EVERYTHING
@@ -77,7 +77,7 @@ async def message_at(engine: Engine, topic: Topic, partition: int, offset: int) 
 async def message(request: Request) -> Response:
     """`/topics/NAME/messages/PARTITION/OFFSET`. With `?to=next` or `previous`, gaps in the log are skipped."""
     console = console_of(request)
-    topic = await topic_of(request, Right.READ_TOPIC)
+    topic = await topic_of(request, Permission.READ_TOPIC)
     engine = console.engine
     partition, offset = place_of(request)
     found = await message_at(engine, topic, partition, offset)
@@ -86,7 +86,7 @@ async def message(request: Request) -> Response:
         neighbour = await _neighbour(engine, topic, partition, offset, backwards=direction == "previous")
         if neighbour is not None:
             return RedirectResponse(f"/topics/{topic.name}/messages/{partition}/{neighbour}", 303)
-    may_send = visitor_of(request).changes(Right.WRITE_TOPIC, topic.name)
+    may_send = visitor_of(request).changes(Permission.WRITE_TOPIC, topic.name)
     values: dict[str, Any] = {"topic": topic, "partition": partition, "offset": offset, "may_send": may_send}
     if isinstance(found, str):
         return page(request, "messages/message.html", 404, message=None, sentence=found, **values)
@@ -119,7 +119,7 @@ async def download(request: Request) -> Response:
     Browsers save them and never show them, so foreign HTML cannot run.
     """
     engine = console_of(request).engine
-    topic = await topic_of(request, Right.READ_TOPIC)
+    topic = await topic_of(request, Permission.READ_TOPIC)
     partition, offset = place_of(request)
     found = await message_at(engine, topic, partition, offset)
     if isinstance(found, str):

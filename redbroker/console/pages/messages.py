@@ -13,7 +13,7 @@ from starlette.routing import Route
 from redbroker.admin.positions import Position, resolve
 from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, from_console, topic_of, visitor_of
 from redbroker.console.pages.streams import visible_applications
 from redbroker.console.rendering import page
@@ -61,7 +61,7 @@ async def messages(request: Request) -> Response:
     part = None
     wrong = ""
     try:
-        part = await _part(console, topic, query) if visitor.allows(Right.READ_TOPIC, topic.name) else None
+        part = await _part(console, topic, query) if visitor.allows(Permission.READ_TOPIC, topic.name) else None
     except UsageError as error:  # the form keeps what was typed
         wrong = str(error)
     return page(
@@ -74,7 +74,7 @@ async def messages(request: Request) -> Response:
         wrong=wrong,
         partitions_max=PARTITIONS_MAX,
         applications=list(await visible_applications(request, topic.name)),
-        may_send=visitor.changes(Right.WRITE_TOPIC, topic.name),
+        may_send=visitor.changes(Permission.WRITE_TOPIC, topic.name),
     )
 
 

@@ -16,7 +16,7 @@ from starlette.routing import Route
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.broker.authorizer import CLUSTER_NAME
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.forms import form_of
 from redbroker.console.pages.counts import count_messages
@@ -99,7 +99,7 @@ async def overview(request: Request) -> Response:
         missing=missing or {},
         workers_known=missing is not None,
         current=history.is_current,
-        may_forget=visitor.changes(Right.ALTER_CLUSTER, CLUSTER_NAME),
+        may_forget=visitor.changes(Permission.ALTER_CLUSTER, CLUSTER_NAME),
         masters=masters,
         shards=shards,
         topics=topics[:ROWS],
@@ -116,7 +116,7 @@ async def overview(request: Request) -> Response:
 
 async def forget_worker(request: Request) -> Response:
     """`POST /workers/forget`: expect a missing worker no longer. A second click changes nothing."""
-    visitor_of(request).require_change(Right.ALTER_CLUSTER, CLUSTER_NAME)
+    visitor_of(request).require_change(Permission.ALTER_CLUSTER, CLUSTER_NAME)
     await cluster_of(request).forget_worker((await form_of(request)).get("address", ""))
     return RedirectResponse("/", 303)
 
@@ -141,7 +141,7 @@ async def new_letters(console: Console, visitor: Visitor) -> dict[str, int] | No
     usual = [
         topic
         for name, state in console.history.topics.items()
-        if USUAL_NAME.search(name) and (state.newest_ms or 0) > since_ms and visitor.allows(Right.READ_TOPIC, name)
+        if USUAL_NAME.search(name) and (state.newest_ms or 0) > since_ms and visitor.allows(Permission.READ_TOPIC, name)
         if (topic := console.engine.topics.get(name))
     ]
     with contextlib.suppress(KafkaError, TimeoutError):

@@ -14,7 +14,7 @@ from starlette.routing import Route
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, topic_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
@@ -38,7 +38,7 @@ HEADERS_MAX = 1_000
 
 async def produce(request: Request) -> Response:
     """`/topics/NAME/produce`. `?copy=PARTITION:OFFSET` fills the form with an existing message."""
-    topic = await topic_of(request, Right.WRITE_TOPIC, change=True)
+    topic = await topic_of(request, Permission.WRITE_TOPIC, change=True)
     if request.method == "GET":
         return page(request, "messages/produce.html", topic=topic, fault="", **await _copied(request, topic))
     fields = EMPTY | await form_of(request)
@@ -52,8 +52,8 @@ async def produce(request: Request) -> Response:
 async def send_again(request: Request) -> Response:
     """Send the exact bytes of a message to its partition again."""
     partition, offset = place_of(request)
-    topic = await topic_of(request, Right.WRITE_TOPIC, change=True)
-    visitor_of(request).require(Right.READ_TOPIC, topic.name)
+    topic = await topic_of(request, Permission.WRITE_TOPIC, change=True)
+    visitor_of(request).require(Permission.READ_TOPIC, topic.name)
     found = await message_at(console_of(request).engine, topic, partition, offset)
     if isinstance(found, str):
         raise UsageError(found)
@@ -130,7 +130,7 @@ async def _copied(request: Request, topic: Topic) -> dict[str, Any]:
     place = re.fullmatch(r"(\d{1,9}):(\d{1,18})", request.query_params.get("copy", ""))
     if not place:
         return EMPTY
-    visitor_of(request).require(Right.READ_TOPIC, topic.name)
+    visitor_of(request).require(Permission.READ_TOPIC, topic.name)
     found = await message_at(console_of(request).engine, topic, int(place[1]), int(place[2]))
     if isinstance(found, str):
         raise UsageError(found)

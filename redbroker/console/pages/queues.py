@@ -12,7 +12,7 @@ from redbroker.admin import queues as admin
 from redbroker.admin.reports import Question
 from redbroker.admin.reports.queues import rows_of, snapshot, topic_names
 from redbroker.base.errors import UsageError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of
 from redbroker.console.forms import form_of
@@ -54,11 +54,11 @@ async def queue(request: Request, refused: str = "") -> Response:
     visitor = visitor_of(request)
     name = request.path_params["queue"]
     engine, state, after = console.engine, *(request.query_params.get(key, "") for key in ("state", "after"))
-    visitor.require(Right.DESCRIBE_GROUP, name)
+    visitor.require(Permission.DESCRIBE_GROUP, name)
     await engine.topics.reload()
     topics = topic_names(engine.topics.all(), name)
     for each in topics:
-        visitor.require(Right.READ_TOPIC if state else Right.DESCRIBE_TOPIC, each)
+        visitor.require(Permission.READ_TOPIC if state else Permission.DESCRIBE_TOPIC, each)
     if (seen := await snapshot(engine, _question(request, name))) is None:
         raise await admin.not_found(cluster_of(request), name)
     values: dict[str, Any] = {
@@ -68,9 +68,10 @@ async def queue(request: Request, refused: str = "") -> Response:
         "refused": refused,
         "done": DONE,
         "dlq": engine.topics.configs.letters_of(name),
-        "reads": all(visitor.allows(Right.READ_TOPIC, each) for each in topics),
+        "reads": all(visitor.allows(Permission.READ_TOPIC, each) for each in topics),
         "may": {
-            change: all(visitor.changes(*each) for each in admin.rights_for(change, name, topics)) for change in DONE
+            change: all(visitor.changes(*each) for each in admin.permissions_for(change, name, topics))
+            for change in DONE
         },
     }
     if state:
@@ -100,7 +101,7 @@ async def change(request: Request) -> Response:
     if kind in ("pause", "resume"):
         await (admin.pause_queue if kind == "pause" else admin.resume_queue)(cluster, name)
     else:
-        for each in admin.rights_for(kind, name, cluster.topics()):
+        for each in admin.permissions_for(kind, name, cluster.topics()):
             cluster.caller.require_change(*each)
         try:
             await (admin.cancel_job if kind == "cancel" else admin.run_job)(cluster, name, form.get("job", ""))

@@ -9,7 +9,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 async def quotas(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
     """`/access/quotas?q=…&page=…`. With `user=…`, the form for a new quota is open, and has this user."""
-    stored = unpack_quotas((await security_of(request, Right.DESCRIBE_CONFIGS_CLUSTER)).quotas)
+    stored = unpack_quotas((await security_of(request, Permission.DESCRIBE_CONFIGS_CLUSTER)).quotas)
     listing = Listing(request, ROWS_MAX)
     found = (entity for entity in stored if any(listing.fits(name or EACH) for name in entity if name is not None))
     entities = listing.page(sorted(found, key=lambda entity: [(name is None, name) for name in entity]))
@@ -91,7 +91,7 @@ def value_of(entity: QuotaEntity, key: str, text: str) -> float:
 
 async def add(request: Request) -> Response:
     """`POST /access/quotas`: set the amounts that the form has. The other quotas of the entity stay."""
-    await security_of(request, Right.ALTER_CONFIGS_CLUSTER, change=True)
+    await security_of(request, Permission.ALTER_CONFIGS_CLUSTER, change=True)
     form = {name: text for name, value in (await form_of(request)).items() if (text := value.strip())}
     try:
         entity = named(form.get("user"), form.get("client-id"), form.get("ip"), as_field)
@@ -118,7 +118,7 @@ async def store(request: Request, entity: QuotaEntity, values: Mapping[str, floa
 
 async def entity_to_change(request: Request) -> tuple[QuotaEntity, Mapping[str, float]]:
     """Return the entity in the URL, and its quotas. Raises if it has none, or if the visitor may not change them."""
-    security = await security_of(request, Right.ALTER_CONFIGS_CLUSTER, change=True)
+    security = await security_of(request, Permission.ALTER_CONFIGS_CLUSTER, change=True)
     for entity, values in unpack_quotas(security.quotas).items():
         if entity.pack() == request.query_params.get("of"):
             return entity, values
@@ -128,7 +128,7 @@ async def entity_to_change(request: Request) -> tuple[QuotaEntity, Mapping[str, 
 async def edit(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
     """`/access/quota?of=…`: the form for the quotas of one entity."""
     entity, values = await entity_to_change(request)
-    await security_of(request, Right.DESCRIBE_CONFIGS_CLUSTER)
+    await security_of(request, Permission.DESCRIBE_CONFIGS_CLUSTER)
     texts = texts_of(values)
     return page(
         request,

@@ -14,7 +14,7 @@ import orjson
 from starlette.routing import Route
 
 from redbroker.base.errors import UsageError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, topic_of, visitor_of
 from redbroker.console.forms import form_of
 from redbroker.console.pages.dead_letters import RECENT_MAX, RECENT_S, letter_page, offsets_of, offsets_text
@@ -38,7 +38,7 @@ PLACE = re.compile(r"letter-(\d{1,9}):(\d{1,18})")
 async def ask(request: Request) -> Response:
     """`/dead-letters/NAME/resend?cause=KIND`: how many letters would be sent, and where."""
     console = console_of(request)
-    topic = await topic_of(request, Right.READ_TOPIC, change=True)
+    topic = await topic_of(request, Permission.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
     starts, ends = await span_of(console.cluster, topic, ())
     found = await recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
@@ -71,7 +71,7 @@ async def send(request: Request) -> Response:
     """
     console = console_of(request)
     visitor = visitor_of(request)
-    topic = await topic_of(request, Right.READ_TOPIC, change=True)
+    topic = await topic_of(request, Permission.READ_TOPIC, change=True)
     form = await form_of(request)
     places = {(int(match[1]), int(match[2])) for match in map(PLACE.fullmatch, form) if match}
     if not places and "ends" not in form:
@@ -91,8 +91,8 @@ async def send(request: Request) -> Response:
     left = _counts(form.get("left", ""))
 
     def refusal(name: str) -> str:
-        allowed = visitor.allows(Right.WRITE_TOPIC, name)
-        return "" if allowed else Right.WRITE_TOPIC.missing(visitor.session.principal, name)
+        allowed = visitor.allows(Permission.WRITE_TOPIC, name)
+        return "" if allowed else Permission.WRITE_TOPIC.missing(visitor.session.principal, name)
 
     selection = Selection(frozenset(places), cause=form.get("cause", ""), corrected=corrected)
     busy = ""

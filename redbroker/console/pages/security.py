@@ -11,7 +11,7 @@ from redbroker.security.acls import CLUSTER_NAME, AclBinding, unpack_acls
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-    from redbroker.console.access import Right
+    from redbroker.console.access import Permission
     from redbroker.engine.metadata.security import Security
 
 
@@ -24,7 +24,7 @@ def as_field(name: str) -> str:
     return f"“{'Address' if name == 'ip' else name.replace('-', ' ').capitalize()}”"
 
 
-async def security_of(request: Request, right: Right, *, change: bool = False) -> Security:
+async def security_of(request: Request, permission: Permission, *, change: bool = False) -> Security:
     """Return the current users, ACLs and quotas. Raises if the visitor does not have the right on the cluster.
 
     `change`: the visitor must also be able to change them here.
@@ -32,9 +32,9 @@ async def security_of(request: Request, right: Right, *, change: bool = False) -
     visitor = visitor_of(request)
     security = console_of(request).engine.security
     if change:
-        visitor.require_managing(right)
+        visitor.require_managing(permission)
     else:
-        visitor.require(right, CLUSTER_NAME)
+        visitor.require(permission, CLUSTER_NAME)
     await security.load()
     return security
 

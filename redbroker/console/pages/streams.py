@@ -15,7 +15,7 @@ from starlette.routing import Route
 from redbroker.admin.reports.applications import applications_of
 from redbroker.admin.reports.streams import snapshot
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import console_of, visitor_of
 from redbroker.console.graph import arranged
 from redbroker.console.listing import Listing
@@ -81,7 +81,7 @@ async def application(request: Request) -> Response:
     """`/stream?name=…&sort=…&page=…`."""
     engine = console_of(request).engine
     name = request.query_params.get("name", "")
-    visitor_of(request).require(Right.DESCRIBE_GROUP, name)
+    visitor_of(request).require(Permission.DESCRIBE_GROUP, name)
     if (text := await applications_of(engine).read(name)) is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"There is no stream application {name!r}.")
     values: dict[str, Any] = {"name": name, "has_group": await engine.groups.get(name) is not None, "seen": None}

@@ -11,7 +11,7 @@ from redbroker.admin.effects import effects
 from redbroker.admin.reports.topics import records_in_ranges
 from redbroker.admin.topics import alter_configs, readable_configs
 from redbroker.base.errors import KafkaError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, topic_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
@@ -82,7 +82,7 @@ def meaning(name: str, value: str | None) -> str:
 
 async def configs(request: Request) -> Response:
     """`/topics/NAME/configs?edit=CONFIG`: all configs, and a form for one of them."""
-    topic = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC)
+    topic = await topic_of(request, Permission.DESCRIBE_CONFIGS_TOPIC)
     edited = request.query_params.get("edit", "")
     deletes = edited in ("retention.ms", "retention.bytes", "cleanup.policy")
     said = await effects(cluster_of(request), "configure", topic.name) if deletes else []
@@ -94,7 +94,7 @@ async def change_config(request: Request) -> Response:
 
     If that harms jobs or streams, the form returns with the warnings, unless it has `seen` them, or lacks this field.
     """
-    topic = await topic_of(request, Right.ALTER_CONFIGS_TOPIC, change=True)
+    topic = await topic_of(request, Permission.ALTER_CONFIGS_TOPIC, change=True)
     form = await form_of(request)
     name = form.get("config", "")
     value = form.get("value", "")
@@ -120,7 +120,7 @@ async def listed(
     request: Request, *, edited: str, value: str | None = None, error: Exception | None = None, **more: Any
 ) -> Response:
     """Return the configs. Those that are set on the topic come first, and those without an effect last."""
-    topic = await topic_of(request, Right.DESCRIBE_CONFIGS_TOPIC)
+    topic = await topic_of(request, Permission.DESCRIBE_CONFIGS_TOPIC)
     visitor = visitor_of(request)
     described = sorted(
         readable_configs(console_of(request).engine, topic),
@@ -139,7 +139,7 @@ async def listed(
         useful=[each for each in described if "No effect" not in each.documentation],
         useless=[each for each in described if "No effect" in each.documentation],
         own=topic.configs,
-        may_change=visitor.changes(Right.ALTER_CONFIGS_TOPIC, topic.name),
+        may_change=visitor.changes(Permission.ALTER_CONFIGS_TOPIC, topic.name),
     )
 
 

@@ -14,7 +14,7 @@ from redbroker.admin.positions import Position
 from redbroker.admin.topics import bounds_of, plan_trim, records_in
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, topic_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
@@ -66,8 +66,8 @@ async def forms(
         records=await records_in(cluster, topic),
         warnings=await effects(cluster, "delete topic", topic.name),
         **more,
-        may_grow=visitor.changes(Right.ALTER_TOPIC, topic.name),
-        may_delete=visitor.changes(Right.DELETE_TOPIC, topic.name),
+        may_grow=visitor.changes(Permission.ALTER_TOPIC, topic.name),
+        may_delete=visitor.changes(Permission.DELETE_TOPIC, topic.name),
         failed=failed,
         error=sentence_of(error),
         preview=preview,
@@ -77,7 +77,7 @@ async def forms(
 
 async def add_partitions(request: Request) -> Response:
     """`POST /topics/NAME/partitions`."""
-    topic = await topic_of(request, Right.ALTER_TOPIC, change=True)
+    topic = await topic_of(request, Permission.ALTER_TOPIC, change=True)
     form = await form_of(request)
     text = form.get("count", "").strip()
     try:
@@ -91,7 +91,7 @@ async def add_partitions(request: Request) -> Response:
 
 async def delete_messages(request: Request) -> Response:
     """`POST /topics/NAME/delete-messages`: delete what the preview has shown."""
-    topic = await topic_of(request, Right.DELETE_TOPIC, change=True)
+    topic = await topic_of(request, Permission.DELETE_TOPIC, change=True)
     form = await form_of(request)
     require_same(topic, form)
     cluster = cluster_of(request)
@@ -121,7 +121,7 @@ def read_targets(topic: Topic, text: str) -> dict[int, int]:
 
 async def delete(request: Request) -> Response:
     """`POST /topics/NAME/delete`: needs the name of the topic in the form, too."""
-    topic = await topic_of(request, Right.DELETE_TOPIC, change=True)
+    topic = await topic_of(request, Permission.DELETE_TOPIC, change=True)
     form = await form_of(request)
     if form.get("name", "").strip() != topic.name:
         error = UsageError(f"Nothing was deleted. Type {topic.name} to confirm.")

@@ -15,7 +15,7 @@ from starlette.routing import Route
 from redbroker.admin.topics import create_topic
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.broker.authorizer import CLUSTER_NAME
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
@@ -62,8 +62,8 @@ async def create(request: Request) -> Response:
     form = await form_of(request)
     visitor = visitor_of(request)
     name = form.get("name", "").strip()
-    if not visitor.allows(Right.CREATE_CLUSTER, CLUSTER_NAME) or not visitor.may_change:
-        visitor.require_change(Right.CREATE_TOPIC, name)
+    if not visitor.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME) or not visitor.may_change:
+        visitor.require_change(Permission.CREATE_TOPIC, name)
     try:
         partitions = count_of(form.get("partitions", ""))
         configs = configs_of(form.get("configs", ""))
@@ -122,8 +122,8 @@ async def listed(request: Request, form: Mapping[str, str] | None = None, error:
 
 def may_create(visitor: Visitor) -> bool:
     """Return True if there can be a topic that the visitor may create."""
-    return visitor.allows(Right.CREATE_CLUSTER, CLUSTER_NAME) or visitor.authorizer.allows_any(
-        visitor.session, Right.CREATE_TOPIC
+    return visitor.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME) or visitor.authorizer.allows_any(
+        visitor.session, Permission.CREATE_TOPIC
     )
 
 

@@ -14,7 +14,7 @@ from starlette.routing import Route
 from redbroker.admin.reports.transactions import check_abortable, existing, first_offsets, partitions, row
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of
 from redbroker.console.forms import form_of
@@ -123,7 +123,7 @@ async def transaction_of(request: Request) -> tuple[str, Transaction]:
     engine = console_of(request).engine
     visitor = visitor_of(request)
     name = request.query_params.get("id", "")
-    visitor.require(Right.DESCRIBE_TRANSACTIONAL_ID, name)
+    visitor.require(Permission.DESCRIBE_TRANSACTIONAL_ID, name)
     await engine.topics.reload()
     return name, visible_part(request, await existing(engine, name, visitor.sees_transaction))
 
@@ -144,13 +144,14 @@ async def transaction(request: Request) -> Response:
         held_up=groups,
         partitions=rows,
         error=error,
-        may_abort=found.deadline_ms is not None and visitor_of(request).changes(Right.WRITE_TRANSACTIONAL_ID, name),
+        may_abort=found.deadline_ms is not None
+        and visitor_of(request).changes(Permission.WRITE_TRANSACTIONAL_ID, name),
     )
 
 
 async def ask_to_abort(request: Request) -> Response:
     """`/transaction/abort?id=…`: what an abort does."""
-    visitor_of(request).require_change(Right.WRITE_TRANSACTIONAL_ID, request.query_params.get("id", ""))
+    visitor_of(request).require_change(Permission.WRITE_TRANSACTIONAL_ID, request.query_params.get("id", ""))
     name, found = await transaction_of(request)
     check_abortable(name, found)
     return page(
@@ -166,7 +167,7 @@ async def abort(request: Request) -> Response:
     engine = console_of(request).engine
     visitor = visitor_of(request)
     name = request.query_params.get("id", "")
-    visitor.require_change(Right.WRITE_TRANSACTIONAL_ID, name)
+    visitor.require_change(Permission.WRITE_TRANSACTIONAL_ID, name)
     form = await form_of(request)
     found = await existing(engine, name, visitor.sees_transaction)
     if form.get("number") != str(found.number) or not await cluster_of(request).abort_transaction(name, found.number):

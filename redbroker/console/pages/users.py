@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from redbroker.admin.users import check_password, password_fields, removed_fields
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.faults import sentence_of, status_of
 from redbroker.console.forms import form_of
@@ -54,7 +54,7 @@ async def users(request: Request) -> Response:
 
 async def listed(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
     """Return the users with a password or an ACL, and the form for a new one."""
-    stored = (await security_of(request, Right.DESCRIBE_CLUSTER)).users
+    stored = (await security_of(request, Permission.DESCRIBE_CLUSTER)).users
     listing = Listing(request, ROWS_MAX, COLUMNS, "name")
     acls = Counter(acl.principal for acl in stored_acls(request))
     names = {field.partition(":")[2] for field in stored}
@@ -81,7 +81,7 @@ def mechanisms_of(stored: Users, name: str) -> dict[str, int]:
 
 async def user(request: Request, error: Exception | None = None) -> Response:
     """`/access/user?name=…`. Users with a token or a certificate are not stored, so each name has a page."""
-    security = await security_of(request, Right.DESCRIBE_CLUSTER)
+    security = await security_of(request, Permission.DESCRIBE_CLUSTER)
     visitor = visitor_of(request)
     name = request.query_params.get("name", "")
     listing = Listing(request, ROWS_MAX)
@@ -100,7 +100,7 @@ async def user(request: Request, error: Exception | None = None) -> Response:
         listing=listing,
         limits=limits_of(security.quotas, name) if visitor.sees_quotas else None,
         error=sentence_of(error),
-        may_change=visitor.manages(Right.ALTER_CLUSTER) and not protected(request, name),
+        may_change=visitor.manages(Permission.ALTER_CLUSTER) and not protected(request, name),
     )
 
 
@@ -111,9 +111,9 @@ def protected(request: Request, name: str) -> bool:
 
 async def users_to_change(request: Request, name: str, *, exists: bool) -> Users:
     """Return the stored users. Raises if the visitor may not change this one, or if `exists` is wrong."""
-    stored = (await security_of(request, Right.ALTER_CLUSTER, change=True)).users
+    stored = (await security_of(request, Permission.ALTER_CLUSTER, change=True)).users
     if protected(request, name):
-        visitor_of(request).deny(Right.ALTER_CLUSTER, CLUSTER_NAME, "the user is a super user", ONLY_SUPER_USERS)
+        visitor_of(request).deny(Permission.ALTER_CLUSTER, CLUSTER_NAME, "the user is a super user", ONLY_SUPER_USERS)
     if exists and not fields_of(stored, name):
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f'There is no user "{name}" with a password.')
     if not exists and fields_of(stored, name):
@@ -141,7 +141,7 @@ async def set_password(request: Request, name: str, form: Mapping[str, str], *, 
 
 async def create(request: Request) -> Response:
     """`POST /access/users`. If a value is wrong, the form appears again with the reason."""
-    visitor_of(request).require_managing(Right.ALTER_CLUSTER)
+    visitor_of(request).require_managing(Permission.ALTER_CLUSTER)
     form = await form_of(request)
     name = user_name(form.get("name", "").strip())
     try:

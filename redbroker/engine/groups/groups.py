@@ -45,9 +45,9 @@ from redbroker.machines.subscriptions import Visible
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.topics import Topics
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
     from redbroker.machines.streams.heartbeat import StreamsHeartbeat, StreamsResponse
@@ -98,14 +98,14 @@ class Groups:
     def __init__(
         self,
         storage: Storage,
-        announcements: Announcements,
+        notifications: Notifications,
         settings: Settings,
         durability: Durability,
         topics: Topics,
         shares: Shares,
     ) -> None:
         self._storage = storage
-        self._announcements = announcements
+        self._notifications = notifications
         self._settings = settings
         self._durability = durability
         self._topics = topics
@@ -124,7 +124,7 @@ class Groups:
         self.pauses = Pauses()
 
     def limit_patterns(self, visible: Visible) -> None:
-        """Assign only visible topics to members that subscribe to a pattern. Call it again when rights change."""
+        """Assign only visible topics to members that subscribe to a pattern. Call it again when permissions change."""
         self._context = replace(self._context, visible=visible)
         self._topics_seen.clear()
 
@@ -141,7 +141,7 @@ class Groups:
             cached = self._cached(name)
             left_s = max(0.0, (response.until_ms - cached.now_ms()) / 1000)
             left_s += random.uniform(0, min(SPREAD_S, left_s / 10))
-            await self._announcements.wait({cached.keys.wake: response.version}, 1, min(left_s, RECHECK_S))
+            await self._notifications.wait({cached.keys.wake: response.version}, 1, min(left_s, RECHECK_S))
             response = await self.step(name, response.event)
         return response
 
@@ -215,14 +215,14 @@ class Groups:
     def version(self, name: str) -> int:
         """The latest change of a group that this process knows, for `wait_for_change`."""
         cached = self._cached(name)
-        return max(int(cached.version or 0), self._announcements.counter(cached.keys.wake))
+        return max(int(cached.version or 0), self._notifications.counter(cached.keys.wake))
 
     async def wait_for_change(self, name: str, version: int, timeout_s: float) -> bool:
         """True after a change later than `version` that may concern other members; False at the timeout.
 
         It may return True too early.
         """
-        return await self._announcements.wait({self._cached(name).keys.wake: version}, 1, timeout_s)
+        return await self._notifications.wait({self._cached(name).keys.wake: version}, 1, timeout_s)
 
     # --- reading and deleting ------------------------------------------------------------------------------------
 
@@ -410,7 +410,7 @@ class Groups:
         if swapped == 1:
             cached.update(bytes(version), batch.group, batch.index)
             if batch.wake:
-                self._announcements.announce(keys.wake, 0, int(version))
+                self._notifications.announce(keys.wake, 0, int(version))
             self._count_change(cached, batch)
         elif swapped == 0:
             cached.update(bytes(version), unpack(value))

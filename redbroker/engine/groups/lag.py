@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.group_types import owners_of
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed, partition_of
 from redbroker.engine.health.status import AT_ONCE
@@ -159,17 +159,17 @@ class Lags:
         """The lag of each group, in the order of `names`. `partitions_max` limits the partitions of all groups."""
         results: list[GroupLag | KafkaError] = []
         reads: list[Reading] = []
-        for some in portions(names, AT_ONCE):
+        for some in split_into_chunks(names, AT_ONCE):
             for found in await values(self._reads_of(name) for name in some):
                 results.append(found if isinstance(found, KafkaError) else found[0])
                 reads += () if isinstance(found, KafkaError) else found[1]
         del reads[partitions_max if partitions_max is not None else len(reads) :]
 
         logs: dict[tuple[Topic, int], Bounds | KafkaError] = {}
-        for some_logs in portions(list(dict.fromkeys((each.topic, each.number) for each in reads)), AT_ONCE):
+        for some_logs in split_into_chunks(list(dict.fromkeys((each.topic, each.number) for each in reads)), AT_ONCE):
             logs.update(zip(some_logs, await self._logs.bounds(some_logs, fail_fast=True), strict=True))
         states: dict[SharePartition, ShareState | KafkaError] = {}
-        for some_shares in portions([each.share for each in reads if each.share], AT_ONCE):
+        for some_shares in split_into_chunks([each.share for each in reads if each.share], AT_ONCE):
             states.update(zip(some_shares, await values(each.describe() for each in some_shares), strict=True))
         lags = [
             self._lag(each, logs[each.topic, each.number], states[each.share] if each.share else None) for each in reads

@@ -25,7 +25,7 @@ import orjson
 
 from redbroker.base.background import Tasks
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.group_list import summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, partition_of
@@ -235,14 +235,14 @@ class Maintenance:
             listed = self._groups.listed.summaries
             self._schedules = {name: each for name, each in self._schedules.items() if name in listed}
         due: list[str] = []
-        for number, some in enumerate(portions([*self._groups.listed.summaries], KEYS_AT_ONCE)):
+        for number, some in enumerate(split_into_chunks([*self._groups.listed.summaries], KEYS_AT_ONCE)):
             if number:
                 await asyncio.sleep(0)
             due += (name for name in some if self._is_due(name, now_s))
         await self._check_all(due)
 
     async def _check_all(self, names: Sequence[str], *, for_request: bool = False) -> None:
-        for some in portions(names, AT_ONCE):
+        for some in split_into_chunks(names, AT_ONCE):
             await asyncio.gather(*(self._check(name, for_request) for name in some))
 
     # --- one group -----------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.group_types import wrong_type
 from redbroker.engine.log.log import values
 from redbroker.engine.shares.shares import AT_ONCE
@@ -52,7 +52,7 @@ class ShareOffsets:
             await self._empty_group(name)  # without a member, `handle` does not find a group that only has offsets
         await self._groups.handle(name, ChangeOffsets(moved=frozenset(topic.name for topic, _ in offsets)))
         results: list[KafkaError | None] = []
-        for some in portions(list(offsets.items()), AT_ONCE):
+        for some in split_into_chunks(list(offsets.items()), AT_ONCE):
             moved = await values(self._shares.of(*partition, name).move(offset) for partition, offset in some)
             results += [each if isinstance(each, KafkaError) else None for each in moved]
         return results

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import PartitionKeys, ShareKeys
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class RecentMemory:
             except KafkaError as error:
                 self._next_s = time.monotonic() + (0 if error.retriable else REFUSED_S)
 
-        for some in portions(due, AT_ONCE):
+        for some in split_into_chunks(due, AT_ONCE):
             if not self.is_allowed:
                 beside.clear()
                 break

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_info
@@ -188,7 +188,7 @@ def _timestamp(header: bytes | None) -> int | None:
 
 async def _in_portions(wanted: Sequence[T], read: Callable[[T], asyncio.Future[Any]]) -> list[Any]:
     replies: list[Any] = []
-    for portion in portions(wanted, AT_ONCE):
+    for portion in split_into_chunks(wanted, AT_ONCE):
         replies += await _replies([read(each) for each in portion])
     return replies
 

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.engine.announcements import Announcements, Waiter
+from redbroker.engine.notifications import Notifications, Waiter
 
 if TYPE_CHECKING:
     from redbroker.engine.log.reading import PartitionRead, ReadResult
@@ -21,17 +21,17 @@ if TYPE_CHECKING:
 STATE_VALID_S = 5.0
 """Nothing announces a new log start offset, or that Redis has lost a log. So idle readers ask Redis this often."""
 REPLY_ITERATIONS = 2
-"""The announcement of an own append can arrive just before its reply. A wait lasts so many iterations longer for it."""
+"""The notification of an own append can arrive just before its reply. A wait lasts so many iterations longer for it."""
 
 
 class Follower(Waiter):
     """One wait. `done` is called once, but not before the next iteration of the event loop, and not after `cancel`."""
 
-    __slots__ = ("_announcements", "_done", "_loop", "_readings", "_timer")
+    __slots__ = ("_done", "_loop", "_notifications", "_readings", "_timer")
 
     def __init__(
         self,
-        announcements: Announcements,
+        notifications: Notifications,
         readings: Sequence[PartitionRead],
         known: Mapping[bytes, int],
         missing: int,
@@ -39,12 +39,12 @@ class Follower(Waiter):
         done: Callable[[list[ReadResult] | None], object],
     ) -> None:
         super().__init__(known, missing)
-        self._announcements = announcements
+        self._notifications = notifications
         self._readings = readings
         self._done = done
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = self._loop.call_later(timeout_s, self._expire)
-        announcements.enter(self)
+        notifications.enter(self)
 
     def wake(self, result: bool) -> None:
         """End the wait."""
@@ -58,7 +58,7 @@ class Follower(Waiter):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._announcements.leave(self)
+        self._notifications.leave(self)
         self._readings = ()
 
     def _expire(self) -> None:
@@ -76,7 +76,7 @@ class Follower(Waiter):
         now_s = self._loop.time()
         results: list[ReadResult] = []
         for reading in self._readings:
-            result = reading.cached_result(self._announcements) or reading.recent_result(now_s)
+            result = reading.cached_result(self._notifications) or reading.recent_result(now_s)
             if result is None and reading.partition.pending_calls and tries:
                 self._loop.call_soon(self._read, bytes_min, tries - 1)
                 return
@@ -91,4 +91,4 @@ class Follower(Waiter):
         try:
             self._done(results if is_enough and not lost else None)
         finally:
-            self._announcements.leave(self)  # only now, because the consumer waits for its response
+            self._notifications.leave(self)  # only now, because the consumer waits for its response

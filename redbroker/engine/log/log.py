@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import FoldedLog
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import AT_ONCE, PartitionMemory, partition_memory
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
@@ -40,9 +40,9 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.log.partition import LogState, Partition
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Address, Storage
     from redbroker.wire.records import BatchHeader
 
@@ -118,7 +118,7 @@ class Log:
     def __init__(
         self,
         storage: Storage,
-        announcements: Announcements,
+        notifications: Notifications,
         settings: Settings,
         *,
         copies: Callable[[Topic, int], int] = lambda topic, slot: 1,
@@ -133,15 +133,15 @@ class Log:
         self._pressure = pressure or Pressure(storage, settings)
         self._storage = storage
         self._log = FoldedLog(logging.getLogger(__name__))
-        self._announcements = announcements
+        self._notifications = notifications
         self._copies = copies
         self._clock = asyncio.get_running_loop().time
         self._overshoot = settings.read_overshoot_bytes
         self._prefix = settings.key_prefix
         self._timeout_ms = settings.storage_timeout_ms
-        self._watermark = Watermark(storage, announcements, copies)
+        self._watermark = Watermark(storage, notifications, copies)
         self.partitions = Partitions(storage, settings, exists, self._watermark, now)
-        self._rounds = ReadRounds(storage, announcements)
+        self._rounds = ReadRounds(storage, notifications)
         self._appends = Appends(storage, self._watermark, self.partitions.reopen, settings, choice)
 
     def keep_recent(self, bytes_max: int) -> RecentRecords:
@@ -297,7 +297,7 @@ class Log:
             results |= {each: recent for each in readings if (recent := each.recent_result(now_s)) is not None}
         if allow_cached:
             results |= {
-                each: cached for each in readings if (cached := each.cached_result(self._announcements)) is not None
+                each: cached for each in readings if (cached := each.cached_result(self._notifications)) is not None
             }
         due = [reading for reading in readings if reading not in results]
         while due:
@@ -332,13 +332,13 @@ class Log:
         for read in reads:
             reading = PartitionRead(self.partitions, read, read.max_bytes)
             partition = reading.partition
-            if partition.first_open_offset >= 0 or not reading.has_all(self._announcements):
+            if partition.first_open_offset >= 0 or not reading.has_all(self._notifications):
                 return None
             readings.append(reading)
             known[partition.keys.tail] = partition.written
         for reading in readings:
             self._watermark.confirm_pending(reading.partition)
-        return Follower(self._announcements, readings, known, missing_bytes, timeout_s, done)
+        return Follower(self._notifications, readings, known, missing_bytes, timeout_s, done)
 
     async def wait(
         self,
@@ -364,14 +364,14 @@ class Log:
             else:
                 known[partition.keys.tail] = result.written
         channels = list(known)
-        waiting = self._announcements.wait({**known, **also} if also else known, missing_bytes, timeout_s)
+        waiting = self._notifications.wait({**known, **also} if also else known, missing_bytes, timeout_s)
         arriving = {place: result.arriving for place, (_, result) in enumerate(reads) if result.arriving is not None}
         if not await (any_of(waiting, arriving.values()) if arriving else waiting):
             return ()
         if arrived := [place for place, records in arriving.items() if records.done()]:
             return arrived
-        moved = [place for place, channel in enumerate(channels) if self._announcements.moved(channel, known[channel])]
-        return moved or range(len(channels))  # no announcement: some may have been missed
+        moved = [place for place, channel in enumerate(channels) if self._notifications.moved(channel, known[channel])]
+        return moved or range(len(channels))  # no notification: some may have been missed
 
     # --- look up ---------------------------------------------------------------------------------------------
 
@@ -436,7 +436,7 @@ class Log:
     async def memory(self, topic: Topic) -> list[int]:
         """The Redis memory of each partition in bytes: all its keys."""
         found: list[PartitionMemory] = []
-        for some in portions(range(topic.partitions), AT_ONCE):
+        for some in split_into_chunks(range(topic.partitions), AT_ONCE):
             found += await asyncio.gather(*(partition_memory(self._storage, self._prefix, topic.name, n) for n in some))
         return [each.records + each.delayed for each in found]
 
@@ -626,12 +626,14 @@ class Log:
 
     async def open_partitions(self, topic: Topic, first: int = 0) -> None:
         """Create the logs of a new topic, or of its partitions from `first` on. Existing logs are kept."""
-        for numbers in portions(range(first, topic.partitions), OPEN_AT_ONCE):
-            await asyncio.gather(*(self.partitions.open_all(topic, some) for some in portions(numbers, STEP_LOGS)))
+        for numbers in split_into_chunks(range(first, topic.partitions), OPEN_AT_ONCE):
+            await asyncio.gather(
+                *(self.partitions.open_all(topic, some) for some in split_into_chunks(numbers, STEP_LOGS))
+            )
 
     async def drop_partitions(self, topic: Topic) -> None:
         """Delete the logs of a deleted topic. Those of a newer topic with the same name are kept."""
-        for numbers in portions(range(topic.partitions), OPEN_AT_ONCE):
+        for numbers in split_into_chunks(range(topic.partitions), OPEN_AT_ONCE):
             await asyncio.gather(*(self.partitions.drop(topic, number) for number in numbers))
 
 

@@ -132,7 +132,7 @@ class Partition:
         self.first_open_offset = -1
         self.newest_aborted = -1
         self.first_dirty_offset = 0  # as in `LogState`
-        self.subscription = 0  # `Announcements.subscription` at the last read; 0: none
+        self.subscription = 0  # `Notifications.subscription` at the last read; 0: none
         self.loss_logged = False
         self.recent: Recent | None = None  # only in workers
         self._epochs: list[int] = []

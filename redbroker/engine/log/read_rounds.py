@@ -17,7 +17,7 @@ from redbroker.base.timeouts import timeout
 from redbroker.engine.log.reading import PartitionRead, ReadResult
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Address, Storage
 
 SMALL_BYTES = 262_144
@@ -33,14 +33,14 @@ Results = dict[PartitionRead, ReadResult | KafkaError]
 class ReadRounds:
     """The reads of one process."""
 
-    def __init__(self, storage: Storage, announcements: Announcements) -> None:
+    def __init__(self, storage: Storage, notifications: Notifications) -> None:
         self._storage = storage
-        self._announcements = announcements
+        self._notifications = notifications
         self._turns: WeakValueDictionary[Address, asyncio.Semaphore] = WeakValueDictionary()
 
     async def run(self, due: Sequence[PartitionRead], results: Results) -> None:
         """Add the results of the partitions that need no further round."""
-        sizes = [reading.expected_bytes(self._announcements) for reading in due]
+        sizes = [reading.expected_bytes(self._notifications) for reading in due]
         if sum(sizes) <= SMALL_BYTES:
             await self._at_once(due, results)
             return
@@ -71,7 +71,7 @@ class ReadRounds:
 
     async def _at_once(self, due: Sequence[PartitionRead], results: Results) -> None:
         for reading in due:
-            reading.send(self._announcements)
+            reading.send(self._notifications)
         for reading in due:
             if (result := await reading.receive()) is not None:
                 results[reading] = result

@@ -32,10 +32,10 @@ from redbroker.engine.log.recent import PROVEN_S
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.log.partition import LogState, Partition
     from redbroker.engine.log.recent import Slice
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.notifications import Notifications
 
 log = logging.getLogger(__name__)
 
@@ -190,11 +190,11 @@ class PartitionRead:
             return error
         return None
 
-    def _at_end(self, announcements: Announcements) -> bool:
+    def _at_end(self, notifications: Notifications) -> bool:
         """Whether the reader has all records that this worker knows of."""
         return (
             self._offset == self.partition.high_watermark
-            and announcements.end(self.partition.keys.tail) <= self._offset
+            and notifications.end(self.partition.keys.tail) <= self._offset
         )
 
     def recent_result(self, now_s: float) -> ReadResult | None:
@@ -239,18 +239,18 @@ class PartitionRead:
             and self._max_bytes > 0
         )
 
-    def has_all(self, announcements: Announcements) -> bool:
+    def has_all(self, notifications: Notifications) -> bool:
         """Whether the reader is at the end, and an active subscription would have announced new records."""
         partition = self.partition
         return (
             self._offset == partition.high_watermark
             and self.read.leader_epoch in (-1, partition.leader_epoch)
-            and announcements.unchanged(partition.keys.tail, self._offset, partition.subscription)
+            and notifications.unchanged(partition.keys.tail, self._offset, partition.subscription)
         )
 
-    def cached_result(self, announcements: Announcements) -> ReadResult | None:
+    def cached_result(self, notifications: Notifications) -> ReadResult | None:
         """An empty result without a request to Redis, if the reader `has_all`."""
-        if not self.has_all(announcements):
+        if not self.has_all(notifications):
             return None
         partition = self.partition
         start = partition.log_start_offset
@@ -258,15 +258,15 @@ class PartitionRead:
         stable = stable_offset(start, end, partition.first_open_offset)
         return ReadResult(start, end, partition.leader_epoch, partition.written, [], 0, False, stable)
 
-    def expected_bytes(self, announcements: Announcements) -> int:
+    def expected_bytes(self, notifications: Notifications) -> int:
         """About how many bytes of records Redis returns in the next round."""
         partition = self.partition
-        behind = max(partition.high_watermark, announcements.end(partition.keys.tail)) - self._offset
+        behind = max(partition.high_watermark, notifications.end(partition.keys.tail)) - self._offset
         if behind <= 0 or self._max_bytes <= 0 or self.in_bucket or self._reads_recent():
             return 0
         return min(behind * partition.record_bytes, self._max_bytes - self._nbytes + partition.batch_bytes)
 
-    def send(self, announcements: Announcements) -> None:
+    def send(self, notifications: Notifications) -> None:
         """Send the requests of one round.
 
         There is no XRANGE if the reader is at the end, held up by an open transaction, or reads from the bucket. Nor if
@@ -278,8 +278,8 @@ class PartitionRead:
             self._restart()
         self._epoch = epoch
         committed = self.read.committed
-        at_end = self._at_end(announcements) or (committed and 0 <= partition.first_open_offset <= self._offset)
-        self._subscription = announcements.subscription(partition.keys.tail)
+        at_end = self._at_end(notifications) or (committed and 0 <= partition.first_open_offset <= self._offset)
+        self._subscription = notifications.subscription(partition.keys.tail)
         self._state = self._partitions.request_state(partition, fail_fast=True)
         self._entries: asyncio.Future[Any] | None = None
         self._aborted_reply = None

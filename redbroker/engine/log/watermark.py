@@ -28,14 +28,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.base.background import stop
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogEnd
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.log.partition import LogState, Partition
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Address, Storage
 
 WAIT_MS = 200
@@ -72,9 +72,9 @@ NO_ROUND = Round(0.0, 0, 0.0)
 class Watermark:
     """The high watermarks of all partitions, as one process knows them."""
 
-    def __init__(self, storage: Storage, announcements: Announcements, copies: Callable[[Topic, int], int]) -> None:
+    def __init__(self, storage: Storage, notifications: Notifications, copies: Callable[[Topic, int], int]) -> None:
         self._storage = storage
-        self._announcements = announcements
+        self._notifications = notifications
         self._copies = copies
         self._script = script("confirm_end")
         self._by_channel: dict[bytes, Partition] = {}  # partitions with replicas that were read
@@ -86,7 +86,7 @@ class Watermark:
         self._unstored: set[Partition] = set()  # moved before that
         self._storing: asyncio.Task[None] | None = None
         self._closed = False
-        announcements.gate = self._held_back
+        notifications.gate = self._held_back
 
     async def close(self) -> None:
         """Stop all rounds, and store the last high watermarks. This takes at most `STORE_S` if a master hangs."""
@@ -108,7 +108,7 @@ class Watermark:
             partition.set_high_watermark(0, state.log_end_offset, state.written)
             return state
         if len(self._by_channel) >= PARTITIONS_CACHED_MAX:
-            self._by_channel.clear()  # until the next read, announcements wake readers too early
+            self._by_channel.clear()  # until the next read, notifications wake readers too early
         self._by_channel[partition.keys.tail] = partition
         if state.confirmed:
             offset, written = map(int, state.confirmed.split()[:2])
@@ -142,7 +142,7 @@ class Watermark:
         log_start_offset, epoch, end, written, replication_id = reply[:5]
         replicas = self.replicas(partition)
         if not replicas:
-            self._announcements.announce(partition.keys.tail, end, written)
+            self._notifications.announce(partition.keys.tail, end, written)
             partition.log_start_offset = log_start_offset
             partition.set_high_watermark(0, end, written)
         elif acked >= replicas:
@@ -152,7 +152,7 @@ class Watermark:
             if last is None or (epoch, end) > (last.leader_epoch, last.log_end_offset):
                 partition.unconfirmed = LogEnd(replication_id, log_start_offset, epoch, end, written)
             self._appends += 1
-            if not partition.confirm_due and self._announcements.awaited(partition.keys.tail):
+            if not partition.confirm_due and self._notifications.awaited(partition.keys.tail):
                 self.confirm_soon(partition)
 
     def _confirmed(self, partition: Partition, log_start_offset: int, epoch: int, end: int, written: int) -> None:
@@ -166,14 +166,14 @@ class Watermark:
     def _move(self, partition: Partition, epoch: int, offset: int, written: int, *, stored: bool) -> None:
         """Move the high watermark and wake waiting readers. Unless Redis has it, it will be stored there."""
         partition.set_high_watermark(epoch, offset, written, stored=stored)
-        self._announcements.advance(partition.keys.tail, offset, written)
+        self._notifications.advance(partition.keys.tail, offset, written)
         if not stored:
             self._moved.add(partition)
             if self._storing is None and not self._closed:
                 self._storing = asyncio.get_running_loop().create_task(self._store_all())
 
     def _held_back(self, channel: bytes, end: int, written: int) -> bool:
-        """Whether the announcement of an append must wait until replicas have confirmed the records."""
+        """Whether the notification of an append must wait until replicas have confirmed the records."""
         partition = self._by_channel.get(channel)
         if partition is None or not self.replicas(partition):
             return False
@@ -205,7 +205,7 @@ class Watermark:
         An append may have sent one and failed, so the script checks which are new.
         """
         store_watermark = script("store_watermark")
-        for some in portions([each for each in partitions if each.watermark_epoch], CONFIRMED_AT_ONCE):
+        for some in split_into_chunks([each for each in partitions if each.watermark_epoch], CONFIRMED_AT_ONCE):
             calls = [
                 self._storage.run(
                     store_watermark,
@@ -306,7 +306,7 @@ class Watermark:
             for later in due[CONFIRMED_AT_ONCE:]:
                 self.confirm_soon(later)
             failed = await self._confirm_all(due[:CONFIRMED_AT_ONCE])
-            retried = [partition for partition in failed if self._announcements.awaited(partition.keys.tail)]
+            retried = [partition for partition in failed if self._notifications.awaited(partition.keys.tail)]
             for partition in retried:
                 self.confirm_soon(partition)
             if retried:

@@ -18,7 +18,7 @@
 -- If the group is new here, it begins at `begin`. If that is -1, nothing is acquired and `next` is -1.
 --
 -- The records that the caller has read before are the same if the log still has their `leader_epoch`. With an
--- `announced_epoch`, it has not read them yet: `limit` is from an announcement. Then it gets new records only in this
+-- `announced_epoch`, it has not read them yet: `limit` is from a notification. Then it gets new records only in this
 -- leader epoch, and if no transaction is open, because otherwise it may be unable to read them.
 --
 -- `next` is the first offset that was never acquired. `wait_ms` is the time until another record is due again, or -1.

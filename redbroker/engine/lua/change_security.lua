@@ -19,7 +19,7 @@
 
 local ENTRY_BYTES_MAX = 2048
 
-allow_when_full(users) -- a quota, or a user without rights, stops who fills Redis
+allow_when_full(users) -- a quota, or a user without permissions, stops who fills Redis
 local tables = {users = users, acls = acls, quotas = quotas}
 local wanted = cjson.decode(changes_json)
 for name, fields in pairs(wanted) do

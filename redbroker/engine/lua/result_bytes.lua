@@ -1,4 +1,4 @@
--- result_bytes: returns the size of the result of a job. Redis users with limited rights do not have HSTRLEN.
+-- result_bytes: returns the size of the result of a job. Redis users with limited permissions do not have HSTRLEN.
 --
 -- KEYS     result
 -- RETURNS  bytes

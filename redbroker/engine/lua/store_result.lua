@@ -4,7 +4,7 @@
 -- An error does not replace a success: an attempt that has lost its lock can end after the next one. With an
 -- empty `value`, any result stays.
 --
--- A small success is the text of its announcement, which saves a round trip. A space would end this text, so the byte 1
+-- A small success is the text of its notification, which saves a round trip. A space would end this text, so the byte 1
 -- stands for it.
 --
 -- KEYS     result

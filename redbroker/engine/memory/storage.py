@@ -2,7 +2,7 @@
 
 Everything above the storage is the same code as in production, and so are the scripts, which `server.py` runs. Replies
 arrive in the next iteration of the event loop. The caller provides the clock; after moving it, it calls
-`MemoryAnnouncements.moved_clock`.
+`MemoryNotifications.moved_clock`.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.announcements import Announcements, Channel
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.metadata.durability import Durability
+from redbroker.engine.notifications import Channel, Notifications
 from redbroker.engine.redis.reply_errors import translate
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Address, Argument, PendingReply
@@ -140,8 +140,8 @@ class MemoryDurability(Durability):
         """Accept every configuration."""
 
 
-class MemoryAnnouncements(Announcements):
-    """Announcements without subscriptions: every channel is active from its beginning."""
+class MemoryNotifications(Notifications):
+    """Notifications without subscriptions: every channel is active from its beginning."""
 
     def __init__(self, storage: MemoryStorage) -> None:
         super().__init__()

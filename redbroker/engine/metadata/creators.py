@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.storage import parse_hash
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class Creators:
                 return
             creators = parse_hash(await self._storage.call(self._key, "HGETALL", self._key))
             listed = {name.decode() for name in await self._storage.call(self._listed, "HKEYS", self._listed)}
-            for deleted in portions([*creators.keys() - listed], DELETED_AT_ONCE):  # by an older worker
+            for deleted in split_into_chunks([*creators.keys() - listed], DELETED_AT_ONCE):  # by an older worker
                 self._send("HDEL", *deleted)
             self._counts = Counter(creator.decode() for name, creator in creators.items() if name in listed)
             self._counted_s = now_s

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.metadata.follower import Follower, apply_changes, parse_changes
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
@@ -77,7 +77,7 @@ class ListCopy(Follower):
     async def _read_all(self) -> dict[str, bytes]:
         key = self._keys[0]
         entries = dict[str, bytes]()
-        for number, words in enumerate(portions(await self._storage.call(key, "HGETALL", key), WORDS_AT_ONCE)):
+        for number, words in enumerate(split_into_chunks(await self._storage.call(key, "HGETALL", key), WORDS_AT_ONCE)):
             if number:
                 await asyncio.sleep(0)
             entries |= parse_hash(words)

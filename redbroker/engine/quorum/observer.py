@@ -27,8 +27,8 @@ from redbroker.engine.quorum.cluster_node import ClusterNode, read_myself, setti
 from redbroker.engine.redis.command import ControlCommand
 from redbroker.engine.redis.connection import CommandRejected, Connection, Owner, open_connection
 from redbroker.engine.redis.discovery import read_pairs
+from redbroker.engine.redis.permissions import CHECK, voter_questions
 from redbroker.engine.redis.resp import encode
-from redbroker.engine.redis.rights import CHECK, voter_questions
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
 from redbroker.machines.quorum.shard import Seen
@@ -166,7 +166,7 @@ class Observer(Owner):
         config = read_pairs(found)
         durable = (config["appendonly"], config["appendfsync"]) == ("yes", "always")
         prepared = settings.items() <= config.items()
-        await self._check_rights(connection)
+        await self._check_permissions(connection)
         if self._copies is not None:
             await connection.request(("READONLY",), timeout_s=self._late_s)
         while not connection.closed.is_set():
@@ -187,7 +187,7 @@ class Observer(Owner):
         finally:
             timer.cancel()
 
-    async def _check_rights(self, connection: Connection) -> None:
+    async def _check_permissions(self, connection: Connection) -> None:
         """Log a missing right now: otherwise the next failover would show it."""
         (found,) = await connection.request(("EVAL", CHECK, 0, *voter_questions()), timeout_s=self._late_s)
         if missing := found[0] + found[1]:

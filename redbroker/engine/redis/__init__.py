@@ -6,7 +6,7 @@
     connection.py       one socket: sends the commands of an event loop iteration together, and assigns the replies
     resp.py             encodes them
 
-`retry_queue.py` keeps commands in order while a slot moves. `announcements.py` receives announcements of new records.
+`retry_queue.py` keeps commands in order while a slot moves. `notifications.py` receives notifications of new records.
 `discovery.py` finds the masters; `replicas.py` and the modules named after it count their replicas. `embedded.py`
 starts a server.
 """

@@ -387,7 +387,7 @@ def _login_error(address: Address, access: Access, text: str) -> str:
             return f"{address} is no voter, but a Redis server. fix: name the ports of the voters"
         return f"Redis at {address} has no password for the default user: set one there, or none in {access.source}."
     if access.credentials is not None:
-        return f"Redis at {address} rejected the login of the credential_provider: check its user, and its rights."
+        return f"Redis at {address} rejected the login of the credential_provider: check its user, and its permissions."
     if access.username and not access.password and access.password_file is None:
         return f"Redis at {address} rejected a user without a password: set {access.setting}."
     if text.startswith("WRONGPASS"):

@@ -1,4 +1,4 @@
-"""Finds out who else can use Redis: without a password, by listening, with more rights than needed, or by a known hole.
+"""Finds out who else can use Redis: without a password, by listening, with more permissions than needed, or by a known hole.
 
 Only `redbroker doctor` runs these checks. None of them needs CONFIG or ACL, which managed services forbid.
 """
@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, cast
 from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.discovery import ask
+from redbroker.engine.redis.permissions import ARGUMENTS, CHECK, read_check
 from redbroker.engine.redis.probes import try_each
-from redbroker.engine.redis.rights import ARGUMENTS, CHECK, read_check
 from redbroker.engine.redis.url_options import IGNORED, read_options
 from redbroker.engine.storage import Address, parse_info, read_address
 from redbroker.engine.storage_url import is_embedded, plain_url
@@ -35,7 +35,7 @@ FIXED = {
 }
 """The first version of each release line without a known serious hole. Redis 8.0 has none.
 
-With a serious hole, someone without administrators' rights can run code on the server, or act as another user. The
+With a serious hole, someone without administrators' permissions can run code on the server, or act as another user. The
 versions are from the release notes of Redis and Valkey up to 26 October 2026, and from the CVE records up to December
 2026. After a new serious hole, replace them. Those that count are in:
 
@@ -45,7 +45,7 @@ versions are from the release notes of Redis and Valkey up to 26 October 2026, a
     TLS                 CVE-2026-56684 (Valkey) and 81934 (Redis), which may need no login
     PUBLISH, SPUBLISH   CVE-2026-136156, only in a Redis Cluster
 
-Others only stop the server (CVE-2026-130822), or need administrators' rights (CVE-2026-125943 and 125947).
+Others only stop the server (CVE-2026-130822), or need administrators' permissions (CVE-2026-125943 and 125947).
 """
 UNNEEDED = ("CONFIG GET", "CONFIG SET", "ACL SETUSER", "FLUSHALL", "KEYS", "MONITOR", "SHUTDOWN", "MODULE LOAD")
 """Commands that RedBroker never sends, or can do without. One of them is enough to take over or delete other data."""
@@ -153,7 +153,7 @@ def check_version(server: str, info: Mapping[str, str]) -> Iterable[Finding]:
 
 
 async def _check_unneeded(storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
-    """Find rights that RedBroker does not need."""
+    """Find permissions that RedBroker does not need."""
     key = f"{settings.key_prefix}:{{meta}}:changes"
     asked = {" ".join([name, *[key] * ARGUMENTS]): name for name in UNNEEDED}
     other_key = "GET " + " ".join([f"not-{key}"] * ARGUMENTS)
@@ -173,7 +173,7 @@ async def _check_unneeded(storage: RedisStorage, settings: Settings) -> Iterable
                     server,
                     f"the Redis user of RedBroker may also run {', '.join(allowed)}",
                     "a process that knows its password can read and delete other data, too",
-                    "redbroker doctor --redis-acl worker prints the rights that are enough",
+                    "redbroker doctor --redis-acl worker prints the permissions that are enough",
                 )
             )
     return found

@@ -12,8 +12,8 @@ from redbroker.engine.health.pressure import memory_share
 from redbroker.engine.health.rejections import SHORTER
 from redbroker.engine.redis.checks import CONFIGS, Finding, check_replica, check_server, check_version, without_config
 from redbroker.engine.redis.discovery import ask, read_info, read_pairs, reason
+from redbroker.engine.redis.permissions import CHECK, CORE, missing_rules, questions, read_check
 from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_voters
-from redbroker.engine.redis.rights import CHECK, CORE, missing_rules, questions, read_check
 from redbroker.engine.storage import Address, Argument, parse_info, read_address
 from redbroker.engine.storage_url import free_disk_bytes, is_embedded
 
@@ -140,12 +140,12 @@ def _unrecognized(storage: RedisStorage, server: str, others: list[Address], set
 
 async def _inspect_replica(address: Address, storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
     asked = questions(settings, cluster=storage.is_redis_cluster, voters=storage.keeps_in_sync)
-    rights: tuple[Argument, ...] = ("EVAL", CHECK, 0, *asked)
+    permissions: tuple[Argument, ...] = ("EVAL", CHECK, 0, *asked)
     config = ("CONFIG", "GET", *_configs(storage)) if storage.reads_config else ("PING",)
     access = storage.target.access
     try:
         info, found, pairs = await ask(
-            address, access, ("INFO",), rights, config, timeout_s=REPLICA_TIMEOUT_S, optional=2
+            address, access, ("INFO",), permissions, config, timeout_s=REPLICA_TIMEOUT_S, optional=2
         )
     except (OSError, KafkaError) as error:
         if isinstance(error, KafkaError) and error.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED:

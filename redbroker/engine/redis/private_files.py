@@ -16,7 +16,7 @@ FILES = ("appendonlydir", "appendonlydir/*", "valkey.log", "temp-*.aof", "temp-*
 def close_files(folder: Path) -> int:
     """Let only this user read the server's files. Returns the umask for new ones.
 
-    If the folder is shared with a group on purpose, for example for backups, the group keeps its rights. The folder
+    If the folder is shared with a group on purpose, for example for backups, the group keeps its permissions. The folder
     itself can contain files of the user, so it stays as it is.
     """
     closed = 0o007 if _is_shared(folder) else 0o077

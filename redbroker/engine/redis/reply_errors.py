@@ -33,7 +33,7 @@ CODES |= {name: code for name, code in ErrorCode.__members__.items() if name != 
 
 
 COMMAND = re.compile("run the '([a-z|]+)' command")
-ACL = "`redbroker doctor --redis-acl worker` (or app) prints the rights that it needs."
+ACL = "`redbroker doctor --redis-acl worker` (or app) prints the permissions that it needs."
 ENABLE = "enable it in Redis (rename-command) or its proxy, or use a service that docs/guides/redis.md names"
 
 

@@ -136,7 +136,7 @@ class RedisStorage:
         """Why acks=all counts every replication client as a replica. Empty: replicas are recognized by name."""
         self.reads_config = True
         self.sets_config = True
-        """Whether the Redis user may run CONFIG GET, and CONFIG SET (see `rights.py`)."""
+        """Whether the Redis user may run CONFIG GET, and CONFIG SET (see `permissions.py`)."""
         self.removes_config = False
         """Whether no user may run CONFIG SET. That is the sign of a managed service."""
         self._loop = asyncio.get_running_loop()

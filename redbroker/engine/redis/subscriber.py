@@ -6,7 +6,7 @@
                       ["sunsubscribe", c, n]    not requested: the slot has moved
     PING          ->  ["pong", ""]              sent every `PING_S`, stretched, to detect a node that hangs
 
-It never reconnects. It reports a lost connection once, and `RedisAnnouncements` subscribes its channels elsewhere.
+It never reconnects. It reports a lost connection once, and `RedisNotifications` subscribes its channels elsewhere.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.loads import loaded
 from redbroker.engine.scripts import script
@@ -60,7 +60,7 @@ class Activity:
         values = list[bytes | None]()
         if names is None:
             names = [each.decode() for each in await self._storage.call(key, "ZRANGE", times, 0, -1)][::-1]
-        for some in portions(names, AT_ONCE[part]):
+        for some in split_into_chunks(names, AT_ONCE[part]):
             if sum(len(each or b"") for each in values) > READ_BYTES_MAX:
                 log.warning("Queue %r: only %d of %d reports on %s are read", queue, len(values), len(names), part)
                 break

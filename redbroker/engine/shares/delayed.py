@@ -120,7 +120,7 @@ class Delayed:
         self._storage = shares.storage
         self._write = shares.write
         self._prefix = shares.prefix
-        self._announcements = shares.announcements
+        self._notifications = shares.notifications
 
     async def add(
         self,
@@ -300,14 +300,14 @@ class Delayed:
         return await self._set(topic, name, b"" if seen is None else seen.pack(), schedule.pack())
 
     def schedules_version(self, topic: Topic) -> int:
-        """The last announcement that this process knows, for `wait_for_schedules`."""
+        """The last notification that this process knows, for `wait_for_schedules`."""
         channel = self._keys(topic, 0).schedules
-        self._announcements.watch(channel)
-        return self._announcements.counter(channel)
+        self._notifications.watch(channel)
+        return self._notifications.counter(channel)
 
     async def wait_for_schedules(self, topic: Topic, version: int, timeout_s: float) -> bool:
         """True if another schedule is the first one that is due since `version`, or too early; False at the timeout."""
-        return await self._announcements.wait({self._keys(topic, 0).schedules: version}, 1, timeout_s)
+        return await self._notifications.wait({self._keys(topic, 0).schedules: version}, 1, timeout_s)
 
     async def unschedule(self, topic: Topic, name: str, *, id: str) -> bool:
         """Delete a schedule. Returns whether there was one. Repeat a failed call with the same `id`, as `cancel`."""

@@ -4,9 +4,9 @@
                      ─► SharePartition.acquire    which of them, and of older ones, this member gets
                      ─► Log.read                  these older ones
 
-Records are read first, so that the member never locks more than it receives. Only if an announcement shows that they
-are small, both calls share a round trip. While nothing is due, a read needs no request to Redis: `wait` ends with an
-announcement, or when a lock ends.
+Records are read first, so that the member never locks more than it receives. Only if a notification shows that they
+are small, both calls share a round trip. While nothing is due, a read needs no request to Redis: `wait` ends with a
+notification, or when a lock ends.
 
 All members in a process share what it knows of a partition (`Source`). If one record arrives and several members wait,
 only one of them asks for it. Other processes ask for it, too. A process that comes too late again and again waits a
@@ -26,7 +26,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.log import Read
 from redbroker.engine.log.partitions import split
 from redbroker.engine.log.reading import belongs
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PROBE_S = 5.0
-"""How often a partition is asked for due records without an announcement, because pub/sub may lose messages."""
+"""How often a partition is asked for due records without a notification, because pub/sub may lose messages."""
 APPEND_RETRY_S = 0.5
 """Pause after an append of delayed records has failed, for example because a replica is missing."""
 UNREAD_RETRY_MS = 500
@@ -53,7 +53,7 @@ PAUSED_S = 0.2
 """How often a member of a paused group looks whether it may continue. That needs no request."""
 MISS_S = 0.001
 PAUSE_S_MAX = 0.05
-"""Each announcement that was in vain makes the pause before the next request longer: see `ShareReader.wait`."""
+"""Each notification that was in vain makes the pause before the next request longer: see `ShareReader.wait`."""
 READS_MAX = 500
 ROUNDS_MAX = 5
 """How many places of a partition are read at once for older records, and how often. The others are returned."""
@@ -169,7 +169,7 @@ class Source:
     def __init__(self, share: SharePartition) -> None:
         self.share = share
         self.next_offset = -1  # the first one that no member has acquired; -1: unknown
-        self.due_s = 0.0  # when records can be due that no announcement announces
+        self.due_s = 0.0  # when records can be due that no notification announces
         self.append_s = float("inf")  # when a record that waits for its time must be appended, if that is soon
         self.retry_s = 0.0  # not earlier, because it has just failed
         self.free = 0  # the counter of the channel `free` before the last `acquire`
@@ -256,7 +256,7 @@ class ShareReader:
         await self._read_new(unread, results, max_bytes, committed)
         due = [each for each in sources if each not in results and self._is_due(each)]
         largest = max((each.share.partition.batch_bytes_max for each in due), default=1)
-        for some in portions(due, min(max_records, max(1, max_bytes // largest))) if max_records > 0 else ():
+        for some in split_into_chunks(due, min(max_records, max(1, max_bytes // largest))) if max_records > 0 else ():
             acquire = partial(
                 self._acquire,
                 limits=limits,
@@ -287,7 +287,7 @@ class ShareReader:
             if pause_s:
                 await asyncio.sleep(random.uniform(0, pause_s))
         elif changed:
-            for each in sources:  # announcements may have been missed
+            for each in sources:  # notifications may have been missed
                 each.due_s = 0.0
                 each.append_s = 0.0
         return bool(changed) or due_s <= now_s + timeout_s
@@ -323,7 +323,7 @@ class ShareReader:
             source = sources.get(key)
             if source is None:
                 source = sources[key] = Source(self.share(topic, number))
-                self._shares.announcements.watch(source.share.keys.free)
+                self._shares.notifications.watch(source.share.keys.free)
             self._sources[topic.hex, number] = source
         return source
 
@@ -415,7 +415,7 @@ class ShareReader:
         """Whether there are new records, or some can be acquired again."""
         tail = source.share.partition.keys.tail
         result = source.last and source.last[1]
-        new = result is not None and self._shares.announcements.moved(tail, result.written)
+        new = result is not None and self._shares.notifications.moved(tail, result.written)
         return new or source.share.free_counter > source.free
 
     def _is_due(self, source: Source) -> bool:
@@ -427,9 +427,9 @@ class ShareReader:
         """How many bytes were announced since the last read, if all records before them are acquired."""
         if source.last is None or source.last[1].high_watermark > source.next_offset:
             return 0
-        announcements = self._shares.announcements
+        notifications = self._shares.notifications
         tail = source.share.partition.keys.tail
-        counter = announcements.counter(tail)
+        counter = notifications.counter(tail)
         return 0 if counter == source.tail else max(0, counter - source.last[1].written)
 
     def _has_few_new(self, source: Source, max_bytes: int = SMALL_BYTES) -> bool:
@@ -438,7 +438,7 @@ class ShareReader:
 
     def _announced(self, source: Source) -> int:
         """How many announced records no member has acquired, as far as this process knows."""
-        return self._shares.announcements.end(source.share.partition.keys.tail) - source.next_offset
+        return self._shares.notifications.end(source.share.partition.keys.tail) - source.next_offset
 
     async def _acquire(
         self, source: Source, limits: ShareLimits, most: int, max_bytes: int, whole: bool, committed: bool
@@ -453,7 +453,7 @@ class ShareReader:
         acquire = partial(source.share.acquire, self._member, limits, most=most, whole=whole, new_first=self.new_first)
         at_once = self._has_few_new(source, max_bytes) and not (whole and self._announced(source) > most)
         is_unread = (source.left or self._new_bytes(source)) and not source.new.batches
-        source.tail = self._shares.announcements.counter(source.share.partition.keys.tail)
+        source.tail = self._shares.notifications.counter(source.share.partition.keys.tail)
         if is_unread and not at_once:  # another member has used them, or more have arrived
             await read()
             if failed:
@@ -466,7 +466,7 @@ class ShareReader:
         try:
             if at_once and source.last:
                 end, epoch = source.next_offset + self._announced(source), source.last[1].leader_epoch
-                source.due_s = now_s  # the read can find more records, which no announcement shows to other members
+                source.due_s = now_s  # the read can find more records, which no notification shows to other members
                 _, found = await asyncio.gather(read(), acquire(end=end, announced_epoch=epoch))
                 new = source.new
             else:

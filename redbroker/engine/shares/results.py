@@ -23,10 +23,10 @@ from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.health.expiry import Expiry
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Argument, Storage
     from redbroker.settings.config import Settings
 
@@ -35,7 +35,7 @@ TTL_MS = 3_600_000
 UNFINISHED_MS = 30 * 86_400_000
 """How long it keeps the state of a job that could start, but does not. Some jobs end without a result."""
 CANCEL_CHECK_S = 5.0
-"""How often `wait_for_cancel` asks without an announcement."""
+"""How often `wait_for_cancel` asks without a notification."""
 CHECK_S = 1.0
 CHECK_S_MAX = 5.0
 """When `wait` first asks whether a result can still come. Then each time is twice as long."""
@@ -97,14 +97,14 @@ class Results:
     def __init__(
         self,
         storage: Storage,
-        announcements: Announcements,
+        notifications: Notifications,
         settings: Settings,
         durability: Durability,
         find_topic: Callable[[str], Topic | None],
         expiry: Expiry,
     ) -> None:
         self._storage = storage
-        self._announcements = announcements
+        self._notifications = notifications
         self._prefix = settings.key_prefix
         self._durability = durability
         self._find_topic = find_topic
@@ -194,8 +194,8 @@ class Results:
         """Return when a job should be cancelled. While Redis is unreachable, the wait continues."""
         key = self._key(job_id)
         while True:
-            self._announcements.watch(key)
-            counter = self._announcements.counter(key)
+            self._notifications.watch(key)
+            counter = self._notifications.counter(key)
             with contextlib.suppress(KafkaError):
                 owner, cancel = await self._storage.call(key, "HMGET", key, "queue", "cancel")
                 if owner not in (None, queue.encode()):
@@ -203,7 +203,7 @@ class Results:
                     counter = 0
                 elif cancel:
                     return
-            await self._announcements.wait({key: counter}, 1, CANCEL_CHECK_S)
+            await self._notifications.wait({key: counter}, 1, CANCEL_CHECK_S)
 
     async def wait(self, job_id: str, timeout_s: float, instead: Ask = nothing) -> bytes | None:
         """The result of a job, or None after `timeout_s`.
@@ -222,7 +222,7 @@ class Results:
         async def read() -> bytes | None:
             return announced or await self._storage.call(key, "HGET", key, "value") or announced
 
-        with self._announcements.reading(key, receive):
+        with self._notifications.reading(key, receive):
             return await self._wait(key, timeout_s, read, instead)
 
     async def _wait(self, key: bytes, timeout_s: float, read: Ask, instead: Ask) -> bytes | None:
@@ -231,7 +231,7 @@ class Results:
         pause_s = CHECK_S
         check_s = now_s() + pause_s
         while True:
-            counter = self._announcements.counter(key)
+            counter = self._notifications.counter(key)
             found = None
             try:
                 async with timeout(max(LAST_CALL_S, end_s - now_s())):
@@ -249,7 +249,7 @@ class Results:
                 await asyncio.sleep(RETRY_S)
             if found is not None or (left_s := end_s - now_s()) <= 0:
                 return found
-            await self._announcements.wait({key: counter}, 1, min(left_s, max(0.0, check_s - now_s())))
+            await self._notifications.wait({key: counter}, 1, min(left_s, max(0.0, check_s - now_s())))
 
     async def _change(
         self, job_id: str, queue: str, topic: str, operation: str, words: Callable[[str], Sequence[Argument]]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import ShareKeys
 from redbroker.engine.loads import check_loads, loaded
 from redbroker.engine.log.partitions import run_declaring
@@ -27,10 +27,10 @@ from redbroker.engine.slots import key_slot
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
@@ -176,7 +176,7 @@ class SharePartition:
     @property
     def free_counter(self) -> int:
         """What the channel `free` has announced last. It grows when records can be acquired again."""
-        return self._shares.announcements.counter(self.keys.free)
+        return self._shares.notifications.counter(self.keys.free)
 
     async def acquire(
         self,
@@ -380,13 +380,13 @@ class Shares:
         self,
         storage: Storage,
         log: Log,
-        announcements: Announcements,
+        notifications: Notifications,
         settings: Settings,
         copies: Callable[[Topic, int], int],
     ) -> None:
         """`copies`: how many copies an acknowledgement must have, by topic and hash slot."""
         self.storage = storage
-        self.announcements = announcements
+        self.notifications = notifications
         self.copies = copies
         self.prefix = settings.key_prefix
         self.timeout_ms = settings.storage_timeout_ms
@@ -423,5 +423,5 @@ class Shares:
     async def forget(self, group: str, topics: Iterable[Topic]) -> None:
         """Forget how far a group has read these topics."""
         read = [self.of(topic, number, group) for topic in topics for number in range(topic.partitions)]
-        for some in portions(read, AT_ONCE):
+        for some in split_into_chunks(read, AT_ONCE):
             await asyncio.gather(*(each.move(NEW_GROUP) for each in some))

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import FEW_SAMPLES, usage
 from redbroker.engine.keys import copies_key
 
@@ -98,7 +98,7 @@ async def delete_state(storage: Storage, key_prefix: str, application_id: str) -
         cursor = b"0"
         while True:
             cursor, found = await storage.call(master, "SCAN", cursor, "MATCH", pattern, "COUNT", PAGE_KEYS)
-            for some in portions(found, DELETED_TOGETHER):
+            for some in split_into_chunks(found, DELETED_TOGETHER):
                 deleted += sum(await asyncio.gather(*(storage.call(name, "UNLINK", name) for name in some)))
             if cursor == b"0":
                 break

@@ -9,7 +9,7 @@ Credentials come from the environment, or from the role of the machine or pod. `
 threads, so that they use almost no time of the event loop.
 
 Each call ends within `TIMEOUT_S`. Its errors have the code KAFKA_STORAGE_ERROR. A `StorageError` means that the
-credentials, the rights or the URL must be changed. After other errors, the same call may succeed later.
+credentials, the permissions or the URL must be changed. After other errors, the same call may succeed later.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from urllib.parse import unquote, urlsplit
 
 from redbroker.base.errors import ErrorCode, KafkaError, install_fix
 from redbroker.base.timeouts import timeout
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.storage import StorageError
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Bucket:
     async def check(self) -> bool:
         """Write, read, list and delete a small object. Return whether the bucket keeps old versions of objects.
 
-        StorageError if credentials, bucket or rights are wrong.
+        StorageError if credentials, bucket or permissions are wrong.
         """
         path = f"check/{secrets.token_hex(8)}"
         data = secrets.token_bytes(64)
@@ -122,7 +122,7 @@ class Bucket:
 
     async def delete(self, paths: Sequence[str]) -> None:
         """Delete objects. Missing ones are ignored."""
-        for some in portions(paths, PAGE):
+        for some in split_into_chunks(paths, PAGE):
             try:
                 await self._delete(some)
             except MissingObject:  # only S3 ignores them

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import MetaKeys, PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.bucket import MissingObject
@@ -138,7 +138,7 @@ class Checking:
             topics = [each for each in self._topics.all().values() if each.tiered or each.id.hex in in_bucket]
             checked.problems += await self._unknown_topics(in_bucket)
         wanted = [(topic, number) for topic in topics for number in range(topic.partitions)]
-        for some in portions(wanted, PARTITIONS_AT_ONCE):
+        for some in split_into_chunks(wanted, PARTITIONS_AT_ONCE):
             for found in await asyncio.gather(*(self.check(*each) for each in some)):
                 checked.partitions += found.partitions
                 checked.objects += found.objects
@@ -199,12 +199,12 @@ class Checking:
         if before is None or after is None:
             return Checked()
         problems = [*lost(before, after)]
-        for missing in portions([*absent(before, after, listed.keys())], PAGE):
+        for missing in split_into_chunks([*absent(before, after, listed.keys())], PAGE):
             exist = await asyncio.gather(*(self._exists(folder + each.name) for each in missing))
             problems += [each for each, exists in zip(missing, exist, strict=True) if not exists]
         if self._read:
             present = [each for name, each in after.objects.items() if name in listed]
-            for some in portions(present, PAGE):
+            for some in split_into_chunks(present, PAGE):
                 problems += filter(None, await asyncio.gather(*(self._damage(topic, number, each) for each in some)))
         else:
             self._progress(len(listed))
@@ -229,7 +229,7 @@ class Checking:
     ) -> list[Problem]:
         """Objects that Redis does not know. If the log is not `complete`, they may help to restore it."""
         found = []
-        for some in portions(names, PAGE):
+        for some in split_into_chunks(names, PAGE):
             unneeded = [0] * len(some)
             if complete:
                 unneeded = await self._storage.run(
@@ -285,7 +285,7 @@ class Checking:
                 # DeleteRecords may have deleted the first records of the first batch.
                 if found != named_so or head.blocks[0].first_offset > named.first_offset:
                     raise DamagedObject("it has other records than its name says")
-                for blocks in portions(head.blocks, PART_BLOCKS):
+                for blocks in split_into_chunks(head.blocks, PART_BLOCKS):
                     check_blocks(blocks, await self._bucket.get(path, blocks[0].position, blocks[-1].end))
             except DamagedObject as error:
                 return Problem("damaged", "", 0, named.first_offset, named.last_offset, str(named), error.reason)

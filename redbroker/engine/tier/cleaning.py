@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.objects import partition_path, topic_path
 
@@ -98,7 +98,7 @@ class Cleaning:
         shuffled = list(partitions)
         random.shuffle(shuffled)  # errors of some partitions must not stop the others for ever
         due: deque[Partition] = deque()
-        for some in portions(shuffled, CHECKED_AT_ONCE):
+        for some in split_into_chunks(shuffled, CHECKED_AT_ONCE):
             due += await self._due(some)
         failures: list[KafkaError] = []
         while due and len(failures) < FAILURES_MAX and await self._may_write():

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.audit.changes import Changes, record_alone
 from redbroker.engine.groups.group_list import summary
 from redbroker.engine.groups.offsets import partition_of
@@ -217,7 +217,7 @@ class Recovery:
 
     async def _has_records(self, topic: Topic) -> bool:
         key = PartitionKeys.states(self._prefix, topic.name)
-        for some in portions(range(topic.partitions), AT_ONCE):
+        for some in split_into_chunks(range(topic.partitions), AT_ONCE):
             states = [key % number for number in some]
             ends = await asyncio.gather(*(self._storage.call(each, "HMGET", each, "start", "next") for each in states))
             if any(end is not None and start != end for start, end in ends):
@@ -326,7 +326,7 @@ class Recovery:
                     " because others are missing or newer"
                 )
 
-        for some in portions(range(topic.partitions), AT_ONCE):
+        for some in split_into_chunks(range(topic.partitions), AT_ONCE):
             await asyncio.gather(*map(one, some))
 
     async def _existing_log(self, topic: Topic, name: TopicPartition) -> Restored | None:
@@ -375,7 +375,7 @@ class Recovery:
 
         groups = [each for each in self._snapshot.groups.items() if each[1]]  # share groups have no offsets there
         most = max(self._settings.groups_max, len(groups))
-        for some in portions(groups, AT_ONCE):
+        for some in split_into_chunks(groups, AT_ONCE):
             await asyncio.gather(*(one(*each) for each in some))
 
     def _moved(self, name: str, entry: bytes, found: Recovered) -> bytes:

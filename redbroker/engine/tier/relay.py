@@ -34,11 +34,11 @@ from redbroker.wire.log_object import ABORTED, AbortedRange
 from redbroker.wire.records import read_headers
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.metadata.workers import Workers
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.reading import TierReader
     from redbroker.settings.config import Settings
@@ -66,10 +66,10 @@ class Question(NamedTuple):
 class RelayedTier(SearchedTier):
     """Asks workers for records from the bucket."""
 
-    def __init__(self, storage: Storage, settings: Settings, workers: Workers, announcements: Announcements) -> None:
+    def __init__(self, storage: Storage, settings: Settings, workers: Workers, notifications: Notifications) -> None:
         self._storage = storage
         self._workers = workers
-        self._announcements = announcements
+        self._notifications = notifications
         self._prefix = settings.key_prefix
         self._reads_channel = MetaKeys(settings.key_prefix).reads
         self._reads: Loads[tuple[Partition, int, int, int], TierRecords] = Loads()  # … leader epoch, offset, bytes
@@ -104,7 +104,7 @@ class RelayedTier(SearchedTier):
     async def _read(self, partition: Partition, offset: int, nbytes: int) -> TierRecords:
         if not self._channel:
             self._channel = answers_channel(self._prefix, secrets.token_hex(8))
-            await self._announcements.listen(self._channel, self._received)
+            await self._notifications.listen(self._channel, self._received)
         async with self._free:
             size, answer = await self._ask(partition, offset, nbytes, 0)
             if len(answer) < size:
@@ -149,12 +149,12 @@ class RelayedTier(SearchedTier):
 
     async def _receive_all(self, answer: asyncio.Future[Any]) -> None:
         """Return when all that was sent until now is here, or lost with the subscription."""
-        subscription = self._announcements.subscription(self._channel)
+        subscription = self._notifications.subscription(self._channel)
         token = secrets.token_hex(8).encode()
         own = self._own[token] = asyncio.get_running_loop().create_future()
         try:
             await self._storage.call(self._channel, "SPUBLISH", self._channel, token + b" 0 ")
-            while subscription and subscription == self._announcements.subscription(self._channel):
+            while subscription and subscription == self._notifications.subscription(self._channel):
                 done, _ = await asyncio.wait([answer, own], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     return
@@ -171,7 +171,7 @@ class RelayedTier(SearchedTier):
     def _received(self, message: bytes) -> None:
         """An answer has arrived. An empty message means that some may be missing: ask again if they can arrive now."""
         if not message:
-            if self._announcements.subscription(self._channel):
+            if self._notifications.subscription(self._channel):
                 for question in self._questions.values():
                     self._send(question.message).add_done_callback(lambda call: call.exception())
             return
@@ -203,9 +203,9 @@ class Relay:
         self._reader = reader
         self._answers: dict[str, asyncio.Task[None]] = {}  # by token
 
-    async def start(self, announcements: Announcements) -> None:
+    async def start(self, notifications: Notifications) -> None:
         """Answer questions until `close`."""
-        await announcements.listen(self._keys.reads, self._asked)
+        await notifications.listen(self._keys.reads, self._asked)
 
     async def close(self) -> None:
         """Stop answering."""

@@ -15,7 +15,7 @@ import orjson
 
 from redbroker.base.background import shielded, stop
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.partitions import run_declaring
 from redbroker.engine.scripts import script
@@ -128,7 +128,7 @@ async def store(
     for _ in range(ATTEMPTS):
         added = 0
         result = b""
-        for some in portions(listed, NAMES_AT_ONCE) if listed else [()]:
+        for some in split_into_chunks(listed, NAMES_AT_ONCE) if listed else [()]:
             last = added + len(some) == len(listed)
             result = await run_declaring(
                 storage,
@@ -161,7 +161,7 @@ async def add_names(storage: Storage, partition: PartitionKeys, topic_id: UUID, 
     keys = partition.log, partition.state, partition.objects
     missing = int(await storage.run(script("tier_add_names"), keys, (topic_id.hex,)))
     chain = chain_of(each for each in found if each.last_offset < missing).objects
-    for some in portions(chain[::-1], NAMES_AT_ONCE):
+    for some in split_into_chunks(chain[::-1], NAMES_AT_ONCE):
         missing = int(await storage.run(script("tier_add_names"), keys, (topic_id.hex, *map(str, some))))
     return missing
 

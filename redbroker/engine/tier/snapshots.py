@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys, SecurityKeys, ShareKeys
 from redbroker.engine.metadata.level import LEVEL
 from redbroker.engine.scripts import script
@@ -219,7 +219,7 @@ class Snapshots:
         waste = await self._storage.call(keys.waste, "ZRANGE", keys.waste, 0, -1, "WITHSCORES")
         yield _line({"waste": {name: int(due) for name, due in parse_hash(waste).items()}})
         groups = sorted(name.decode() for name in await self._storage.call(keys.groups, "HKEYS", keys.groups))
-        for some in portions(groups, AT_ONCE):
+        for some in split_into_chunks(groups, AT_ONCE):
             stored_offsets = [GroupKeys(self._prefix, name).offsets for name in some]
             replies = await asyncio.gather(*(self._storage.call(key, "HGETALL", key) for key in stored_offsets))
             for name, reply in zip(some, replies, strict=True):
@@ -231,7 +231,7 @@ class Snapshots:
         keys = PartitionKeys.states(self._prefix, topic)
         found = []
         names = ("lost", "first", "start", "next", "written", "batches", "largest")
-        for some in portions(range(partitions), AT_ONCE):
+        for some in split_into_chunks(range(partitions), AT_ONCE):
             states = await asyncio.gather(
                 *(self._storage.call(key, "HMGET", key, *names) for key in (keys % number for number in some))
             )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.log import values
@@ -65,7 +65,7 @@ async def tier_status(
         *sizes, oldest, waiting_bytes, waiting_ms = await _run("tier_status", storage, settings, topic, number)
         return TierStatus._make((*sizes, LogObject.read(oldest.decode()), waiting_bytes, waiting_ms / 1000))
 
-    return [each for some in portions(wanted, AT_ONCE) for each in await values(one(*each) for each in some)]
+    return [each for some in split_into_chunks(wanted, AT_ONCE) for each in await values(one(*each) for each in some)]
 
 
 class Overdue(NamedTuple):

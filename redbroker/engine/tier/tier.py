@@ -30,7 +30,6 @@ from redbroker.engine.tier.stats import TierStats
 from redbroker.wire.records import crc32c
 
 if TYPE_CHECKING:
-    from redbroker.engine.announcements import Announcements
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.keys import MetaKeys
     from redbroker.engine.log.partition import OwnPartitions, Partition
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.metadata.workers import Workers
+    from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
@@ -58,7 +58,7 @@ class WorkerTier:
         workers: Workers,
         durability: Durability,
         pressure: Pressure,
-        announcements: Announcements,
+        notifications: Notifications,
         own_partitions: OwnPartitions,
         trim: Callable[[Iterable[Partition]], Awaitable[None]],
     ) -> None:
@@ -71,7 +71,7 @@ class WorkerTier:
         self._workers = workers
         self._pressure = pressure
         self._durability = durability
-        self._announcements = announcements
+        self._notifications = notifications
         self._own_partitions = own_partitions
         self._trim = trim
         self.stats = TierStats()
@@ -149,7 +149,7 @@ class WorkerTier:
             storage, self._keys, self._durability, bucket, self._cluster_id, self.stats, self.owner.may_write
         )
         self._relay = Relay(storage, self._keys, partitions, self._topics, self._workers, self.reader)
-        await self._relay.start(self._announcements)
+        await self._relay.start(self._notifications)
         self.bucket, partitions.tier, self._workers.tiered = bucket, self.reader, crc32c(bucket.url.encode())
 
     async def _warn_of_loss(self, bucket: Bucket) -> None:

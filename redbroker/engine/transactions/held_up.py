@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Offsets
@@ -63,7 +63,7 @@ class HeldUp:
         partitions = self._due(self._readers, ((each, each.first_open_offset) for each in readers))
         work = [partial(self._free_readers, each) for each, offset in partitions if each.first_open_offset == offset]
         work += [partial(self._free_group, name) for name in self._due(self._groups, groups)]
-        for some in portions(work, AT_ONCE):
+        for some in split_into_chunks(work, AT_ONCE):
             await asyncio.gather(*map(self._try, some))
 
     def _due(self, since: dict[T, float], noted: Iterable[T]) -> list[T]:

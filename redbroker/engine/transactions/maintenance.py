@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.background import Tasks
 from redbroker.base.errors import ErrorCode, KafkaError, known_later
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Maintenance:
         if listed is self._listed and live is self._live:
             return
         now_s = self._loop.time()
-        for some in portions([*listed], OWNERS_AT_ONCE):
+        for some in split_into_chunks([*listed], OWNERS_AT_ONCE):
             for name in some:
                 if live and not self._is_coordinated(name, live):
                     self._next_s.pop(name, None)

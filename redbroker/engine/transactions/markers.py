@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.log import Append, Appended, Log
 from redbroker.wire.markers import marker_batch
 from redbroker.wire.records import read_header
@@ -132,7 +132,7 @@ class Markers:
         words = f"{'commit' if commits else 'abort'}{token and ':'}{token} {number} {name}".encode()
         appends = [Append(topic, each, batch, header, words) for topic, each in partitions]
         errors = []
-        for some in portions(appends, AT_ONCE):
+        for some in split_into_chunks(appends, AT_ONCE):
             results = self._log.submit(some, acks=-1, timeout_ms=self._timeout_ms)
             errors += [each for each in [await each for each in results] if not isinstance(each, Appended)]
         for error in errors:

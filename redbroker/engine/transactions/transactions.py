@@ -34,7 +34,7 @@ from redbroker.base.background import Tasks, stop
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.keys import MetaKeys, TransactionKeys
 from redbroker.engine.metadata.creators import Creators
@@ -283,7 +283,7 @@ class Transactions:
     async def get_all(self, names: Sequence[str]) -> dict[str, Transaction]:
         """The last transactions of those transactional ids that are known."""
         found: dict[str, Transaction | None] = {}
-        for some in portions(names, READ_AT_ONCE):
+        for some in split_into_chunks(names, READ_AT_ONCE):
             found.update(zip(some, await asyncio.gather(*map(self.get, some)), strict=True))
         return {name: known for name, known in found.items() if known is not None}
 
@@ -558,7 +558,7 @@ class Transactions:
         """
         if (entries := await self._ids.read()) is not self._listed_from:
             listed: dict[str, int] = {}
-            for some in portions([*entries], LISTED_AT_ONCE):
+            for some in split_into_chunks([*entries], LISTED_AT_ONCE):
                 listed.update((name, int(entries[name].partition(b" ")[0])) for name in some)
                 await asyncio.sleep(0)
             self._listed = listed

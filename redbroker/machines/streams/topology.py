@@ -181,7 +181,7 @@ def check(topology: Topology) -> None:
 
 
 def check_names(topology: Topology) -> None:
-    """The first part of `check`. Kafka checks the rights for the topics after it, and before the other parts."""
+    """The first part of `check`. Kafka checks the permissions for the topics after it, and before the other parts."""
     names = topology.names
     if reserved := names & RESERVED_TOPICS:
         raise invalid(f"A topology cannot use Kafka's own topics: {listed(reserved)}. fix: use other topics")

@@ -12,7 +12,7 @@ from redbroker.admin.counts import records_between
 from redbroker.admin.positions import Position, resolve
 from redbroker.app.retries import PREFIX, History, history_of
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA
@@ -88,7 +88,7 @@ async def dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = 
         topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
     topics = [each for each in topics if cluster.is_readable(each.name)]
     found: list[Topic] = []
-    for some in portions(topics, TOPICS_AT_ONCE):
+    for some in split_into_chunks(topics, TOPICS_AT_ONCE):
         dead = await asyncio.gather(*(_ends_dead(cluster, topic) for topic in some))
         found += [topic for topic, is_dead in zip(some, dead, strict=True) if is_dead]
     return found

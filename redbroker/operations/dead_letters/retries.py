@@ -10,7 +10,7 @@ from redbroker.admin.counts import records_between
 from redbroker.admin.over_redis import OverRedis
 from redbroker.app.retries import history_of
 from redbroker.base.errors import raised
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.lag import first_unread
 from redbroker.operations.records.nearest import nearest_record
@@ -43,7 +43,7 @@ async def waiting_retries(engine: Engine) -> list[Waiting]:
     """The retry topics with unread records, sorted by name."""
     topics = [topic for name, topic in sorted(engine.topics.all().items()) if RETRY_TOPIC.fullmatch(name)]
     found: list[Waiting | None] = []
-    for some in portions(topics, TOPICS_AT_ONCE):
+    for some in split_into_chunks(topics, TOPICS_AT_ONCE):
         found += await asyncio.gather(*(_waiting(engine, topic) for topic in some))
     return [each for each in found if each]
 

@@ -40,7 +40,7 @@ def check_settings(settings: Settings) -> list[Finding]:
         found.append(Finding("note", "listeners", sentence, "a worker with these settings does not start", fix))
     for listener in listeners:
         found += check_listener(listener)
-    found += [*check_rights(settings, listeners), *check_files(settings)]
+    found += [*check_permissions(settings, listeners), *check_files(settings)]
     return [*found, *check_certificates(settings, listeners)]
 
 
@@ -65,8 +65,8 @@ def check_listener(listener: Listener) -> Iterable[Finding]:
         )
 
 
-def check_rights(settings: Settings, listeners: Sequence[Listener]) -> Iterable[Finding]:
-    """Check whether users have only the rights that an ACL allows."""
+def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iterable[Finding]:
+    """Check whether users have only the permissions that an ACL allows."""
     named = [each.name for each in listeners if each.names_clients]
     if named and settings.acls is False:
         yield Finding(
@@ -74,7 +74,7 @@ def check_rights(settings: Settings, listeners: Sequence[Listener]) -> Iterable[
             f"listener {named[0]}",
             "clients log in, but acls is false",
             "each user may do everything",
-            "remove the setting acls, and add rights with redbroker acl add",
+            "remove the setting acls, and add permissions with redbroker acl add",
         )
     elif settings.allow_everyone_if_no_acl_found and (named or settings.acls):
         yield Finding(
@@ -82,7 +82,7 @@ def check_rights(settings: Settings, listeners: Sequence[Listener]) -> Iterable[
             f"listener {(named or [each.name for each in listeners])[0]}",
             "allow_everyone_if_no_acl_found is true",
             "each user may read, change and delete all topics and groups without ACLs, and use their transactional ids",
-            "add the rights that users need with redbroker acl add, then remove this setting",
+            "add the permissions that users need with redbroker acl add, then remove this setting",
         )
 
 

@@ -12,7 +12,7 @@ from redbroker.engine import Engine
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.exposure import check_exposure
 from redbroker.engine.redis.inspection import check_memory, check_quorum, inspect
-from redbroker.engine.redis.rights import check_rights
+from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.storage_url import storage_name
 from redbroker.operations.doctor.exposure import RENEW, check_workers, ending_certificates
 from redbroker.operations.doctor.tier_findings import check_tier
@@ -54,7 +54,7 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict
             own = await engine.own_rules.read()
             memory = await check_memory(storage, engine.settings, engine.pressure.evictable)
             found = [*engine.findings, *memory, *check_rules(engine, own)]
-            found += await check_rights(storage, settings, thorough=True)
+            found += await check_permissions(storage, settings, thorough=True)
             found += await check_exposure(storage, settings)
             found += [*await check_quorum(storage), *check_workers(engine.workers.live())]
             found += [
@@ -85,7 +85,7 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict
         async with Engine.connect(settings) as storage:
             facts["masters"] = list(storage.slots())
             with contextlib.suppress(KafkaError):
-                await check_rights(storage, settings)  # finds out which advice the server allows
+                await check_permissions(storage, settings)  # finds out which advice the server allows
             found = [*await inspect(storage, settings), *await check_memory(storage, settings, {})]
             found += [*await check_exposure(storage, settings), *await check_quorum(storage)]
         sentence, _, fix = failure.message.partition("; fix: ")

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.values import parse_config
 
@@ -79,6 +79,6 @@ class ConfigCopy:
         """Change what was changed in Kafka since the last call, at most every `INTERVAL_S` unless it is `due`."""
         if not due and time.monotonic() < self._due_s:
             return
-        for some in portions(topics, AT_ONCE):
+        for some in split_into_chunks(topics, AT_ONCE):
             await asyncio.gather(*map(self._update, some))
         self._due_s = time.monotonic() + INTERVAL_S

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import FoldedLog
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 
 if TYPE_CHECKING:
     from redbroker.operations.mirror.partition_copy import PartitionCopy
@@ -125,7 +125,7 @@ class Copies:
 
     async def _resume(self) -> None:
         """Continue suspended partitions at their log ends."""
-        for some in portions(sorted(self.suspended), AT_ONCE):
+        for some in split_into_chunks(sorted(self.suspended), AT_ONCE):
             claimed = await asyncio.gather(*map(self._claim, some))
             ready = [copy for copy in claimed if copy is not None]
             # Before the claims, another mirror could still append records that are newer than these offsets.

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.offsets import MIRRORED, NO_COMMIT, Commit, field
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class GroupCopy:
         `ends` are their log end offsets here: no offset goes beyond.
         """
         failed: list[KafkaError] = []
-        for some in portions(list(committed.items()), AT_ONCE):
+        for some in split_into_chunks(list(committed.items()), AT_ONCE):
             failed += filter(None, await asyncio.gather(*(self._copy(name, offsets, ends) for name, offsets in some)))
         return failed
 

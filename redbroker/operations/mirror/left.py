@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.operations.mirror.partition_copy import not_copied
 
 if TYPE_CHECKING:
@@ -41,6 +41,6 @@ async def records_left(engine: Engine, source: Source, topics: Mapping[str, int]
         return ends[at] - starts[at]
 
     found: dict[TopicPartition, int | None] = {}
-    for some in portions(partitions, AT_ONCE):
+    for some in split_into_chunks(partitions, AT_ONCE):
         found.update(zip(some, await asyncio.gather(*map(count, some)), strict=True))
     return found

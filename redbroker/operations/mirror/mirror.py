@@ -21,7 +21,7 @@ from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.folded_log import FoldedLog
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.metadata.mirrors import MirrorSigns
 from redbroker.engine.metadata.topic import FINISHED
 from redbroker.operations.mirror.config_copy import COPIED, ConfigCopy
@@ -177,7 +177,9 @@ class Mirror:
         """Let producers write to a topic, and no mirror any more."""
         if topic.mirror_source:
             await self._engine.topics.configure(topic.name, {CONFIG: FINISHED + topic.mirror_source}, [COPIED])
-        for some in portions([PartitionCopy(self._engine, topic, n) for n in range(topic.partitions)], AT_ONCE):
+        for some in split_into_chunks(
+            [PartitionCopy(self._engine, topic, n) for n in range(topic.partitions)], AT_ONCE
+        ):
             await asyncio.gather(*(copy.end() for copy in some))
         self.finished.add(topic.name)
 
@@ -319,7 +321,7 @@ class Mirror:
         They begin together, because each beginning makes librdkafka assign all partitions again.
         """
         new: list[PartitionCopy] = []
-        for some in portions(names, TOPICS_AT_ONCE):
+        for some in split_into_chunks(names, TOPICS_AT_ONCE):
             results = await asyncio.gather(*(self._prepare(name, ids[name]) for name in some), return_exceptions=True)
             for name, result in zip(some, results, strict=True):
                 if isinstance(result, list):

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import raised
-from redbroker.base.types import TopicPartition, portions
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
@@ -69,7 +69,7 @@ class PartitionCopy:
 
         INVALID_PRODUCER_EPOCH means that another mirror has claimed the partition.
         """
-        for some in portions(list(self._batches(records, end)), AT_ONCE):
+        for some in split_into_chunks(list(self._batches(records, end)), AT_ONCE):
             results = await self._log.append(some, acks=-1, timeout_ms=TIMEOUT_MS)
             for append, result in zip(some, results, strict=True):
                 raised(result)

@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, install_fix, raised
-from redbroker.base.types import TopicPartition, portions, record_name
+from redbroker.base.types import TopicPartition, record_name, split_into_chunks
 from redbroker.wire.record_set import Record
 
 T = TypeVar("T")
@@ -179,7 +179,7 @@ class Source:
         listed = await self._answer(self._admin.list_consumer_groups(request_timeout=TIMEOUT_S))
         names = sorted({group.group_id for group in listed.valid} | await self._other_groups())
         found: dict[str, dict[TopicPartition, int] | KafkaError] = {}
-        for some in portions(names, GROUPS_AT_ONCE):
+        for some in split_into_chunks(names, GROUPS_AT_ONCE):
             found.update(zip(some, await asyncio.gather(*map(self._committed_by, some)), strict=True))
         return found
 

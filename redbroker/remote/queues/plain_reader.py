@@ -22,7 +22,7 @@ from redbroker.engine.shares.reader import Delivery, divide
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.remote.brokers import GROUP, checked
 from redbroker.remote.queues.reader import job_batches
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
@@ -199,7 +199,7 @@ class PlainReader:
                 topics=[{"topic_id": topic.id, "partitions": partitions}],
                 **fields,
             )
-            self._brokers.check(response, (Right.READ_GROUP, self._queue))
+            self._brokers.check(response, (Permission.READ_GROUP, self._queue))
         except KafkaError:
             session.epoch = 0
             raise
@@ -208,14 +208,14 @@ class PlainReader:
     def _error(self, result: Any, topic: Topic) -> KafkaError | None:
         if result.error_code:
             self._topics.changed()
-        return self._brokers.error(result, (Right.READ_TOPIC, topic.name))
+        return self._brokers.error(result, (Permission.READ_TOPIC, topic.name))
 
 
 async def progress(brokers: Brokers, queue: str) -> dict[tuple[UUID, int], Any]:
     """The `start_offset` and the `lag` of each partition that a share group has read."""
     async with brokers.coordinator(GROUP, queue) as to:
         [group] = (await brokers.ask("describe_share_group_offsets", to=to, groups=[{"group_id": queue}])).groups
-        brokers.check(group, (Right.DESCRIBE_GROUP, queue))
+        brokers.check(group, (Permission.DESCRIBE_GROUP, queue))
     return {
         (topic.topic_id, each.partition_index): checked(each) for topic in group.topics for each in topic.partitions
     }

@@ -18,7 +18,7 @@ from redbroker.jobs.store import Calls, OnDead, Reader, Wait
 from redbroker.remote.brokers import GROUP
 from redbroker.remote.queues.plain_reader import PlainReader, progress
 from redbroker.remote.queues.reader import WorkerReader
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
 
 if TYPE_CHECKING:
@@ -100,14 +100,14 @@ class RemoteStore:
     async def configs(self, to: Any = None) -> Mapping[str, str]:
         wanted = {"resource_type": GROUP_RESOURCE, "resource_name": self.queue, "configuration_keys": None}
         [result] = (await self._brokers.ask("describe_configs", to=to, resources=[wanted])).results
-        self._brokers.check(result, (Right.DESCRIBE_CONFIGS_GROUP, self.queue))
+        self._brokers.check(result, (Permission.DESCRIBE_CONFIGS_GROUP, self.queue))
         return {each.name: each.value for each in result.configs if each.config_source == ConfigSource.GROUP}
 
     async def configure(self, configs: Mapping[str, str]) -> None:
         named = [{"name": name, "value": value} for name, value in configs.items()]
         wanted = {"resource_type": GROUP_RESOURCE, "resource_name": self.queue, "configs": named}
         [result] = (await self._brokers.ask("incremental_alter_configs", resources=[wanted])).responses
-        self._brokers.check(result, (Right.ALTER_CONFIGS_GROUP, self.queue))
+        self._brokers.check(result, (Permission.ALTER_CONFIGS_GROUP, self.queue))
 
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
         async with self._brokers.coordinator(GROUP, self.queue) as to:
@@ -119,7 +119,7 @@ class RemoteStore:
                 member_epoch=heartbeat.member_epoch,
                 subscribed_topic_names=heartbeat.topics,
             )
-            self._brokers.check(response, (Right.READ_GROUP, self.queue))
+            self._brokers.check(response, (Permission.READ_GROUP, self.queue))
         ids = [str(each.topic_id) for each in response.assignment.topic_partitions] if response.assignment else []
         return response.member_epoch, ids, partial(asyncio.sleep, response.heartbeat_interval_ms / 1000)
 

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.streams.stores.store import TIME
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def _divided(store: Store, field: bytes, time_ms: int, most: int, name: bytes) -
     if len(entries) <= FEW:
         return b""
     entries.sort(key=TIME.unpack_from)  # those of one time stay in their order
-    for some in portions(entries, max(FEW, len(entries) * PART_BYTES // len(data)) // 2 + 1):
+    for some in split_into_chunks(entries, max(FEW, len(entries) * PART_BYTES // len(data)) // 2 + 1):
         store.put(name, b"".join(some) + end)
         pointers.append(POINTER.pack(*TIME.unpack_from(some[0]), flag, FIELD_BYTES, name))
         name = os.urandom(FIELD_BYTES)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.base.types import portions
+from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.stored_task import StateError, StateReads
 from redbroker.streams.batch_size import BatchSize, TooManyResults, Turns
@@ -689,8 +689,8 @@ def divided(runs: Sequence[Run], count: int) -> Iterator[Sequence[Run]]:
     """Up to `count` parts of some runs, or of the records of a single one."""
     if len(runs) > 1:
         runs = runs.in_order() if isinstance(runs, Interleaved) else runs
-        yield from portions(runs, -(-len(runs) // count))
+        yield from split_into_chunks(runs, -(-len(runs) // count))
         return
     [(source, records)] = runs
-    for part in portions(records, -(-len(records) // count)):
+    for part in split_into_chunks(records, -(-len(records) // count)):
         yield [(source, part)]

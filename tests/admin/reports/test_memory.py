@@ -12,7 +12,7 @@ from redbroker.admin.reports import memory
 from redbroker.admin.reports.applications import described
 from redbroker.admin.reports.memory import OUTBOX, store_sizes
 from redbroker.engine import Engine
-from redbroker.engine.redis.rights import acl_rules
+from redbroker.engine.redis.permissions import acl_rules
 from redbroker.engine.streams import stored_state
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster

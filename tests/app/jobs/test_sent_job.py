@@ -78,7 +78,7 @@ async def reaches(app: RedBroker, id: str, state: str, progress: Any = ...) -> J
         status = await app.job(id).status()
         return status is not None and status.state == state and progress in (..., status.progress)
 
-    await until(reached, 4)  # less than the pause in which a worker asks without an announcement
+    await until(reached, 4)  # less than the pause in which a worker asks without a notification
     return await app.job(id).status()
 
 
@@ -172,7 +172,7 @@ async def test_running_jobs_are_stopped(valkey: Server, web: RedBroker) -> None:
         jobs = [await service.export.send(1), await service.plain.send(True), await service.plain.send(False)]
         for each in jobs:
             await reaches(web, each.id, "running", "half")
-        await asyncio.sleep(0.2)  # now they wait for an announcement
+        await asyncio.sleep(0.2)  # now they wait for a notification
         assert [await web.job(each.id).cancel() for each in jobs] == [True] * 3
         for each in jobs[:2]:
             assert (await reaches(web, each.id, "cancelled")).attempt == 1

@@ -1,4 +1,4 @@
-"""The rights, limits and quotas of CallQueues."""
+"""The permissions, limits and quotas of CallQueues."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from redbroker.jobs.listing import list_jobs
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.removed import unfinished_ids
 from redbroker.jobs.store import Calls
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.records import Record, build_batch
 from tests.support.queue_calls import ID, Call, Team
 from tests.support.worker import DirectWorker, a_batch, only
@@ -46,13 +46,13 @@ async def test_a_prefix_is_enough_for_each_call_and_none_reaches_another_team(wo
 @pytest.mark.parametrize(
     ("right", "name", "allowed"),
     [
-        (Right.WRITE_TOPIC, "shop.jobs", {*CALLS} - {"schedule", *SENDING}),
-        (Right.READ_TOPIC, "shop.jobs", {"create", *SENDING}),
-        (Right.READ_TOPIC, "shop.jobs.high", {"create", *SENDING}),
-        (Right.READ_GROUP, "shop.jobs", {"create", "read", "find", "scheduled", *SENDING}),
+        (Permission.WRITE_TOPIC, "shop.jobs", {*CALLS} - {"schedule", *SENDING}),
+        (Permission.READ_TOPIC, "shop.jobs", {"create", *SENDING}),
+        (Permission.READ_TOPIC, "shop.jobs.high", {"create", *SENDING}),
+        (Permission.READ_GROUP, "shop.jobs", {"create", "read", "find", "scheduled", *SENDING}),
     ],
 )
-async def test_each_call_needs_its_rights(shop: Team, right: Right, name: str, allowed: set[str]) -> None:
+async def test_each_call_needs_its_permissions(shop: Team, right: Permission, name: str, allowed: set[str]) -> None:
     await shop.worker.topic("shop.jobs.high")
     await shop.deny(right, name)
     assert {call for call in CALLS if await shop.call(call) is not right.error_code} == allowed
@@ -183,7 +183,7 @@ async def test_a_full_redis_gets_no_new_states(shop: Team, monkeypatch: pytest.M
 async def test_a_sender_cannot_move_a_job_into_a_queue_that_it_may_read(shop: Team) -> None:
     other = Team(shop.worker, "shop", await shop.worker.topic("shop.other"))
     await shop.call("end")
-    await shop.deny(Right.READ_TOPIC, "shop.jobs")
+    await shop.deny(Permission.READ_TOPIC, "shop.jobs")
     assert await other.call("register") is None
     assert (await other.call("read"))[1:3] == [None, "shop.other"]
     assert await other.call("read", queue="") is ErrorCode.TOPIC_AUTHORIZATION_FAILED
@@ -281,7 +281,7 @@ async def test_a_queue_without_a_topic_gets_no_states(shop: Team) -> None:
 
 
 async def test_a_sender_cannot_change_what_is_known_of_a_job(shop: Team) -> None:
-    await shop.deny(Right.READ_GROUP)
+    await shop.deny(Permission.READ_GROUP)
     assert [await shop.call("register", function=name) for name in ("first", "second")] == [None, None]
     assert orjson.loads((await shop.engine.results.read(ID)).sent)["function"] == "first"
 
@@ -410,7 +410,7 @@ async def test_a_change_spares_a_state_that_another_team_has_stored_after_it_was
 
 
 async def test_a_reader_of_an_ordinary_topic_stores_no_results(shop: Team) -> None:
-    await shop.deny(Right.WRITE_TOPIC)
+    await shop.deny(Permission.WRITE_TOPIC)
     assert (await shop.call("end"), await shop.call("read")) == (None, None)
     await shop.engine.topics.configs.change_group("shop.jobs", {"queue.keep.ms": "1000"})
     assert await shop.call("end") is None and await shop.call("read")

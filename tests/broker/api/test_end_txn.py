@@ -121,7 +121,7 @@ async def test_a_commit_of_many_partitions_does_not_wait_for_the_markers_but_con
     assert await asyncio.wait_for(writer.end(commit=True), 5) == 0
     reading = asyncio.create_task(read(worker, wait_ms=10_000))
     writing = asyncio.create_task(writer.write(b"coffee"))
-    assert await still_waits(reading, worker.engine.announcements), "the consumer waits for the marker"
+    assert await still_waits(reading, worker.engine.notifications), "the consumer waits for the marker"
     assert not writing.done(), "so does the next transaction"
     may_write.set()
     assert await asyncio.wait_for(reading, 5) == [b"tea"]

@@ -55,7 +55,7 @@ async def fetch_one(worker: DirectWorker, offset: int = 0, **fields: Any) -> Any
 async def waiting_fetch(worker: DirectWorker, wanted: Any, **fields: Any) -> asyncio.Task[Any]:
     """Begin a fetch, and return it when it waits for records."""
     fetching = asyncio.create_task(fetch_part(worker, wanted, **fields))
-    assert await still_waits(fetching, worker.engine.announcements)
+    assert await still_waits(fetching, worker.engine.notifications)
     return fetching
 
 
@@ -208,7 +208,7 @@ async def test_a_fetch_waits_for_min_bytes(worker: DirectWorker) -> None:
     size = len(a_batch(bytes(100)))
     fetching = await waiting_fetch(worker, part(), max_wait_ms=20_000, min_bytes=3 * size)
     for _ in range(3):
-        assert await still_waits(fetching, worker.engine.announcements)
+        assert await still_waits(fetching, worker.engine.notifications)
         await put(worker, a_batch(bytes(100)))
     assert len(records_of(await asyncio.wait_for(fetching, 10))) == 3
 

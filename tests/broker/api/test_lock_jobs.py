@@ -1,4 +1,4 @@
-"""The rights, limits and quota of LockJobs."""
+"""The permissions, limits and quota of LockJobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.shares.reader import ShareRules
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.remote.queues.reader import WorkerReader
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from redbroker.wire.records import read_header
 from tests.support.queue_calls import Partition, Team
 from tests.support.signs import still_waits
@@ -50,8 +50,8 @@ async def test_a_right_that_ends_during_the_wait_is_missing_after_it(shop: Team)
         await shop.lock(max_records=0, max_wait_ms=50)
     await shop.lock()
     waiting = asyncio.create_task(shop.lock(max_records=0, max_wait_ms=20_000))
-    assert await still_waits(waiting, shop.engine.shares.announcements)
-    await shop.deny(Right.READ_TOPIC)
+    assert await still_waits(waiting, shop.engine.shares.notifications)
+    await shop.deny(Permission.READ_TOPIC)
     await shop.call("add")
     assert (await waiting).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
 

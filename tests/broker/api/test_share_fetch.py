@@ -219,7 +219,7 @@ async def test_a_group_config_forbids_to_renew_locks(worker: DirectWorker, topic
 async def test_a_fetch_waits_for_records(worker: DirectWorker, topic: Topic) -> None:
     ann = Member(worker, topic)
     waiting = asyncio.create_task(ann.acquire(max_wait_ms=10_000))
-    assert await still_waits(waiting, worker.engine.announcements)
+    assert await still_waits(waiting, worker.engine.notifications)
     await put(topic, worker, b"0")
     assert await waiting == [(0, 0, 1)]
 

@@ -1,4 +1,4 @@
-"""StreamsGroupHeartbeat at several workers, with rights and at its limits. The rest is in `clients/streams_groups`."""
+"""StreamsGroupHeartbeat at several workers, with permissions and at its limits. The rest is in `clients/streams_groups`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from redbroker.broker.api.streams_group_heartbeat import API
 from redbroker.broker.authorizer import Authorizer
 from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.machines.streams.internal_topics import Status
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from tests.support.streams_groups import Changelog, Subtopology, Topology, joining
 from tests.support.worker import DirectWorker
 
@@ -55,8 +55,8 @@ async def test_tasks_are_sent_again_after_a_lost_response(workers: list[DirectWo
 
 async def test_internal_topics_need_the_right_to_create_them(workers: list[DirectWorker]) -> None:
     class NoCreation(Authorizer):
-        def allows(self, session: Any, right: Right, name: str) -> bool:
-            return right not in (Right.CREATE_TOPIC, Right.CREATE_CLUSTER)
+        def allows(self, session: Any, right: Permission, name: str) -> bool:
+            return right not in (Permission.CREATE_TOPIC, Permission.CREATE_CLUSTER)
 
     worker = workers[0]
     usual = workers[0].broker.authorizer
@@ -70,8 +70,8 @@ async def test_internal_topics_need_the_right_to_create_them(workers: list[Direc
 
 async def test_an_earlier_topology_does_not_open_the_topics_of_the_group(workers: list[DirectWorker]) -> None:
     class NoTopics(Authorizer):
-        def allows(self, session: Any, right: Right, name: str) -> bool:
-            return right is not Right.DESCRIBE_TOPIC
+        def allows(self, session: Any, right: Permission, name: str) -> bool:
+            return right is not Permission.DESCRIBE_TOPIC
 
     await workers[0].send(API, 1, **joining(topology=Topology(1, [COUNT])))
     workers[0].broker.authorizer = NoTopics()

@@ -36,7 +36,7 @@ async def test_a_member_can_request_its_assignment_again(workers: list[DirectWor
 async def test_a_rebalance_ends_the_wait(workers: list[DirectWorker]) -> None:
     leader, follower = await two_that_joined(workers)
     waiting = asyncio.create_task(follower.sync())
-    assert await still_waits(waiting, follower.worker.engine.announcements)
+    assert await still_waits(waiting, follower.worker.engine.notifications)
     await leader.leave()
     assert (await asyncio.wait_for(waiting, 2)).error_code == ErrorCode.REBALANCE_IN_PROGRESS
 
@@ -44,7 +44,7 @@ async def test_a_rebalance_ends_the_wait(workers: list[DirectWorker]) -> None:
 async def test_a_draining_worker_ends_the_wait(workers: list[DirectWorker]) -> None:
     leader, follower = await two_that_joined(workers)
     waiting = asyncio.create_task(follower.sync())
-    assert await still_waits(waiting, follower.worker.engine.announcements)
+    assert await still_waits(waiting, follower.worker.engine.notifications)
     follower.worker.broker.drain()
     assert (await asyncio.wait_for(waiting, 2)).error_code == ErrorCode.NOT_COORDINATOR
     follower.worker = leader.worker

@@ -6,7 +6,7 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import write_txn_markers
 from redbroker.broker.authorizer import Authorizer
 from redbroker.broker.session import Session
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 from tests.support.requests import error_codes
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
@@ -38,17 +38,17 @@ async def test_a_transaction_is_ended_only_in_the_named_partitions(worker: Direc
     assert [each is None for each in found] == [True, False]
 
 
-async def test_either_of_two_rights_is_enough(worker: DirectWorker) -> None:
+async def test_either_of_two_permissions_is_enough(worker: DirectWorker) -> None:
     class Allowing(Authorizer):
-        def __init__(self, allowed: Right | None) -> None:
+        def __init__(self, allowed: Permission | None) -> None:
             self.allowed = allowed
 
-        def allows(self, session: Session, right: Right, name: str) -> bool:
+        def allows(self, session: Session, right: Permission, name: str) -> bool:
             return right is self.allowed
 
     for right, code in (
-        (Right.ALTER_CLUSTER, UNKNOWN),
-        (Right.CLUSTER_ACTION_CLUSTER, UNKNOWN),
+        (Permission.ALTER_CLUSTER, UNKNOWN),
+        (Permission.CLUSTER_ACTION_CLUSTER, UNKNOWN),
         (None, ErrorCode.CLUSTER_AUTHORIZATION_FAILED),
     ):
         worker.broker.authorizer = Allowing(right)

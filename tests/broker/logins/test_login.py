@@ -271,7 +271,7 @@ async def test_requests_that_wait_end_with_their_user(valkey: Any) -> None:
             data = Data(name="orders", partition_data=[Part(index=0, records=a_batch())])
             client.send(produce.API, 12, acks=1, timeout_ms=1_000, topic_data=[data])
             tail = server.engine.log.partitions.get(topic, 0).keys.tail
-            await until(lambda: server.engine.announcements.awaited(tail))
+            await until(lambda: server.engine.notifications.awaited(tail))
             await set_password(server.engine, "alice", None)
             assert await client.client.closed(3)
         await until(lambda: not server.budget.held_bytes)

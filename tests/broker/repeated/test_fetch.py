@@ -24,7 +24,7 @@ from redbroker.engine.log import following as follower
 from redbroker.engine.log import reading
 from redbroker.engine.log.appends import Appends
 from redbroker.engine.log.log import Append
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.quotas import CONSUMER_BYTES, DEFAULT, QuotaEntity, pack_quotas
 from redbroker.settings.config import Settings
 from redbroker.wire.schema import NULL_UUID
@@ -191,8 +191,8 @@ def tail_of(engine: Engine, name: str = "orders", number: int = 0) -> bytes:
 
 async def subscribed(engine: Engine, name: str = "orders", number: int = 0) -> None:
     """Let the worker subscribe to a log, as after the first wait for it."""
-    engine.announcements.watch(tail_of(engine, name, number))
-    await until(lambda: engine.announcements.subscription(tail_of(engine, name, number)))
+    engine.notifications.watch(tail_of(engine, name, number))
+    await until(lambda: engine.notifications.subscription(tail_of(engine, name, number)))
 
 
 async def append(engine: Engine, name: str = "orders", number: int = 0, value: bytes = b"v") -> None:
@@ -203,7 +203,7 @@ async def append(engine: Engine, name: str = "orders", number: int = 0, value: b
 
 
 async def deny(engine: Engine, name: str) -> None:
-    acl = AclBinding(ResourceType.TOPIC, PatternType.LITERAL, name, "User:*", "*", Operation.READ, Permission.DENY)
+    acl = AclBinding(ResourceType.TOPIC, PatternType.LITERAL, name, "User:*", "*", Operation.READ, PermissionType.DENY)
     await engine.security.change(acls={acl.pack(): ""})
 
 
@@ -350,7 +350,7 @@ async def test_the_deletion_of_an_empty_topic_ends_the_wait_with_an_error(server
     await consumer.fetch(0)
     consumer.fields["max_wait_ms"] = 3_000
     answer = asyncio.create_task(consumer.fetch(0))
-    await until(lambda: engine.announcements.awaited(tail_of(engine, "orders", 0)))
+    await until(lambda: engine.notifications.awaited(tail_of(engine, "orders", 0)))
     await engine.topics.delete("orders")
     async with asyncio.timeout(2):
         assert (await answer).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -376,7 +376,7 @@ async def test_read_committed_waits_for_the_end_of_a_transaction(server: Server,
         assert result.last_stable_offset == 3 and len(result.aborted_transactions) == (not commit)
 
 
-async def test_an_announcement_before_the_reply_of_the_append_needs_no_read(
+async def test_an_notification_before_the_reply_of_the_append_needs_no_read(
     server: Server, short: list[bool], monkeypatch: Any
 ) -> None:
     ended = Appends._ended
@@ -387,8 +387,8 @@ async def test_an_announcement_before_the_reply_of_the_append_needs_no_read(
         asyncio.get_running_loop().call_soon(ended, *words)
 
     async with Both(server) as both:
-        received = server.engine.announcements.received
-        monkeypatch.setattr(server.engine.announcements, "received", lambda channel, message: None)
+        received = server.engine.notifications.received
+        monkeypatch.setattr(server.engine.notifications, "received", lambda channel, message: None)
         monkeypatch.setattr(Appends, "_ended", announced_first)
         await both.ask(both.append)
         assert short == [True]
@@ -409,21 +409,21 @@ async def test_both_ways_respond_at_once_if_the_worker_drains(server: Server, sh
         assert response.session_id and not response.error_code and short == [True]
 
 
-async def test_a_wait_continues_if_the_records_of_an_announcement_are_not_here_yet(server: Server) -> None:
-    """The announcement of an own append can arrive before its reply."""
+async def test_a_wait_continues_if_the_records_of_an_notification_are_not_here_yet(server: Server) -> None:
+    """The notification of an own append can arrive before its reply."""
     size = len(a_batch(b"v"))
-    announcements = server.engine.announcements
+    notifications = server.engine.notifications
     consumer = Consumer(server, min_bytes=2 * size)
     await append(server.engine)
     await append(server.engine)
     await consumer.fetch(0)
     for end in (2, 4):  # the second wait has no task
         answer = asyncio.create_task(consumer.fetch(end))
-        assert await still_waits(answer, announcements)
+        assert await still_waits(answer, notifications)
         await append(server.engine)
         for waiting in server.broker.following:
             waiting.announced(*next((channel, known + 2 * size) for channel, known in waiting.known.items()))
-        assert await still_waits(answer, announcements)
+        assert await still_waits(answer, notifications)
         await append(server.engine)
         assert len((await answer).records) == 2 * size
 
@@ -436,9 +436,9 @@ async def test_a_wait_ends_when_there_are_enough_bytes(server: Server) -> None:
     await consumer.fetch(0)
     for end in (2, 4):
         answer = asyncio.create_task(consumer.fetch(end))
-        assert await still_waits(answer, server.engine.announcements)
+        assert await still_waits(answer, server.engine.notifications)
         await append(server.engine)
-        assert await still_waits(answer, server.engine.announcements)
+        assert await still_waits(answer, server.engine.notifications)
         await append(server.engine)
         assert len((await answer).records) == 2 * size
     consumer.close()
@@ -447,7 +447,7 @@ async def test_a_wait_ends_when_there_are_enough_bytes(server: Server) -> None:
 async def test_a_log_that_has_lost_records_is_read_again(server: Server) -> None:
     consumer, answer = await following(server)
     tail = tail_of(server.engine)
-    server.engine.announcements.received(tail, b"1 7")  # the log had 2 records
+    server.engine.notifications.received(tail, b"1 7")  # the log had 2 records
     await until(lambda: not server.broker.following)
     await append(server.engine)
     assert (await answer).records
@@ -476,10 +476,10 @@ async def test_the_audit_log_contains_every_request(server: Server, short: list[
 async def test_nothing_is_left_of_a_client_that_disconnects(server: Server) -> None:
     consumer, answer = await following(server)
     tail = tail_of(server.engine)
-    assert server.engine.announcements.awaited(tail)
+    assert server.engine.notifications.awaited(tail)
     consumer.close()
     await until(lambda: not server.connections)
-    assert not server.broker.following and not server.engine.announcements.awaited(tail)
+    assert not server.broker.following and not server.engine.notifications.awaited(tail)
     assert server.broker.budget.held_bytes == 0
     with pytest.raises(asyncio.IncompleteReadError):
         await answer

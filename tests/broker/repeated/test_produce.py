@@ -18,7 +18,7 @@ from redbroker.broker.repeated.produce import RepeatedProduce
 from redbroker.broker.server import Server, serving
 from redbroker.engine import Engine
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.acls import AclBinding, Operation, PatternType, Permission, ResourceType
+from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.settings.config import Settings
 from redbroker.wire.primitives import to_uvarint
 from redbroker.wire.repeated import compiled
@@ -206,7 +206,7 @@ def result_of(answer: bytes) -> Any:
 async def deny(server: Server) -> None:
     """Deny everyone to write to the first topic."""
     acl = AclBinding(
-        ResourceType.TOPIC, PatternType.LITERAL, NAMES[0], "User:*", "*", Operation.WRITE, Permission.DENY
+        ResourceType.TOPIC, PatternType.LITERAL, NAMES[0], "User:*", "*", Operation.WRITE, PermissionType.DENY
     ).pack()
     await server.engine.security.change(acls={acl: ""})
 

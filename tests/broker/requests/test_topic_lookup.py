@@ -11,7 +11,7 @@ import pytest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.metadata.topic import Topic
-from redbroker.security.rights import Right
+from redbroker.security.permissions import Permission
 
 
 class Topics:
@@ -45,8 +45,8 @@ async def test_redis_is_asked_once_for_an_unknown_topic(by_id: bool) -> None:
     topic = Topic("orders", uuid.uuid4(), 1)
     topics = Topics(topic)
     key = topic.id if by_id else "orders"
-    assert await find_topics(context(topics), Right.READ_TOPIC, [key]) == [topic]
-    assert await find_topics(context(topics), Right.READ_TOPIC, [key]) == [topic]
+    assert await find_topics(context(topics), Permission.READ_TOPIC, [key]) == [topic]
+    assert await find_topics(context(topics), Permission.READ_TOPIC, [key]) == [topic]
     assert topics.reads == 1
 
 
@@ -54,7 +54,7 @@ async def test_redis_is_asked_once_for_many_unknown_topics() -> None:
     topics = Topics()
     keys = [uuid.uuid4() for _ in range(100)] + [f"topic{number}" for number in range(100)]
     expected = [ErrorCode.UNKNOWN_TOPIC_ID] * 100 + [ErrorCode.UNKNOWN_TOPIC_OR_PARTITION] * 100
-    assert await find_topics(context(topics), Right.READ_TOPIC, keys) == expected
+    assert await find_topics(context(topics), Permission.READ_TOPIC, keys) == expected
     assert topics.reads == 1
 
 
@@ -63,12 +63,12 @@ async def test_if_redis_does_not_answer_only_unknown_topics_have_its_error() -> 
     topics = Topics()
     topics.known = [known]
     topics.error = KafkaError(ErrorCode.REQUEST_TIMED_OUT)
-    found = await find_topics(context(topics), Right.READ_TOPIC, ["orders", "new"])
+    found = await find_topics(context(topics), Permission.READ_TOPIC, ["orders", "new"])
     assert found == [known, ErrorCode.REQUEST_TIMED_OUT]
 
 
 async def test_without_the_right_the_error_does_not_reveal_if_a_topic_exists() -> None:
     topics = Topics(Topic("orders", uuid.uuid4(), 1))
-    found = await find_topics(context(topics, allowed=False), Right.READ_TOPIC, ["orders", "missing"])
+    found = await find_topics(context(topics, allowed=False), Permission.READ_TOPIC, ["orders", "missing"])
     assert found == [ErrorCode.TOPIC_AUTHORIZATION_FAILED] * 2
     assert topics.reads == 0

@@ -182,7 +182,7 @@ async def test_consumers_read_the_whole_log_despite_truncations(connection: Conn
     partitions = [TopicPartition("orders", number) for number in range(4)]
     topic = await engine.topics.create("orders", len(partitions), {"retention.ms": "-1"})
     slow: Any = SlowStorage(engine.storage, chance)
-    engine.log = Log(slow, engine.announcements, engine.settings)
+    engine.log = Log(slow, engine.notifications, engine.settings)
     sent = itertools.count()
 
     async def pause(most_s: float) -> None:

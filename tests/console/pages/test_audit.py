@@ -18,7 +18,7 @@ from redbroker.broker.session import Session
 from redbroker.engine import Engine
 from redbroker.engine.audit.stored_audit import Line, Part
 from redbroker.engine.keys import MetaKeys, SecurityKeys
-from redbroker.engine.redis.rights import acl_rules
+from redbroker.engine.redis.permissions import acl_rules
 from redbroker.security.acls import CLUSTER_NAME, Operation, ResourceType
 from redbroker.settings.config import Settings
 from tests.support.console import Site, allow, as_alice, running_console

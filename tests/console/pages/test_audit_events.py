@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.console.access import Right
+from redbroker.console.access import Permission
 from redbroker.console.pages.audit_events import for_operator, for_team, sentence_of, topics_of
 
 BOB = {"event": "changed", "principal": "User:bob", "host": "10.0.0.8", "listener": "public"}
 SHOWN = {"event": "changed", "principal": "User:bob"}
 
 
-def describes(right: Right, name: str) -> bool:
-    """The rights of a team that may describe what begins with `a.`, and the configs of `a.open`."""
+def describes(right: Permission, name: str) -> bool:
+    """The permissions of a team that may describe what begins with `a.`, and the configs of `a.open`."""
     return name == "a.open" if "CONFIGS" in right.name else name.startswith("a.")
 
 
@@ -74,12 +74,12 @@ def test_a_number_of_partitions_is_no_topic() -> None:
 @pytest.mark.parametrize(
     ("fields", "right"),
     [
-        ({"change": "set quota to 77", "quota": "producer_byte_rate"}, Right.DESCRIBE_CONFIGS_CLUSTER),
-        ({"change": "change configs", "set": "num.partitions=77"}, Right.DESCRIBE_CONFIGS_CLUSTER),
-        ({"change": "change configs", "topic": "orders", "set": "retention.ms=77"}, Right.DESCRIBE_CONFIGS_TOPIC),
+        ({"change": "set quota to 77", "quota": "producer_byte_rate"}, Permission.DESCRIBE_CONFIGS_CLUSTER),
+        ({"change": "change configs", "set": "num.partitions=77"}, Permission.DESCRIBE_CONFIGS_CLUSTER),
+        ({"change": "change configs", "topic": "orders", "set": "retention.ms=77"}, Permission.DESCRIBE_CONFIGS_TOPIC),
     ],
 )
-def test_quotas_and_configs_need_their_own_right(fields: dict[str, str], right: Right) -> None:
+def test_quotas_and_configs_need_their_own_right(fields: dict[str, str], right: Permission) -> None:
     assert for_operator(fields, lambda asked, _: asked is right) == fields
     assert "77" not in str(for_operator(fields, lambda asked, _: asked is not right))
 

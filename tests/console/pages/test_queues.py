@@ -101,7 +101,7 @@ def test_a_person_runs_and_cancels_jobs_and_pauses_the_queue(site: Site, tab: An
     assert (again.status_code, "it may have ended" in again.text) == (409, True)
 
 
-def test_jobs_and_changes_need_their_rights(guarded: Site) -> None:
+def test_jobs_and_changes_need_their_permissions(guarded: Site) -> None:
     def status(path: str = "", **fields: str) -> int:
         return as_alice(guarded, "POST" if fields else "GET", f"/queues/shop{path}", fields).status_code
 

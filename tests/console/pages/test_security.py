@@ -35,8 +35,8 @@ from redbroker.engine import Engine
 from redbroker.engine.metadata.security import Security
 from redbroker.operations.acls import word_of
 from redbroker.security.acls import AclBinding
+from redbroker.security.permissions import Permission
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
-from redbroker.security.rights import Right
 from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import field_of
 from redbroker.settings.config import Settings
@@ -87,7 +87,7 @@ def test_each_route_needs_the_right_of_its_kafka_request(valkey: Valkey) -> None
     assert {each.partition("?")[0] for each in APIS} == {
         f"{method} {route.path}" for route in routes for method in (route.methods or set()) - {"HEAD"}
     }
-    operations = [word_of(right.operation) for right in Right if right.resource_type is ResourceType.CLUSTER]
+    operations = [word_of(right.operation) for right in Permission if right.resource_type is ResourceType.CLUSTER]
     granted = {field: "" for each in operations for field in acl(each, each, cluster=True)}
     rules = AclRules(map(AclBinding.unpack, granted))
 
@@ -101,7 +101,7 @@ def test_each_route_needs_the_right_of_its_kafka_request(valkey: Valkey) -> None
             for route, module in APIS.items():
                 method, path = route.split()
                 response = person.get(path) if method == "GET" else person.post(path, **FORM)
-                allowed = has(name, module.API.request_right.operation)
+                allowed = has(name, module.API.request_permission.operation)
                 if path == "/access" and response.status_code == 303:
                     assert (allowed, response.headers["location"]) == (False, "/access/quotas")
                 else:

@@ -12,7 +12,7 @@ from redbroker.engine import Engine
 from redbroker.engine.audit import stored_audit
 from redbroker.engine.audit.stored_audit import BYTES_MAX, DROPPED, Line, Part, memory
 from redbroker.engine.keys import SecurityKeys
-from redbroker.engine.redis.rights import acl_rules
+from redbroker.engine.redis.permissions import acl_rules
 from redbroker.settings.config import Settings
 from tests.support.failures import configured, paused
 from tests.support.servers import Server
@@ -136,7 +136,7 @@ async def test_a_full_redis_stores_changes_and_the_rest_waits_or_is_counted(
     assert caplog.text.count("The audit log cannot be stored") == 1
 
 
-async def test_the_user_of_workers_has_all_rights_and_that_of_apps_has_none(valkey: Server) -> None:
+async def test_the_user_of_workers_has_all_permissions_and_that_of_apps_has_none(valkey: Server) -> None:
     valkey.command("ACL", "SETUSER", "audited", ">secret", *acl_rules("rb", worker=False).split())
     try:
         async with Engine.open(Settings(storage_url=valkey.url.replace("//", "//audited:secret@"))) as engine:

@@ -156,7 +156,7 @@ async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> N
         leading, following = await asyncio.gather(leader.join(), joining)
         assert leading.leader == leader.member_id
         waiting = asyncio.create_task(follower.sync(following))
-        assert await still_waits(waiting, follower.groups._announcements)
+        assert await still_waits(waiting, follower.groups._notifications)
         began_s = time.monotonic()
         await leader.sync(leading)
         await waiting
@@ -707,7 +707,7 @@ async def test_a_wait_ends_with_a_change_in_another_process(engine: Engine, othe
     version = engine.groups.version("g")
     await no_change(engine, version)
     waiting = asyncio.create_task(engine.groups.wait_for_change("g", version, 20))
-    assert await still_waits(waiting, engine.announcements)
+    assert await still_waits(waiting, engine.notifications)
     await other.groups.handle("g", heartbeat("b"))
     assert await waiting
     version = engine.groups.version("g")

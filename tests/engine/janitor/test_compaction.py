@@ -19,7 +19,7 @@ from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Log, Read, ReadResult
 from redbroker.engine.log.partition import Partition
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import script
 from redbroker.settings.config import Settings
@@ -36,8 +36,8 @@ class CompactedLog:
     def __init__(self, storage: RedisStorage, config: Settings, **configs: str) -> None:
         self.storage = storage
         self.config = config
-        self.announcements = RedisAnnouncements(storage, config)
-        self.log = Log(storage, self.announcements, config)
+        self.notifications = RedisNotifications(storage, config)
+        self.log = Log(storage, self.notifications, config)
         self.topic = Topic(f"t{uuid.uuid4().hex}", uuid.uuid4(), 1, {"cleanup.policy": "compact", **configs}, 1)
         self.partition = self.log.partitions.get(self.topic, 0)
         self.stats = JanitorStats()
@@ -90,7 +90,7 @@ async def compacted_log(url: str, configs: dict[str, str] | None = None, **optio
         yield compacted
     finally:
         await compacted.log.close()
-        await compacted.announcements.close()
+        await compacted.notifications.close()
         await storage.close()
 
 

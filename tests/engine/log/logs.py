@@ -10,7 +10,7 @@ from typing import Any
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Log, Read
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server
@@ -20,13 +20,13 @@ from tests.support.storages import opened
 @asynccontextmanager
 async def log_on(storage: RedisStorage, **options: Any) -> AsyncIterator[Log]:
     """The logs as one worker sees them. `options` are those of `Log`."""
-    announcements = RedisAnnouncements(storage, storage.settings)
-    log = Log(storage, announcements, storage.settings, **options)
+    notifications = RedisNotifications(storage, storage.settings)
+    log = Log(storage, notifications, storage.settings, **options)
     try:
         yield log
     finally:
         await log.close()
-        await announcements.close()
+        await notifications.close()
 
 
 @asynccontextmanager

@@ -570,7 +570,7 @@ async def test_a_reader_at_the_end_sends_no_request_and_misses_no_record(topic: 
             [result] = await here.read([read], max_bytes=1 << 20, allow_cached=True)
             after = calls(valkey, "evalsha")
             assert isinstance(result, ReadResult)
-            assert result.high_watermark == offset, "only records without an announcement may be missing"
+            assert result.high_watermark == offset, "only records without a notification may be missing"
             quiet += after == before
             appended = asyncio.ensure_future(
                 put(there if round_number % 2 else here, topic, a_batch(round_number % 3 + 1))

@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Bounds, Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -52,14 +52,14 @@ class LogModel(RuleBasedStateMachine):
     async def _open(self) -> None:
         config = Settings(storage_url=self.url, key_prefix=f"m{uuid.uuid4().hex[:8]}")
         self.storage = await RedisStorage.open(config)
-        self.announcements = RedisAnnouncements(self.storage, config)
-        self.log = Log(self.storage, self.announcements, config)
+        self.notifications = RedisNotifications(self.storage, config)
+        self.log = Log(self.storage, self.notifications, config)
         self.prefix = config.key_prefix
 
     def teardown(self) -> None:
         async def close() -> None:
             await self.log.close()
-            await self.announcements.close()
+            await self.notifications.close()
             await self.storage.close()
 
         if hasattr(self, "loop"):

@@ -25,7 +25,7 @@ from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Appended, EpochEnd, Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.settings.config import Settings
 from redbroker.wire.records import EPOCH_END, Record, build_batch, count_records, read_header
@@ -64,12 +64,12 @@ class Scenario:
     def __init__(
         self,
         storage: RedisStorage,
-        announcements: list[RedisAnnouncements],
+        notifications: list[RedisNotifications],
         slow: list[SlowStorage],
         dice: random.Random,
     ) -> None:
         self.storage = storage
-        self.announcements = announcements
+        self.notifications = notifications
         self.slow = slow
         self.dice = dice
         self.topic = Topic("orders", uuid.uuid4(), PARTITIONS, {}, 1_700_000_000_000)
@@ -82,7 +82,7 @@ class Scenario:
     def worker(self, number: int) -> Log:
         """A worker without any cached state."""
         slow: Any = self.slow[number]
-        log = Log(slow, self.announcements[number], self.storage.settings)
+        log = Log(slow, self.notifications[number], self.storage.settings)
         log.keep_recent(RECENT_BYTES)
         return log
 
@@ -285,11 +285,11 @@ class Reader:
 async def a_scenario(url: str, dice: random.Random) -> AsyncIterator[Scenario]:
     settings = Settings(storage_url=url)
     storage = await RedisStorage.open(settings)
-    announcements = [RedisAnnouncements(storage, settings) for _ in range(WORKERS)]
+    notifications = [RedisNotifications(storage, settings) for _ in range(WORKERS)]
     slow = [SlowStorage(storage, dice) for _ in range(WORKERS)]
-    scenario = Scenario(storage, announcements, slow, dice)
+    scenario = Scenario(storage, notifications, slow, dice)
     yield scenario
-    for each in (*scenario.logs, *announcements, *slow, storage):
+    for each in (*scenario.logs, *notifications, *slow, storage):
         await each.close()
 
 
@@ -310,7 +310,7 @@ async def test_a_log_that_is_truncated_between_both_requests_of_a_read_is_read_a
     async with a_scenario(valkey.url, random.Random(1)) as scenario:
         first = TopicPartition("orders", 0)
         storage = scenario.storage
-        log, other = (Log(storage, announcements, storage.settings) for announcements in scenario.announcements[:2])
+        log, other = (Log(storage, notifications, storage.settings) for notifications in scenario.notifications[:2])
         await log.open_partitions(scenario.topic)
 
         async def append(through: Log, times: int) -> None:
@@ -369,8 +369,8 @@ async def test_a_reader_behind_an_open_transaction_waits_for_its_marker(
     async with a_scenario(valkey.url, random.Random(1)) as scenario:
         storage = scenario.storage
         topic = scenario.topic
-        announcements = scenario.announcements
-        log, other = (Log(storage, each, storage.settings) for each in announcements[:2])
+        notifications = scenario.notifications
+        log, other = (Log(storage, each, storage.settings) for each in notifications[:2])
         await log.open_partitions(topic)
         writer = LogWriter(other, topic, 1)
         committed_read = Read(topic, 0, 0, 1 << 20, committed=True)
@@ -394,7 +394,7 @@ async def test_a_reader_behind_an_open_transaction_waits_for_its_marker(
         plain = Append.of(topic, 0, build_batch([Record(0, 1_000, None, bytes(2_000), [])]))
         for _ in range(20):
             await other.append([plain], acks=1, timeout_ms=1000)
-        assert await still_waits(waiting, announcements[0])
+        assert await still_waits(waiting, notifications[0])
         assert calls == {"read_state": 1, "append": 20}
         await writer.end(commit=True)
         assert await asyncio.wait_for(waiting, 4) == [0]
@@ -410,7 +410,7 @@ async def test_a_transaction_that_is_aborted_during_a_read_is_listed(
     async with a_scenario(valkey.url, random.Random(1)) as scenario:
         storage = scenario.storage
         topic = scenario.topic
-        log = Log(storage, scenario.announcements[0], storage.settings)
+        log = Log(storage, scenario.notifications[0], storage.settings)
         log.keep_recent(RECENT_BYTES)
         await log.open_partitions(topic)
         plain = Append.of(topic, 0, build_batch([Record(0, 1_000, None, b"v", [])]))

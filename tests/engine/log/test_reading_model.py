@@ -20,7 +20,7 @@ from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Appended, Bounds, Log
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -40,8 +40,8 @@ def test_consumers_receive_exactly_the_committed_records(valkey: Any, monkeypatc
         storage = runner.run(RedisStorage.open(config))
 
         async def agrees(steps: list[tuple[str, int, int]]) -> None:
-            announcements = RedisAnnouncements(storage, config)
-            model = Model(storage, Log(storage, announcements, config))
+            notifications = RedisNotifications(storage, config)
+            model = Model(storage, Log(storage, notifications, config))
             await model.log.open_partitions(model.topic)
             for step, number, size in steps:
                 await getattr(model, step)(number, size)
@@ -49,7 +49,7 @@ def test_consumers_receive_exactly_the_committed_records(valkey: Any, monkeypatc
             for share in range(4):
                 await model.read(share, 1)
             await model.log.close()
-            await announcements.close()
+            await notifications.close()
 
         @settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
         @given(st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 6), st.integers(0, 3)), min_size=20))

@@ -76,7 +76,7 @@ async def test_scripts_have_the_same_replies(engine: Engine) -> None:
 
 async def test_a_message_of_a_script_arrives(engine: Engine) -> None:
     messages: list[bytes] = []
-    await engine.announcements.listen(b"key", messages.append)
+    await engine.notifications.listen(b"key", messages.append)
 
     async def arrives() -> bool:
         await run(engine, "redis.call('SPUBLISH', KEYS[1], 'text')")

@@ -348,7 +348,7 @@ async def test_the_link_of_another_user_is_not_followed(long_folder, folder):
 
 @pytest.mark.parametrize(("mode", "allowed"), [(0o755, 0o700), (0o777, 0o700), (0o750, 0o750), (0o2775, 0o770)])
 async def test_other_users_cannot_read_the_data(folder, mode, allowed):
-    """Also in a folder that others may enter, and what earlier versions have written. A group can keep its rights."""
+    """Also in a folder that others may enter, and what earlier versions have written. A group can keep its permissions."""
     folder.mkdir()
     folder.chmod(mode)
     server = EmbeddedServer(folder)

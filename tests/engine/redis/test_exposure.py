@@ -70,7 +70,7 @@ async def test_a_server_without_a_password_accepts_anyone(valkey: Server) -> Non
 
 
 @pytest.mark.parametrize("server", ["valkey", "redis7"])
-async def test_rights_that_are_not_needed_are_found(server: str, request: pytest.FixtureRequest) -> None:
+async def test_permissions_that_are_not_needed_are_found(server: str, request: pytest.FixtureRequest) -> None:
     redis: Server = request.getfixturevalue(server)
     url = f"redis://redbroker:secret@{redis.address}"
 

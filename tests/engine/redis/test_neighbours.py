@@ -14,7 +14,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.redis import neighbours
-from redbroker.engine.redis.rights import acl_rules
+from redbroker.engine.redis.permissions import acl_rules
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
@@ -44,7 +44,7 @@ def fill(server: Server, name: str, count: int, nbytes: int, *, database: int = 
     server.commands(("SELECT", database), ("EVAL", FILL, 0, name, count, nbytes, *("EX", 3600) * expires))
 
 
-@pytest.mark.parametrize("case", ["same database", "other database", "no rights", "mixed sizes", "lasting keys"])
+@pytest.mark.parametrize("case", ["same database", "other database", "no permissions", "mixed sizes", "lasting keys"])
 async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(server: Server, case: str) -> None:
     if case == "mixed sizes":
         fill(server, "counter", 5_000, 10)
@@ -52,7 +52,7 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
         fill(server, "flag", 3_000, 10, expires=False)
         fill(server, "large", 1, 5_000_000, expires=False, database=2)
     fill(server, "page:{7}:", 1_600, 10_000, database=int(case == "other database"))
-    url = server.url.replace("//", "//app:secret@") if case == "no rights" else server.url
+    url = server.url.replace("//", "//app:secret@") if case == "no permissions" else server.url
     async with Engine.open(Settings(storage_url=url, memory_check_ms=60_000)) as engine:
         assert int(server.info("used_memory")) > 0.9 * LIMIT
         assert not (engine.pressure.active or engine.pressure.filling.is_set())
@@ -65,7 +65,7 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
         server.command("SET", "room", "x" * 100_000, "EX", 1)  # Redis itself rejects nothing yet
         for database in (0, 1):
             server.commands(("SELECT", database), ("EVAL", DROP, 0))
-        assert (0.8 if case == "no rights" else 0.9) < int(server.info("used_memory")) / LIMIT < 0.985
+        assert (0.8 if case == "no permissions" else 0.9) < int(server.info("used_memory")) / LIMIT < 0.985
         await engine.topics.configure("t", {"retention.ms": "1"})
         await engine.janitor.trim()
         await engine.pressure.check()

@@ -17,7 +17,7 @@ import pytest
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
@@ -133,8 +133,8 @@ class SpreadTopic:
 async def open_topic(url: str, master_of: Any) -> AsyncIterator[SpreadTopic]:
     settings = Settings(storage_url=url, storage_timeout_ms=int(TIMEOUT_S * 1_000))
     storage = await RedisStorage.open(settings)
-    announcements = RedisAnnouncements(storage, settings)
-    log = Log(storage, announcements, settings)
+    notifications = RedisNotifications(storage, settings)
+    log = Log(storage, notifications, settings)
     topic = Topic("spread", uuid.uuid4(), PARTITIONS, {}, 1_700_000_000_000)
     logged: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
@@ -146,7 +146,7 @@ async def open_topic(url: str, master_of: Any) -> AsyncIterator[SpreadTopic]:
         await spread.append(number)
     yield spread
     await log.close()
-    await announcements.close()
+    await notifications.close()
     await storage.close()
     gc.collect()
     await asyncio.sleep(0)

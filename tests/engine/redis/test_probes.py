@@ -9,7 +9,7 @@ import pytest
 
 from redbroker import Consumer, Producer, RedBroker
 from redbroker.engine import Engine
-from redbroker.engine.redis.rights import acl_rules
+from redbroker.engine.redis.permissions import acl_rules
 from redbroker.engine.storage import StorageError
 from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
@@ -158,7 +158,7 @@ async def test_an_unsuitable_service_is_refused_for_what_it_is(
         assert reason in await refusal(proxy.url)
 
 
-async def test_doctor_finds_rights_that_end_at_the_metadata(valkey: Server) -> None:
+async def test_doctor_finds_permissions_that_end_at_the_metadata(valkey: Server) -> None:
     valkey.command("ACL", "SETUSER", "narrow", "on", ">secret", "+@all", "~rb:{meta}:*", "&rb:{meta}:*")
     try:
         _, found = await examine(Settings(storage_url=f"redis://narrow:secret@{valkey.address}"))

@@ -142,13 +142,13 @@ async def test_a_waiting_consumer_notices_a_shorter_log(service: Service) -> Non
     async with log_at(service) as log:
         lost = await write(log, 10)
         channel = log.partitions.get(TOPIC, 0).keys.tail
-        log._announcements.watch(channel)
-        await until(lambda: log._announcements.subscription(channel))
+        log._notifications.watch(channel)
+        await until(lambda: log._notifications.subscription(channel))
         assert (await get(log, TOPIC, 15, epoch=lost.leader_epoch)).batches == []
         service.fail_over()
-        subscription = log._announcements.subscription(channel)
+        subscription = log._notifications.subscription(channel)
         log._storage.refresh_soon()  # type: ignore[attr-defined]
-        await until(lambda: log._announcements.subscription(channel) != subscription, 5)
+        await until(lambda: log._notifications.subscription(channel) != subscription, 5)
         assert (await get(log, TOPIC, 15, epoch=lost.leader_epoch)).code is ErrorCode.FENCED_LEADER_EPOCH
 
 

@@ -63,11 +63,11 @@ async def test_a_release_and_a_new_record_end_the_wait(engine: Engine, topic: To
     await put(engine, topic, 0, 1)
     await ann.read()
     waiting = asyncio.create_task(ben.next())
-    assert await still_waits(waiting, engine.announcements)
+    assert await still_waits(waiting, engine.notifications)
     await ann.say("release", 1)
     assert await waiting == [1]
     waiting = asyncio.create_task(ben.next())
-    assert await still_waits(waiting, engine.announcements)
+    assert await still_waits(waiting, engine.notifications)
     await put(engine, topic, 2)
     assert await waiting == [2]
 
@@ -89,7 +89,7 @@ async def test_an_acknowledgement_ends_the_wait_for_a_full_partition(engine: Eng
     ann.settings = ben.settings = engine.settings.model_copy(update={"group_share_partition_max_record_locks": 100})
     assert len(await ann.read(200)) == 100
     waiting = asyncio.create_task(ben.next())
-    assert await still_waits(waiting, engine.announcements)
+    assert await still_waits(waiting, engine.notifications)
     await ann.say("accept", 50)
     assert await waiting == [100]
 
@@ -280,7 +280,7 @@ async def test_an_acknowledgement_applies_to_the_records_that_the_member_still_h
     assert len(await ann.read()) == 10
     await ann.say("release", 2)
     await ann.say("release", 5, 6)
-    assert await ben.next() == [2, 5, 6]  # in a cluster, the announcement can come after the reply
+    assert await ben.next() == [2, 5, 6]  # in a cluster, the notification can come after the reply
     share = engine.shares.of(topic, 0, GROUP)
     limits = ShareLimits.of(ann.settings)
     said = [Acknowledgement("accept", 0, 7), Acknowledgement("accept", 9, 9)]
@@ -379,7 +379,7 @@ async def test_announced_records_are_locked_only_up_to_an_open_transaction(engin
     assert await ann.next() == [1]
 
 
-async def test_an_announcement_from_before_a_failover_locks_nothing(engine: Engine, topic: Topic) -> None:
+async def test_an_notification_from_before_a_failover_locks_nothing(engine: Engine, topic: Topic) -> None:
     await put(engine, topic, 0)
     acquire = partial(engine.shares.of(topic, 0, GROUP).acquire, "ann", ShareLimits(), end=1, most=1, begin=0)
     found = await acquire(announced_epoch=0)

@@ -62,8 +62,8 @@ async def test_a_late_attempt_that_fails_does_not_replace_a_success(engine: Engi
 @pytest.mark.parametrize(
     "value", [b"=", b'=" 1 2 "', b"=\x00 \xff%", b"=\x01 ", b"=" + b" " * 5_000, b"!no 1"], ids=len
 )
-async def test_a_result_is_the_same_with_and_without_its_announcement(engine: Engine, value: bytes) -> None:
+async def test_a_result_is_the_same_with_and_without_its_notification(engine: Engine, value: bytes) -> None:
     waiting = asyncio.create_task(engine.results.wait("j1", 15))
-    assert await still_waits(waiting, engine.announcements)
+    assert await still_waits(waiting, engine.notifications)
     await engine.results.store("j1", value)
     assert await waiting == value == await engine.results.wait("j1", 0)

@@ -492,7 +492,7 @@ def read_groups(admin: Any) -> dict[str, Any]:
 
 
 def read_security(worker: Process, admin: Any) -> dict[str, Any]:
-    """Rights, quotas, and what the user sees after a login."""
+    """Permissions, quotas, and what the user sees after a login."""
     ann = as_ann(worker, PASSWORD)
     every = kafka.AclBindingFilter(
         kafka.ResourceType.ANY,

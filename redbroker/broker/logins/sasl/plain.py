@@ -44,10 +44,10 @@ class Plain(SaslMechanism):
         unknown = decoy(form, secret, name)
         credential = known or unknown
 
-        def right() -> bool:
+        def permission() -> bool:
             return matches(used, credential, password) and known is not None
 
-        return await self._passwords.check(credential.stored_key, password.encode(), right, host)
+        return await self._passwords.check(credential.stored_key, password.encode(), permission, host)
 
 
 class PlainExchange(Exchange):
@@ -69,7 +69,7 @@ class PlainExchange(Exchange):
         if not self.name or not password:
             raise LoginFailed("the user name or the password is empty")
         if requested not in ("", self.name):
-            raise LoginFailed("the client requests the rights of another user")
+            raise LoginFailed("the client requests the permissions of another user")
         users = self._plain.security.users
         mechanism = first_mechanism(users, self.name)
         self._field = field_of(mechanism or Mechanism.SCRAM_SHA_256, self.name)

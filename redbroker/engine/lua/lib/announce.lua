@@ -1,4 +1,4 @@
--- announce: publishes a counter, and wakes those who wait for a greater one (engine/announcements.py).
+-- announce: publishes a counter, and wakes those who wait for a greater one (engine/notifications.py).
 --
 -- Redis also sends the message to processes that use another database. So the counter begins with zeros: one more than
 -- the number of the database. Older versions ignore them.

@@ -1,4 +1,4 @@
-"""Announcements from real servers end waits. So does a gap in which some may be missing."""
+"""Notifications from real servers end waits. So does a gap in which some may be missing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Mapping
 import pytest
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.redis.announcements import RedisAnnouncements
+from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.subscriber import Subscriber
 from redbroker.engine.redis.target import Access
@@ -28,19 +28,19 @@ TWO = b"rb:{two:0}:tail"
 
 
 @contextlib.asynccontextmanager
-async def subscribed(url: str, **settings: object) -> AsyncIterator[tuple[RedisStorage, RedisAnnouncements]]:
+async def subscribed(url: str, **settings: object) -> AsyncIterator[tuple[RedisStorage, RedisNotifications]]:
     async with opened(url) as storage:
-        announcements = RedisAnnouncements(storage, Settings(**settings))  # type: ignore[arg-type]
+        notifications = RedisNotifications(storage, Settings(**settings))  # type: ignore[arg-type]
         try:
-            yield storage, announcements
+            yield storage, notifications
         finally:
-            await announcements.close()
+            await notifications.close()
 
 
-async def settled(announcements: RedisAnnouncements, *channels: bytes) -> None:
+async def settled(notifications: RedisNotifications, *channels: bytes) -> None:
     """Wait until the subscriptions are active. Each confirmation ends a wait once."""
     for channel in channels:
-        assert await announcements.wait({channel: 0}, 1_000_000, 5)
+        assert await notifications.wait({channel: 0}, 1_000_000, 5)
 
 
 @pytest.fixture
@@ -50,12 +50,12 @@ async def storage(valkey: Server) -> AsyncIterator[RedisStorage]:
 
 
 @pytest.fixture
-async def announcements(storage: RedisStorage) -> AsyncIterator[RedisAnnouncements]:
-    """Announcements whose subscription of `ONE` is active."""
-    announcements = RedisAnnouncements(storage, Settings())
-    await settled(announcements, ONE)
-    yield announcements
-    await announcements.close()
+async def notifications(storage: RedisStorage) -> AsyncIterator[RedisNotifications]:
+    """Notifications whose subscription of `ONE` is active."""
+    notifications = RedisNotifications(storage, Settings())
+    await settled(notifications, ONE)
+    yield notifications
+    await notifications.close()
 
 
 async def announce(storage: RedisStorage, channel: bytes, written: int) -> None:
@@ -63,16 +63,16 @@ async def announce(storage: RedisStorage, channel: bytes, written: int) -> None:
 
 
 def waiting(
-    announcements: RedisAnnouncements, known: Mapping[bytes, int], missing: int, timeout_s: float = 5
+    notifications: RedisNotifications, known: Mapping[bytes, int], missing: int, timeout_s: float = 5
 ) -> asyncio.Task[bool]:
-    return asyncio.create_task(announcements.wait(known, missing, timeout_s))
+    return asyncio.create_task(notifications.wait(known, missing, timeout_s))
 
 
 async def test_a_wait_ends_when_all_channels_together_have_enough_bytes(
-    storage: RedisStorage, announcements: RedisAnnouncements
+    storage: RedisStorage, notifications: RedisNotifications
 ) -> None:
-    await settled(announcements, TWO)
-    wait = waiting(announcements, {ONE: 100, TWO: 50}, 30)
+    await settled(notifications, TWO)
+    wait = waiting(notifications, {ONE: 100, TWO: 50}, 30)
     await asyncio.sleep(0)
     await announce(storage, ONE, 110)
     await announce(storage, TWO, 69)
@@ -82,67 +82,67 @@ async def test_a_wait_ends_when_all_channels_together_have_enough_bytes(
     assert await wait is True
 
 
-async def test_a_late_reply_to_an_append_does_not_hide_a_later_announcement(
-    storage: RedisStorage, announcements: RedisAnnouncements
+async def test_a_late_reply_to_an_append_does_not_hide_a_later_notification(
+    storage: RedisStorage, notifications: RedisNotifications
 ) -> None:
-    other = waiting(announcements, {ONE: 0}, 20)
+    other = waiting(notifications, {ONE: 0}, 20)
     await asyncio.sleep(0)
     await storage.call(ONE, "SPUBLISH", ONE, "2 20")
     assert await other
-    announcements.announce(ONE, 1, 10)
-    assert announcements.end(ONE) == 2
-    assert await announcements.wait({ONE: 10}, 1, 0.1) is True
+    notifications.announce(ONE, 1, 10)
+    assert notifications.end(ONE) == 2
+    assert await notifications.wait({ONE: 10}, 1, 0.1) is True
 
 
-async def test_an_announcement_between_read_and_wait_is_not_missed(
-    storage: RedisStorage, announcements: RedisAnnouncements
+async def test_an_notification_between_read_and_wait_is_not_missed(
+    storage: RedisStorage, notifications: RedisNotifications
 ) -> None:
-    other = waiting(announcements, {ONE: 0}, 1)
+    other = waiting(notifications, {ONE: 0}, 1)
     await asyncio.sleep(0)
     await announce(storage, ONE, 10)
     assert await other
-    assert await announcements.wait({ONE: 0}, 10, 0.1) is True
+    assert await notifications.wait({ONE: 0}, 10, 0.1) is True
 
     async def wait_in_vain() -> float:
         start = time.monotonic()
-        assert await announcements.wait({ONE: 10}, 1, 0.1) is False
+        assert await notifications.wait({ONE: 10}, 1, 0.1) is False
         assert time.monotonic() - start > 0.08
         return time.monotonic() - start
 
     await at_best_within(0.5, wait_in_vain)  # without a new one, a wait ends at its timeout
 
 
-async def test_an_append_of_the_same_worker_ends_a_wait_without_redis(announcements: RedisAnnouncements) -> None:
-    wait = waiting(announcements, {ONE: 5}, 1)
+async def test_an_append_of_the_same_worker_ends_a_wait_without_redis(notifications: RedisNotifications) -> None:
+    wait = waiting(notifications, {ONE: 5}, 1)
     await asyncio.sleep(0)
-    announcements.announce(ONE, 1, 6)
-    announcements.announce(b"no waiter", 1, 6)
+    notifications.announce(ONE, 1, 6)
+    notifications.announce(b"no waiter", 1, 6)
     assert wait.done() is False and await wait is True
 
 
 async def test_a_message_of_a_group_ends_waits_for_a_newer_version(
-    storage: RedisStorage, announcements: RedisAnnouncements
+    storage: RedisStorage, notifications: RedisNotifications
 ) -> None:
     wake = b"rb:{g:orders}:wake"
-    await settled(announcements, wake)
+    await settled(notifications, wake)
     before = 1_763_800_000_000_000  # versions are the server's microseconds
-    waits = [waiting(announcements, {wake: before}, 1) for _ in range(3)]
-    later = waiting(announcements, {wake: before + 5}, 1)
+    waits = [waiting(notifications, {wake: before}, 1) for _ in range(3)]
+    later = waiting(notifications, {wake: before + 5}, 1)
     await asyncio.sleep(0)
     await storage.call(wake, "SPUBLISH", wake, f"CompletingRebalance {before + 5}")
     assert await asyncio.gather(*waits) == [True, True, True]
-    assert announcements.end(wake) == -1
+    assert notifications.end(wake) == -1
     assert not later.done()
-    assert await announcements.wait({wake: before}, 1, 0.1) is True  # it arrived before the wait
+    assert await notifications.wait({wake: before}, 1, 0.1) is True  # it arrived before the wait
     await storage.call(wake, "SPUBLISH", wake, f"Dead {before + 6}")
     assert await later is True
 
 
 @pytest.mark.parametrize("message", [b"", b"topics", b"Stable", b"Stable x", b"7", b"1 2 3", b"\xff\xfe 9a"])
 async def test_other_messages_are_ignored(
-    storage: RedisStorage, announcements: RedisAnnouncements, message: bytes
+    storage: RedisStorage, notifications: RedisNotifications, message: bytes
 ) -> None:
-    wait = waiting(announcements, {ONE: 5}, 1)
+    wait = waiting(notifications, {ONE: 5}, 1)
     await asyncio.sleep(0)
     assert await storage.call(ONE, "SPUBLISH", ONE, message) == 1
     await asyncio.sleep(0.02)
@@ -152,29 +152,29 @@ async def test_other_messages_are_ignored(
 
 
 @pytest.mark.parametrize(("own", "other"), [(0, 1), (1, 0), (3, 12)])
-async def test_announcements_of_another_database_are_ignored(valkey: Server, own: int, other: int) -> None:
+async def test_notifications_of_another_database_are_ignored(valkey: Server, own: int, other: int) -> None:
     async with (
-        subscribed(f"{valkey.url}/{own}") as (storage, announcements),
+        subscribed(f"{valkey.url}/{own}") as (storage, notifications),
         opened(f"{valkey.url}/{other}") as others,
     ):
-        await settled(announcements, ONE)
-        wait = waiting(announcements, {ONE: 5}, 1)
+        await settled(notifications, ONE)
+        wait = waiting(notifications, {ONE: 5}, 1)
         for _ in range(2):
             await others.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         await asyncio.sleep(0.05)
-        assert not wait.done() and announcements.counter(ONE) == 0
+        assert not wait.done() and notifications.counter(ONE) == 0
         await storage.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         assert await wait is True
 
 
-async def test_two_versions_in_one_database_receive_the_announcements_of_each_other(valkey: Server) -> None:
+async def test_two_versions_in_one_database_receive_the_notifications_of_each_other(valkey: Server) -> None:
     """Older versions announce a plain counter, and read it with `int`."""
-    async with subscribed(f"{valkey.url}/2") as (storage, announcements):
-        await settled(announcements, ONE)
+    async with subscribed(f"{valkey.url}/2") as (storage, notifications):
+        await settled(notifications, ONE)
         await announce(storage, ONE, 7)
-        assert await announcements.wait({ONE: 6}, 1, 5) is True
+        assert await notifications.wait({ONE: 6}, 1, 5) is True
         received: list[bytes] = []
-        await announcements.listen(ONE, received.append)
+        await notifications.listen(ONE, received.append)
         await storage.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         await until(lambda: received)
         text, _, counter = received[0].partition(b" ")
@@ -183,21 +183,21 @@ async def test_two_versions_in_one_database_receive_the_announcements_of_each_ot
 
 
 async def test_a_lower_counter_ends_a_wait_because_the_log_was_replaced(
-    storage: RedisStorage, announcements: RedisAnnouncements
+    storage: RedisStorage, notifications: RedisNotifications
 ) -> None:
-    wait = waiting(announcements, {ONE: 500}, 1)
+    wait = waiting(notifications, {ONE: 500}, 1)
     await asyncio.sleep(0)
     await announce(storage, ONE, 0)
     assert await wait is True
 
 
 async def test_idle_subscriptions_end_and_are_renewed(valkey: Server) -> None:
-    async with subscribed(valkey.url, wait_idle_ms=1000) as (storage, announcements):
-        await settled(announcements, ONE)
+    async with subscribed(valkey.url, wait_idle_ms=1000) as (storage, notifications):
+        await settled(notifications, ONE)
         assert await storage.call(ONE, "PUBSUB", "SHARDCHANNELS") == [ONE]
         await until(lambda: not valkey.command("PUBSUB", "SHARDCHANNELS"))
-        await settled(announcements, ONE)
-        wait = waiting(announcements, {ONE: 0}, 1)
+        await settled(notifications, ONE)
+        wait = waiting(notifications, {ONE: 0}, 1)
         await asyncio.sleep(0)
         await announce(storage, ONE, 1)
         assert await wait is True
@@ -205,9 +205,9 @@ async def test_idle_subscriptions_end_and_are_renewed(valkey: Server) -> None:
 
 async def test_a_listener_receives_messages_and_an_empty_one_after_a_gap() -> None:
     with Server() as server:
-        async with subscribed(server.url) as (storage, announcements):
+        async with subscribed(server.url) as (storage, notifications):
             received: list[bytes] = []
-            await announcements.listen(ONE, received.append)
+            await notifications.listen(ONE, received.append)
             await until(lambda: received == [b""])
             await storage.call(ONE, "SPUBLISH", ONE, "topics")
             await until(lambda: received == [b"", b"topics"])
@@ -219,16 +219,16 @@ async def test_a_listener_receives_messages_and_an_empty_one_after_a_gap() -> No
 
 async def test_a_lost_subscription_ends_waits_and_is_renewed() -> None:
     with Server() as server:
-        async with subscribed(server.url) as (storage, announcements):
-            await settled(announcements, ONE)
-            wait = waiting(announcements, {ONE: 0}, 1)
+        async with subscribed(server.url) as (storage, notifications):
+            await settled(notifications, ONE)
+            wait = waiting(notifications, {ONE: 0}, 1)
             await asyncio.sleep(0.01)
             server.kill()
             assert await wait is True
-            again = waiting(announcements, {ONE: 0}, 1)
+            again = waiting(notifications, {ONE: 0}, 1)
             await asyncio.to_thread(server.start)
             assert await again is True
-            last = waiting(announcements, {ONE: 0}, 1)
+            last = waiting(notifications, {ONE: 0}, 1)
             await asyncio.sleep(0)
             await announce(storage, ONE, 1)
             assert await last is True
@@ -238,7 +238,7 @@ async def test_a_channel_that_moves_during_the_connection_is_subscribed_at_its_n
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Server() as other:
-        async with subscribed(valkey.url) as (storage, announcements):
+        async with subscribed(valkey.url) as (storage, notifications):
             masters = [storage.master_of(ONE), Address("127.0.0.1", other.port)]
             monkeypatch.setattr(storage, "master_of", lambda key: masters[0])
             open_ = Subscriber.open
@@ -248,22 +248,22 @@ async def test_a_channel_that_moves_during_the_connection_is_subscribed_at_its_n
                 masters[:] = masters[1:] or masters
 
             monkeypatch.setattr(Subscriber, "open", slowly)
-            await settled(announcements, ONE)
-            wait = waiting(announcements, {ONE: 0}, 10)
+            await settled(notifications, ONE)
+            wait = waiting(notifications, {ONE: 0}, 10)
             await asyncio.sleep(0)
             other.command("SPUBLISH", ONE.decode(), "1 10")
             assert await wait is True
 
 
 async def test_subscriptions_move_with_their_slots(cluster: Cluster) -> None:
-    async with subscribed(cluster.url) as (storage, announcements):
+    async with subscribed(cluster.url) as (storage, notifications):
         channels = [b"rb:{many:%d}:tail" % i for i in range(12)]
-        await settled(announcements, *channels)
+        await settled(notifications, *channels)
 
         async def still_received() -> None:
             async with asyncio.timeout(10):
                 for written, channel in enumerate(channels, int(time.monotonic() * 1000)):
-                    while not (wait := waiting(announcements, {channel: written}, 1, 0.2)).done():
+                    while not (wait := waiting(notifications, {channel: written}, 1, 0.2)).done():
                         await asyncio.sleep(0)
                         await announce(storage, channel, written + 1)
                         if await wait:

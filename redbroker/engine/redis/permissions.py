@@ -1,7 +1,7 @@
-"""The rights of RedBroker's Redis user: the rules of an ACL, and the check of all commands at the start.
+"""The permissions of RedBroker's Redis user: the rules of an ACL, and the check of all commands at the start.
 
-Scripts run with the rights of their caller. If one is missing, Redis stops the script there, and what it has written
-stays. So each process asks for all rights before its first script runs.
+Scripts run with the permissions of their caller. If one is missing, Redis stops the script there, and what it has written
+stays. So each process asks for all permissions before its first script runs.
 
 There are three users. Workers can read the users and ACLs of the Kafka port, in keys that begin with `rb-security:`.
 Apps that use the SDK cannot. For these two, CONFIG GET is not allowed, because it returns the passwords of the Redis
@@ -126,7 +126,7 @@ def _rule(command: str) -> str:
     return f"+{command.lower().replace(' ', '|')}"
 
 
-async def check_rights(opened: Storage, settings: Settings, *, thorough: bool = False) -> list[Finding]:
+async def check_permissions(opened: Storage, settings: Settings, *, thorough: bool = False) -> list[Finding]:
     """Try what is needed on each master. Raise `StorageError` if a right or one of `CORE` is missing; return the rest.
 
     Sets what `storage` knows about CONFIG. `thorough`: see `harmless`.
@@ -188,7 +188,7 @@ def read_check(reply: Any) -> list[list[str]]:
 
 
 def questions(settings: Settings, *, cluster: bool, voters: bool) -> dict[str, str]:
-    """The arguments of `CHECK` that ask for all needed rights, and the command or rule that each one is about."""
+    """The arguments of `CHECK` that ask for all needed permissions, and the command or rule that each one is about."""
     needed = sorted({*script_commands(), *COMMANDS, *(CLUSTER if cluster else ())} - {*OPTIONAL})
     key = MetaKeys(settings.key_prefix).changes.decode()
     complete = {" ".join([name, *[key] * ARGUMENTS]): name for name in (*needed, CONFIG_GET, "CONFIG SET")}
@@ -218,6 +218,6 @@ def _lacks(server: str, rules: list[str]) -> StorageError:
     more = f" and {len(rules) - SHOWN_MAX} more" if len(rules) > SHOWN_MAX else ""
     return StorageError(
         ErrorCode.CLUSTER_AUTHORIZATION_FAILED,
-        f"The Redis user of storage_url lacks rights on {server}: {' '.join(rules[:SHOWN_MAX])}{more}."
+        f"The Redis user of storage_url lacks permissions on {server}: {' '.join(rules[:SHOWN_MAX])}{more}."
         " `redbroker doctor --redis-acl worker` (or app) prints all that it needs.",
     )

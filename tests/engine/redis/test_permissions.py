@@ -14,7 +14,7 @@ import redbroker.engine
 from redbroker import Consumer, Producer
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
-from redbroker.engine.redis.rights import acl_rules, script_commands, voter_rules
+from redbroker.engine.redis.permissions import acl_rules, script_commands, voter_rules
 from redbroker.engine.scripts import LUA
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import Settings
@@ -23,7 +23,7 @@ from tests.support.command import command
 from tests.support.servers import Server
 
 ENGINE = Path(redbroker.engine.__file__).parent
-SKIPPED = ("embedded.py", "exposure.py", "rights.py")
+SKIPPED = ("embedded.py", "exposure.py", "permissions.py")
 """The first one has a server without an ACL. The others name commands, and do not send them."""
 NOT_SENT = {"ACL SETUSER", "AUTH", "CONFIG GET", "CONFIG SET", "KEYS"}
 """AUTH needs no right, CONFIG GET is sent only if it is allowed, and the others are words in messages."""

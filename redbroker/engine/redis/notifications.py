@@ -1,4 +1,4 @@
-"""Implements `Announcements` with sharded pub/sub channels in Redis.
+"""Implements `Notifications` with sharded pub/sub channels in Redis.
 
 There is one connection per master (`subscriber.py`). A subscription ends `wait_idle_ms` after its last waiter. If a
 slot moves to another master or a connection is lost, its channels are subscribed at the present master.
@@ -12,7 +12,7 @@ import random
 from collections.abc import Iterable
 
 from redbroker.base.background import stop
-from redbroker.engine.announcements import Announcements, Channel
+from redbroker.engine.notifications import Channel, Notifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.subscriber import Subscriber
 from redbroker.engine.redis.topology import Topology
@@ -23,11 +23,11 @@ from redbroker.settings.config import Settings
 RETRY_FIRST_S = 0.02
 RETRY_LONGEST_S = 1.0
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("redbroker.engine.redis.announcements")  # users filter logs by this name
 
 
-class RedisAnnouncements(Announcements):
-    """Waits for announcements in Redis."""
+class RedisNotifications(Notifications):
+    """Waits for notifications in Redis."""
 
     def __init__(self, storage: RedisStorage, settings: Settings) -> None:
         super().__init__()
@@ -58,7 +58,7 @@ class RedisAnnouncements(Announcements):
     # --- called by subscribers -----------------------------------------------------------------------------------
 
     def confirmed(self, channel: bytes) -> None:
-        """A subscription is active from now on. Earlier announcements may be missing."""
+        """A subscription is active from now on. Earlier notifications may be missing."""
         self._retry_s = 0.0
         known = self._channels.get(channel)
         if known is not None:
@@ -80,7 +80,7 @@ class RedisAnnouncements(Announcements):
         self._resubscribe(subscriber.channels)
 
     def _reread(self, channel: Channel) -> None:
-        """Announcements may be missing: waiters and listeners read again."""
+        """Notifications may be missing: waiters and listeners read again."""
         channel.wake_all()
         for callback in channel.listeners:
             callback(b"")

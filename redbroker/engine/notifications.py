@@ -1,24 +1,24 @@
-"""Waits for announcements, without polling: for new records of a partition, and for changes of a group.
+"""Waits for notifications, without polling: for new records of a partition, and for changes of a group.
 
-An announcement has a counter that only grows. A caller waits until the counter exceeds the one of its last read, so it
+A notification has a counter that only grows. A caller waits until the counter exceeds the one of its last read, so it
 needs no lock and misses nothing:
 
     partition   <log end offset> <bytes ever appended>   after each append (`keys.tail`)
     group       <phase> <version>                        after each change that concerns other members (`keys.wake`)
     job         <result> <time>                          after it has ended (`lua/store_result.lua`)
 
-    Log.read -> written 900          Announcements.wait({channel: 900}, missing 100)  ->  True at "… 1000"
+    Log.read -> written 900          Notifications.wait({channel: 900}, missing 100)  ->  True at "… 1000"
 
-If a partition has replicas, `gate` holds its announcements back. `advance` wakes the readers when the high watermark
+If a partition has replicas, `gate` holds its notifications back. `advance` wakes the readers when the high watermark
 has reached the new end (see `watermark.py`).
 
 Pub/sub knows no databases. So a counter in Redis begins with zeros that name its database (`lua/lib/announce.lua`), and
-announcements of other databases are ignored.
+notifications of other databases are ignored.
 
-A wait may end too early: once after a subscription begins or breaks, because announcements in between are unknown. The
+A wait may end too early: once after a subscription begins or breaks, because notifications in between are unknown. The
 caller then reads again and, until its own deadline, waits again.
 
-`RedisAnnouncements` (`redis/announcements.py`) subscribes to the channels in Redis. `MemoryAnnouncements`
+`RedisNotifications` (`redis/notifications.py`) subscribes to the channels in Redis. `MemoryNotifications`
 (`memory/storage.py`) needs no subscription.
 """
 
@@ -29,7 +29,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Mapping
 
 RETAINED_S = 1.0
-"""A new waiter counts the last announcement if it is at most this old: the announcement may have arrived during the
+"""A new waiter counts the last notification if it is at most this old: the notification may have arrived during the
 caller's last read. An older one is part of that read, or void because a failover has truncated the log.
 """
 
@@ -72,7 +72,7 @@ class WaitingTask(Waiter):
 
 
 class Channel:
-    """One channel: its waiters and listeners, and the last announcement with its time."""
+    """One channel: its waiters and listeners, and the last notification with its time."""
 
     __slots__ = (
         "announced_s",
@@ -98,21 +98,21 @@ class Channel:
         self.idle_since_s = 0.0
 
     def wake_all(self) -> None:
-        """End every wait, because announcements may have been missed: the callers read again."""
+        """End every wait, because notifications may have been missed: the callers read again."""
         self.announced_s = float("-inf")
         for waiter in list(self.waiters):
             waiter.wake(True)
 
 
-class Announcements:
-    """Waits for announcements on channels. Subclasses subscribe to them."""
+class Notifications:
+    """Waits for notifications on channels. Subclasses subscribe to them."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._channels: dict[bytes, Channel] = {}
         self._subscriptions = 0  # how many have begun: the number of the newest one
         self.gate: Callable[[bytes, int, int], bool] = lambda channel, end, counter: False
-        """Whether an announcement (channel, log end offset, counter) must wait for the high watermark."""
+        """Whether a notification (channel, log end offset, counter) must wait for the high watermark."""
         self.database = 0
         """The number of the database. Others on the same server can have channels with the same names."""
 
@@ -149,7 +149,7 @@ class Announcements:
             channel.idle_since_s = self._loop.time()
 
     def watch(self, channel: bytes) -> None:
-        """Subscribe to a channel, so that `counter` notices announcements before the first `wait`."""
+        """Subscribe to a channel, so that `counter` notices notifications before the first `wait`."""
         self._channel(channel)
 
     @contextlib.contextmanager
@@ -168,12 +168,12 @@ class Announcements:
         return known is not None and bool(known.waiters)
 
     def end(self, channel: bytes) -> int:
-        """The log end offset as last announced; -1 before the first announcement."""
+        """The log end offset as last announced; -1 before the first notification."""
         known = self._channels.get(channel)
         return -1 if known is None else known.end
 
     def counter(self, channel: bytes) -> int:
-        """The counter as last announced; 0 before the first announcement."""
+        """The counter as last announced; 0 before the first notification."""
         known = self._channels.get(channel)
         return 0 if known is None else known.counter
 
@@ -185,7 +185,7 @@ class Announcements:
     def subscription(self, channel: bytes) -> int:
         """The number of the channel's active subscription, which receives every append; 0 without one.
 
-        If the number is the same before a read and now, every append since that read was announced, or its announcement
+        If the number is the same before a read and now, every append since that read was announced, or its notification
         is on the way and will end the wait.
         """
         known = self._channels.get(channel)
@@ -211,7 +211,7 @@ class Announcements:
     def announce(self, channel: bytes, end: int, counter: int) -> None:
         """This process has made a change: wake its own waiters at once, without Redis.
 
-        The reply of an append may arrive after the announcement of a later one. While a subscription is active, an
+        The reply of an append may arrive after the notification of a later one. While a subscription is active, an
         older counter is therefore ignored.
         """
         known = self._channels.get(channel)
@@ -219,7 +219,7 @@ class Announcements:
             self._announced(known, end, counter)
 
     def advance(self, channel: bytes, end: int, counter: int) -> None:
-        """The high watermark has reached an end whose announcement `gate` held back."""
+        """The high watermark has reached an end whose notification `gate` held back."""
         known = self._channels.get(channel)
         if known is not None:
             self._announced(known, end, counter)
@@ -227,7 +227,7 @@ class Announcements:
     # --- for subclasses ------------------------------------------------------------------------------------------
 
     def received(self, channel: bytes, message: bytes) -> None:
-        """A message has arrived. If it is an announcement, it wakes waiters."""
+        """A message has arrived. If it is a notification, it wakes waiters."""
         known = self._channels.get(channel)
         if known is None:
             return
@@ -246,7 +246,7 @@ class Announcements:
             callback(message)
 
     def _is_own(self, counter: bytes) -> bool:
-        """Whether an announcement is from this database (lib/announce.lua). Older versions do not say it."""
+        """Whether a notification is from this database (lib/announce.lua). Older versions do not say it."""
         zeros = len(counter) - len(b"%d" % int(counter))
         return not zeros or zeros == self.database + 1
 

@@ -1,4 +1,4 @@
-"""Kafka's rights: an operation on a type of resource."""
+"""Kafka's permissions: an operation on a type of resource."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ERRORS = {
 NAME_CHARACTERS_MAX = 249
 
 
-class Right(enum.Enum):
+class Permission(enum.Enum):
     """An operation on a type of resource: every combination that Kafka has."""
 
     READ_TOPIC = Operation.READ, ResourceType.TOPIC
