@@ -108,14 +108,16 @@ keep_import_paths(__path__)
 
 
 def __getattr__(name: str) -> Any:
+    """Import a public name at its first use, and keep it in this module."""
     if name == "__all__":  # for `from redbroker import *`
         return sorted(HOMES)
     if name in ("config", "errors", "types"):  # 0.7.0 imported these modules with each public name
         return importlib.import_module(f"redbroker.{name}")
-    home = HOMES.get(name)
-    if home is None:
+    module_name = HOMES.get(name)
+    if module_name is None:
         raise AttributeError(f"module 'redbroker' has no attribute {name!r}")
-    value = globals()[name] = getattr(importlib.import_module(home), name)
+    value = getattr(importlib.import_module(module_name), name)
+    globals()[name] = value
     return value
 
 

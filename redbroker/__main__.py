@@ -1,7 +1,7 @@
 """`python -m redbroker`, and the `redbroker` command: both begin here.
 
 Ctrl-C while everything is still being imported just ends the process, as it would a program in C; once the command
-runs, it answers for itself.
+runs, it handles Ctrl-C itself.
 """
 
 from __future__ import annotations
@@ -15,19 +15,16 @@ from typing import NoReturn
 
 def main() -> NoReturn:
     """Run the command line of this process."""
-    closed = [each for each in (sys.stdin, sys.stdout, sys.stderr) if each is None]
-    for _ in closed:  # else, a connection would get its number, and libuv ends the process
-        os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
-    if closed or (sys.getfilesystemencoding() != "utf-8" and os.environ.get("PYTHONUTF8") != "1"):
-        os.environ["PYTHONUTF8"] = "1"  # keys and values are UTF-8, whatever the locale says
-        os.execv(sys.executable, sys.orig_argv)
+    _restart_if_needed()
     gc.disable()  # imports create many objects and no garbage; `running.run` enables it again
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
     from redbroker.app import commands
     from redbroker.base.errors import has_only_sdk, install_fix
 
-    if sys.argv[1:] and sys.argv[1] in commands.NAMES and (has_only_sdk() or not {"-h", "--help"} & {*sys.argv}):
+    is_service_command = len(sys.argv) > 1 and sys.argv[1] in commands.NAMES
+    wants_help = "-h" in sys.argv or "--help" in sys.argv
+    if is_service_command and (has_only_sdk() or not wants_help):
         commands.main(sys.argv[1], sys.argv[2:])
     if has_only_sdk():
         sys.exit(
@@ -40,6 +37,22 @@ def main() -> NoReturn:
         run()
     finally:
         gc.freeze()  # else, Python searches all objects for garbage before it exits
+
+
+def _restart_if_needed() -> None:
+    """Start Python again in this process if a standard stream is closed, or the encoding is not UTF-8.
+
+    Closed streams are opened as /dev/null first. Otherwise a connection would get their file descriptor, and libuv
+    would end the process.
+    """
+    closed_streams = [stream for stream in (sys.stdin, sys.stdout, sys.stderr) if stream is None]
+    for _ in closed_streams:
+        descriptor = os.open(os.devnull, os.O_RDWR)
+        os.set_inheritable(descriptor, True)
+    lacks_utf8 = sys.getfilesystemencoding() != "utf-8" and os.environ.get("PYTHONUTF8") != "1"
+    if closed_streams or lacks_utf8:
+        os.environ["PYTHONUTF8"] = "1"  # keys and values are UTF-8, whatever the locale says
+        os.execv(sys.executable, sys.orig_argv)
 
 
 if __name__ == "__main__":

@@ -18,10 +18,13 @@ __all__ = ["Admin", "Consumer", "Producer"]
 
 
 class Admin(Blocking):
-    """`redbroker.Admin` without async.
+    """Manages topics and groups without async.
 
-    with Admin("redis://localhost:6379") as admin:
-        admin.create_topic("orders", partitions=12)
+    Each method blocks until it is done, and raises `KafkaError` if it fails. It has the arguments and methods of
+    `redbroker.Admin`.
+
+        with Admin("redis://localhost:6379") as admin:
+            admin.create_topic("orders", partitions=12)
     """
 
     async_class = AsyncAdmin

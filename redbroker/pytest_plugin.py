@@ -21,7 +21,7 @@ __all__ = ["redbroker_storage", "redbroker_url"]
 
 @pytest.fixture(scope="session")
 def redbroker_url() -> Iterator[str]:
-    """The URL of an embedded server, which runs until the test session ends."""
+    """Start an embedded server, and provide its URL. The server runs until the test session ends."""
     from anyio.from_thread import start_blocking_portal
 
     from redbroker.engine.redis.embedded import EmbeddedServer
@@ -38,5 +38,5 @@ def redbroker_url() -> Iterator[str]:
 
 @pytest.fixture
 def redbroker_storage(redbroker_url: str) -> dict[str, Any]:
-    """Arguments for `RedBroker`, `Producer` and `Consumer`: the URL of the server, and a unique key prefix."""
+    """Provide arguments for `RedBroker`, `Producer` and `Consumer`: the URL of the server, and a unique key prefix."""
     return {"storage": redbroker_url, "key_prefix": f"test-{uuid.uuid4().hex[:16]}"}

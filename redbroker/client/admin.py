@@ -105,10 +105,13 @@ class ClusterDescription:
 
 
 class Admin:
-    """Manages topics and groups, with the rules of the command and the console.
+    """Manages topics and groups, with the same safety rules as the `redbroker` command and the console.
 
-    A change that would damage data raises POLICY_VIOLATION; `force=True` makes it all the same. What a change does to
-    jobs or streams is logged as a warning. `storage` and settings are as for a `Producer`. All methods:
+    `storage` is a URL, or a `Connection` to share. Nothing connects before `async with`; outside of it, methods raise
+    RuntimeError. They raise `KafkaError` if they fail, and its `code` is the name in capitals in each description.
+
+    A change that would damage data raises POLICY_VIOLATION, unless you pass `force=True`. What a change does to jobs or
+    streams is logged as a warning. All methods:
 
         async with Admin("redis://localhost:6379") as admin:
             await admin.create_topic("orders", 6, {"retention.ms": "604800000"}, if_not_exists=True)
@@ -146,17 +149,17 @@ class Admin:
         async with contextlib.AsyncExitStack() as stack:
             if not self._shared:
                 await stack.enter_async_context(self._connection)
-            _cluster_of(self._connection)  # it imports now, and raises if a shared connection is closed
+            _make_cluster(self._connection)  # it imports now, and raises if a shared connection is closed
             self._stack = stack.pop_all()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connection if it is the client's own."""
+        """Close this client, and its connection unless that is shared. It may be called twice."""
         stack = self._stack
         self._stack = None
         if stack is not None:
@@ -173,171 +176,239 @@ class Admin:
         if_not_exists: bool = False,
         validate_only: bool = False,
     ) -> None:
-        """Create a topic, by default with `num_partitions`. Clients can use it as soon as this returns.
+        """Create a topic, by default with `num_partitions` partitions. Clients can use it as soon as this returns.
 
-        Raises TOPIC_ALREADY_EXISTS (unless `if_not_exists` is set), INVALID_TOPIC_EXCEPTION, INVALID_PARTITIONS or
+        With `validate_only`, the arguments are checked and nothing is created. Raises `KafkaError` with
+        TOPIC_ALREADY_EXISTS (unless `if_not_exists` is set), INVALID_TOPIC_EXCEPTION, INVALID_PARTITIONS or
         INVALID_CONFIG.
+
+            await admin.create_topic("orders", 6, {"retention.ms": "604800000"}, if_not_exists=True)
         """
-        async with self._asking() as cluster:
+        async with self._use_cluster() as cluster:
             await topics.create_topic(
                 cluster, name, partitions, configs or {}, if_not_exists=if_not_exists, dry_run=validate_only
             )
 
     async def delete_topic(self, name: str) -> None:
-        """Delete a topic and its records. Raises UNKNOWN_TOPIC_OR_PARTITION if there is none."""
-        async with self._asking() as cluster:
+        """Delete a topic and its records. Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION if it does not exist."""
+        async with self._use_cluster() as cluster:
             await find_topic(cluster, name)
-            with _logged(await effects(cluster, "delete topic", name)):
+            warnings = await effects(cluster, "delete topic", name)
+            with _log_on_success(warnings):
                 await topics.delete_topic(cluster, name)
 
     async def list_topics(self) -> dict[str, int]:
-        """All topics, with their numbers of partitions."""
-        async with self._asking() as cluster:
+        """Return the number of partitions of each topic, sorted by name: `{"orders": 6}`."""
+        async with self._use_cluster() as cluster:
             return {name: topic.partitions for name, topic in sorted(cluster.topics().items())}
 
     async def describe_topic(self, name: str) -> TopicDescription:
-        """Offsets, sizes and configs. Raises UNKNOWN_TOPIC_OR_PARTITION, with a similar name if there is one."""
-        async with self._asking() as cluster:
+        """Return the id and configs of a topic, and the offsets and size of each partition.
+
+        Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION if it does not exist. The message suggests a similar name if
+        there is one.
+
+            for partition in (await admin.describe_topic("orders")).partitions:
+                print(partition.start, partition.end)
+        """
+        async with self._use_cluster() as cluster:
             topic = await find_topic(cluster, name)
-            bounds = await topics.bounds_of(cluster, topic)
+            all_bounds = await topics.bounds_of(cluster, topic)
         partitions = tuple(
-            PartitionDescription(number, each.log_start_offset, each.high_watermark, each.leader_epoch, each.nbytes)
-            for number, each in enumerate(bounds)
+            PartitionDescription(
+                partition=index,
+                start=bounds.log_start_offset,
+                end=bounds.high_watermark,
+                leader_epoch=bounds.leader_epoch,
+                nbytes=bounds.nbytes,
+            )
+            for index, bounds in enumerate(all_bounds)
         )
         return TopicDescription(topic.name, topic.id, partitions, dict(topic.configs))
 
     async def add_partitions(self, name: str, to: int, *, force: bool = False) -> None:
-        """Raise the number of partitions to `to`. Afterwards, keys may go to other partitions than before.
+        """Raise the number of partitions of a topic to `to`. Afterwards, keys may go to other partitions than before.
 
-        Raises INVALID_PARTITIONS if the topic has as many or more. It needs `force` if a stream application has state
-        for the topic: that one cannot start until it is reset.
+        Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION, or with INVALID_PARTITIONS if the topic has as many or
+        more. It needs `force` if a stream application has state for the topic: that application cannot start until it
+        is reset.
         """
-        async with self._asking() as cluster:
+        async with self._use_cluster() as cluster:
             await find_topic(cluster, name)
-            with _logged(await effects(cluster, "add partitions", name)):
+            warnings = await effects(cluster, "add partitions", name)
+            with _log_on_success(warnings):
                 await topics.add_partitions(cluster, name, to, force=force)
 
     async def configs(self, name: str, *, defaults: bool = False) -> dict[str, str | None]:
-        """The configs that are set on a topic or on all topics. With `defaults`, every config and its value."""
-        async with self._asking() as cluster:
+        """Return the configs that are set on this topic or on all topics. With `defaults`, return every config.
+
+        Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION if the topic does not exist.
+        """
+        async with self._use_cluster() as cluster:
             topic = await find_topic(cluster, name)
             if isinstance(cluster, OverRedis) or cluster.engine.brokers.are_workers:
-                found = [each[:3] for each in await topics.configs_of(cluster, topic, readable=False)]
+                stored = await topics.configs_of(cluster, topic, readable=False)
+                entries = [config[:3] for config in stored]  # name, value, source
             else:
-                found = [(each.name, each.value, each.config_source) for each in await cluster.described_configs(name)]
-        return {config: value for config, value, source in found if defaults or source != ConfigSource.DEFAULT}
+                described = await cluster.described_configs(name)
+                entries = [(config.name, config.value, config.config_source) for config in described]
+        return {config: value for config, value, source in entries if defaults or source != ConfigSource.DEFAULT}
 
     async def alter_configs(self, name: str, configs: Mapping[str, ConfigValue | None]) -> None:
-        """Set configs of a topic; None resets one to its default. Raises INVALID_CONFIG, which names the wrong one."""
-        put = {config: value for config, value in configs.items() if value is not None}
-        unset = [config for config in configs if config not in put]
-        async with self._asking() as cluster:
-            after = await topics.alter_configs(cluster, name, put, unset, dry_run=True)
-            with _logged(await effects(cluster, "configure", name, after=after)):
-                await topics.alter_configs(cluster, name, put, unset)
+        """Set configs of a topic. None resets a config to its default; configs that are not listed stay as they are.
+
+        Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION, or with INVALID_CONFIG, whose message names the wrong
+        config.
+
+            await admin.alter_configs("orders", {"retention.bytes": "1000000000", "retention.ms": None})
+        """
+        to_set = {config: value for config, value in configs.items() if value is not None}
+        to_reset = [config for config in configs if config not in to_set]
+        async with self._use_cluster() as cluster:
+            preview = await topics.alter_configs(cluster, name, to_set, to_reset, dry_run=True)
+            warnings = await effects(cluster, "configure", name, after=preview)
+            with _log_on_success(warnings):
+                await topics.alter_configs(cluster, name, to_set, to_reset)
 
     async def trim(self, offsets: Mapping[TopicPartition, Place], *, force: bool = False) -> dict[TopicPartition, int]:
-        """Delete the records before an offset; "end" deletes all present records. Returns the log start offsets.
+        """Delete the records before an offset in each partition, and return the new log start offsets.
 
-        Raises OFFSET_OUT_OF_RANGE for an offset outside of the log. A compacted topic needs `force`. With "end", a
-        queue also loses its delayed jobs, but not its schedules.
+        "end" deletes all present records; a queue then also loses its delayed jobs, but not its schedules. Raises
+        `KafkaError` with OFFSET_OUT_OF_RANGE for an offset outside of the log. A compacted topic needs `force`.
+
+            await admin.trim({TopicPartition("orders", 0): 1_000, TopicPartition("orders", 1): "end"})
         """
-        async with self._asking() as cluster:
-            before = await exact_offsets(cluster, _by_partition(offsets))
-            emptied = _emptied(offsets)
+        async with self._use_cluster() as cluster:
+            new_starts = await exact_offsets(cluster, _normalize_keys(offsets))
+            emptied = _list_emptied_partitions(offsets)
             if not isinstance(cluster, OverRedis):
-                for name in {at.topic for at in before}:
+                for name in {partition.topic for partition in new_starts}:
                     await cluster.require_trimmable(name)
-            with _logged(await effects(cluster, "trim", "", before, emptied=emptied)):
-                return await topics.trim(cluster, before, force=force, emptied=emptied)
+            warnings = await effects(cluster, "trim", "", new_starts, emptied=emptied)
+            with _log_on_success(warnings):
+                return await topics.trim(cluster, new_starts, force=force, emptied=emptied)
 
     # --- groups ------------------------------------------------------------------------------------------------
 
     async def list_groups(self) -> list[GroupListing]:
-        """All groups, also those that have only committed offsets."""
-        async with self._asking() as cluster:
-            return [GroupListing(each.name, each.type, each.state) for each in await cluster.groups()]
+        """Return name, type and state of all groups, also of those that have only committed offsets."""
+        async with self._use_cluster() as cluster:
+            return [GroupListing(group.name, group.type, group.state) for group in await cluster.groups()]
 
     async def describe_group(self, name: str) -> GroupDescription:
-        """Members, committed offsets and lag. Raises GROUP_ID_NOT_FOUND, with a similar name if there is one."""
-        async with self._asking() as cluster:
-            seen = await groups.snapshot(cluster, name)
-        members = {str(each["member"]): str(each["client"]) for each in seen["members"]}
-        return GroupDescription(name, seen["type"], seen["state"], members, await self.offsets(name), seen["lag"])
+        """Return the state, members, committed offsets and lag of a group.
+
+        Raises `KafkaError` with GROUP_ID_NOT_FOUND if it does not exist. The message suggests a similar name if there
+        is one.
+
+            print((await admin.describe_group("billing")).lag_records)
+        """
+        async with self._use_cluster() as cluster:
+            snapshot = await groups.snapshot(cluster, name)
+        members = {str(member["member"]): str(member["client"]) for member in snapshot["members"]}
+        offsets = await self.offsets(name)
+        return GroupDescription(
+            name=name,
+            type=snapshot["type"],
+            state=snapshot["state"],
+            members=members,
+            offsets=offsets,
+            lag_records=snapshot["lag"],
+        )
 
     async def offsets(self, name: str) -> dict[TopicPartition, OffsetAndMetadata]:
-        """The committed offsets of a group; of a queue, the first that are not finished. Empty for an unknown group."""
-        async with self._asking() as cluster:
+        """Return the committed offsets of a group; for a queue, the first offsets that are not finished.
+
+        The result is empty for an unknown group.
+        """
+        async with self._use_cluster() as cluster:
             if isinstance(cluster, OverRedis):
-                found = await committed(cluster.engine, name, await cluster.engine.groups.get(name))
+                group = await cluster.engine.groups.get(name)
+                commits = await committed(cluster.engine, name, group)
             else:
-                found = await cluster.committed(name)
-        return {at: OffsetAndMetadata(each.offset, each.metadata, each.leader_epoch) for at, each in found.items()}
+                commits = await cluster.committed(name)
+        return {
+            partition: OffsetAndMetadata(commit.offset, commit.metadata, commit.leader_epoch)
+            for partition, commit in commits.items()
+        }
 
     async def seek(
         self, name: str, offsets: Mapping[TopicPartition, Place], *, force: bool = False
     ) -> dict[TopicPartition, int]:
-        """Set committed offsets of a group or a queue, and return them. Raises NON_EMPTY_GROUP if it has members.
+        """Set committed offsets of a group or a queue, and return them as numbers.
 
-        Each place is an offset in the log, "start" or "end". For a time, ask `Consumer.offsets_for_times`.
-        A stream application needs `force`, and ignores these offsets: its own are stored with its state. With "end", a
-        queue also loses its delayed jobs.
+        Each position is an offset in the log, "start" or "end". For a time, use `Consumer.offsets_for_times`. Raises
+        `KafkaError` with NON_EMPTY_GROUP if the group has members. A stream application needs `force`, and ignores
+        these offsets: its own are stored with its state. With "end", a queue also loses its delayed jobs.
+
+            await admin.seek("billing", {TopicPartition("orders", 0): "start"})
         """
-        async with self._asking() as cluster:
-            said = []
+        async with self._use_cluster() as cluster:
+            warnings = []
             with contextlib.suppress(KafkaError):  # `seek` raises the error that comes first
-                to = await exact_offsets(cluster, _by_partition(offsets))
-                said = await effects(cluster, "seek", name, to, emptied=_emptied(offsets))
-            with _logged(said):
-                return await groups.seek(cluster, name, _by_partition(offsets), force=force)
+                new_offsets = await exact_offsets(cluster, _normalize_keys(offsets))
+                warnings = await effects(cluster, "seek", name, new_offsets, emptied=_list_emptied_partitions(offsets))
+            with _log_on_success(warnings):
+                return await groups.seek(cluster, name, _normalize_keys(offsets), force=force)
 
     async def delete_group(self, name: str, *, force: bool = False) -> None:
-        """Delete a group and its committed offsets. Raises NON_EMPTY_GROUP or GROUP_ID_NOT_FOUND.
+        """Delete a group and its committed offsets. Raises `KafkaError` with NON_EMPTY_GROUP or GROUP_ID_NOT_FOUND.
 
         A stream application needs `force`, and keeps its state. A queue then runs all jobs again that are in its topic.
         """
-        async with self._asking() as cluster:
-            with _logged(await effects(cluster, "delete group", name)):
+        async with self._use_cluster() as cluster:
+            warnings = await effects(cluster, "delete group", name)
+            with _log_on_success(warnings):
                 await groups.delete_groups(cluster, [name], force=force)
 
     # --- cluster -----------------------------------------------------------------------------------------------
 
     async def describe_cluster(self) -> ClusterDescription:
-        """The cluster's id and live workers, and the risks that `redbroker doctor` reports."""
-        if not isinstance(cluster := self._open, OverRedis):
+        """Return the cluster's id, its live workers, and the risks that `redbroker doctor` reports."""
+        cluster = self._get_cluster()
+        if not isinstance(cluster, OverRedis):
             brokers = cluster.engine.brokers
             await brokers.metadata(topics=[])
-            return ClusterDescription(brokers.cluster_id, tuple(dict.fromkeys(map(str, brokers.nodes.values()))), ())
+            unique_addresses = dict.fromkeys(map(str, brokers.nodes.values()))
+            return ClusterDescription(brokers.cluster_id, workers=tuple(unique_addresses), risks=())
         engine = cluster.engine
         await engine.workers.refresh()
-        workers = tuple(f"{each.host}:{each.port}" for each in engine.workers.live())
-        return ClusterDescription(engine.cluster_id, workers, tuple(map(str, engine.risks)))
+        workers = tuple(f"{worker.host}:{worker.port}" for worker in engine.workers.live())
+        return ClusterDescription(engine.cluster_id, workers, risks=tuple(map(str, engine.risks)))
 
     # --- inside ------------------------------------------------------------------------------------------------
 
-    @property
-    def _open(self) -> OverRedis | ThroughEngine:
+    def _get_cluster(self) -> OverRedis | ThroughEngine:
+        """Return the access to the cluster for one call. Raises RuntimeError if this client is not open."""
         if self._stack is None:
             raise RuntimeError("This admin client is not open: use it inside `async with`.")
-        return _cluster_of(self._connection)
+        return _make_cluster(self._connection)
 
     @contextlib.asynccontextmanager
-    async def _asking(self) -> AsyncIterator[OverRedis | ThroughEngine]:
-        """The cluster with its present topics. Errors get the words for programs, instead of those for commands."""
-        cluster = self._open
+    async def _use_cluster(self) -> AsyncIterator[OverRedis | ThroughEngine]:
+        """Yield the cluster with its present topics.
+
+        Errors of the block are reworded for programs, not for commands.
+        """
+        cluster = self._get_cluster()
         await cluster.reload_topics()
         try:
             yield cluster
         except RefusedError as error:
             raise KafkaError(ErrorCode.POLICY_VIOLATION, f"{error}. To do it all the same, pass force=True.") from None
         except KafkaError as error:
-            if missing := re.fullmatch(r"there (is no .*?)(; `redbroker \w+ list`.*)?", error.message, re.DOTALL):
-                raise KafkaError(error.code, f"There {missing[1]}{'.' if missing[2] else ''}") from None
+            if match := re.fullmatch(r"there (is no .*?)(; `redbroker \w+ list`.*)?", error.message, re.DOTALL):
+                statement, command_hint = match.groups()
+                period = "." if command_hint else ""
+                raise KafkaError(error.code, f"There {statement}{period}") from None
             raise
 
 
-def _cluster_of(connection: Connection) -> OverRedis | ThroughEngine:
-    """A new one for each call, because it keeps the topics that it has read."""
+def _make_cluster(connection: Connection) -> OverRedis | ThroughEngine:
+    """Return the access to the cluster that fits the connection: over Redis, through workers, or on Apache Kafka.
+
+    Each call needs a new one, because it keeps the topics that it has read.
+    """
     if not connection.engine.is_remote:
         return OverRedis(on_redis(connection.engine))
     from redbroker.admin.remote.on_kafka import OnKafka
@@ -348,17 +419,18 @@ def _cluster_of(connection: Connection) -> OverRedis | ThroughEngine:
 
 
 @contextlib.contextmanager
-def _logged(sentences: list[str]) -> Iterator[None]:
-    """Log the effects of a change, unless it fails."""
+def _log_on_success(warnings: list[str]) -> Iterator[None]:
+    """Log the effects of a change as warnings after the block, unless it raises."""
     yield
-    for each in sentences:
-        log.warning("%s", each)
+    for warning in warnings:
+        log.warning("%s", warning)
 
 
-def _emptied(offsets: Mapping[TopicPartition, Place]) -> list[TopicPartition]:
-    return [at for at, place in _by_partition(offsets).items() if place == "end"]
+def _list_emptied_partitions(offsets: Mapping[TopicPartition, Place]) -> list[TopicPartition]:
+    """Return the partitions whose position is "end"."""
+    return [partition for partition, position in _normalize_keys(offsets).items() if position == "end"]
 
 
-def _by_partition(offsets: Mapping[TopicPartition, Place]) -> dict[TopicPartition, Place]:
-    """Keys can also be plain tuples, or the class of another library."""
-    return {TopicPartition(*at): place for at, place in offsets.items()}
+def _normalize_keys(offsets: Mapping[TopicPartition, Place]) -> dict[TopicPartition, Place]:
+    """Return the mapping with `TopicPartition` keys. Callers may pass tuples, or the class of another library."""
+    return {TopicPartition(*partition): position for partition, position in offsets.items()}

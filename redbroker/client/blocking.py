@@ -1,4 +1,4 @@
-"""The SDK for plain scripts, Django and Flask: the same names, without async.
+"""The SDK for synchronous scripts, Django and Flask: the same names, without async.
 
     from redbroker.blocking import Producer
 
@@ -15,20 +15,16 @@ returned do not count as processed.
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import contextlib
 import functools
 import inspect
-import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar, Unpack, cast
-
-import anyio
 
 from redbroker.base.durations import Duration
 from redbroker.client.consumer.commits import Offsets
@@ -36,6 +32,7 @@ from redbroker.client.consumer.consumer import Consumer as AsyncConsumer
 from redbroker.client.consumer.work import Work as AsyncWork
 from redbroker.client.consumer.work import WorkLoop
 from redbroker.client.forks import after_fork, check_fork
+from redbroker.client.loop_thread import Call, ClientClosed, Portal, SharedLoop
 from redbroker.client.producer.producer import Producer as AsyncProducer
 from redbroker.client.producer.transactions import Transaction as AsyncTransaction
 from redbroker.client.types import ConsumerRecord, Sent
@@ -56,11 +53,11 @@ OUTSTANDING_MAX = 10_000
 
 
 def from_async(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
-    """The blocking version of an async method, with the same arguments and result."""
+    """Return the blocking version of an async client's method, with the same arguments, result and docstring."""
     name = method.__name__
 
     def blocking(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        result: T = self._wait(name, args, kwargs)
+        result: T = self._call_by_name(name, args, kwargs)
         return result
 
     functools.update_wrapper(blocking, method)
@@ -68,12 +65,11 @@ def from_async(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> C
 
 
 def from_sync(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """The same for a method that is not async; it runs in the event loop, too, because clients are not thread-safe."""
+    """Return the blocking version of a method that is not async.
+
+    It runs in the event loop: clients are not thread-safe.
+    """
     return from_async(cast(Any, method))
-
-
-class ClientClosed(RuntimeError):
-    """Another thread closed the client during a call."""
 
 
 class Blocking:
@@ -95,7 +91,10 @@ class Blocking:
         self._calls: set[Call] = set()
 
     def open(self: Self) -> Self:
-        """Connect, where `with` cannot be used. Raises RuntimeError if the client is open."""
+        """Connect and return this client, where `with` cannot be used. Call `close` afterwards.
+
+        Raises RuntimeError if the client is open already, and `KafkaError` if it cannot connect.
+        """
         check_fork()
         if self._portal is not None:
             raise RuntimeError("This client is open already.")
@@ -111,7 +110,7 @@ class Blocking:
 
     def close(self) -> None:
         """Close the client; a producer first delivers its records. May be called twice."""
-        self._close(None)
+        self._close(error=None)
 
     def _close(self, error: BaseException | None) -> None:
         """Close the client as a `with` block does that ends with `error`."""
@@ -124,9 +123,9 @@ class Blocking:
         if self.cancels_calls:
             for call in tuple(self._calls):
                 call.cancel()
-        kind = None if error is None else type(error)
+        error_type = None if error is None else type(error)
         try:
-            Call(portal, functools.partial(self._client.__aexit__, kind, error, None)).wait()
+            Call(portal, functools.partial(self._client.__aexit__, error_type, error, None)).wait()
         finally:
             LOOP.release()
 
@@ -134,33 +133,32 @@ class Blocking:
         return self.open()
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._close(error)
 
-    @property
-    def _opened(self) -> Portal:
-        """Runs functions in the event loop. Raises RuntimeError if the client is not open."""
+    def _require_portal(self) -> Portal:
+        """Return the portal that runs functions in the event loop. Raises RuntimeError if the client is not open."""
         check_fork()
         portal = self._portal
         if portal is None:
             raise RuntimeError(f"This {type(self).__name__.lower()} is not open: use it inside `with`.")
         return portal
 
-    def _wait(self, name: str, args: Any, kwargs: Any) -> Any:
+    def _call_by_name(self, name: str, args: Any, kwargs: Any) -> Any:
         """Call a method of the async client in its event loop, and return its result."""
         return self._call(getattr(self._client, name), *args, **kwargs)
 
     def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a function in the event loop of the async client, and return its result."""
-        portal = self._opened
-        role = type(self).__name__.lower()
+        portal = self._require_portal()
+        client_name = type(self).__name__.lower()
 
         async def work() -> Any:
             result = method(*args, **kwargs)
             return await result if inspect.isawaitable(result) else result
 
-        call = Call(portal, work, f"This {role} was closed by another thread.")
+        call = Call(portal, work, cancelled_message=f"This {client_name} was closed by another thread.")
         self._calls.add(call)
         try:
             if self._portal is None and self.cancels_calls:  # closed since then, and `_close` may have missed this call
@@ -170,19 +168,21 @@ class Blocking:
             self._calls.discard(call)
 
     def __getattr__(self, name: str) -> Any:
-        """Any other attribute of the async client; its methods block."""
+        """Return any other public attribute of the async client. A method is wrapped so that it blocks."""
         if name.startswith("_"):
             raise AttributeError(name)
         if callable(getattr(self.async_class, name, None)):
-            return lambda *args, **kwargs: self._wait(name, args, kwargs)
+            return lambda *args, **kwargs: self._call_by_name(name, args, kwargs)
         return getattr(self._client, name)
 
 
 class Producer(Blocking):
-    """`redbroker.Producer` without async.
+    """Sends records without async. Several threads can share one producer.
 
-    with Producer("redis://localhost:6379", linger_ms=5) as producer:
-        producer.send("orders", b"1 x tea", key=b"table-4")
+    It has the arguments, settings and errors of `redbroker.Producer`. The end of the block delivers all records.
+
+        with Producer("redis://localhost:6379", linger_ms=5) as producer:
+            sent = producer.send("orders", b"1 x tea", key=b"table-4")
     """
 
     async_class = AsyncProducer
@@ -201,12 +201,13 @@ class Producer(Blocking):
     counts = from_sync(AsyncProducer.counts)
 
     def transaction(self) -> Transaction:
-        """A transaction: consumers see all its records when the block ends, or none if it raises.
+        """Return a transaction for a `with` block: consumers see all its records at its end, or none if it raises.
 
-        with producer.transaction() as t:
-            t.send("orders", b"1 x tea")
+            with producer.transaction() as t:
+                t.send("orders", b"1 x tea")
 
-        Errors are those of the async one.
+        The end of the block raises `Aborted` if nothing was stored and the block can be repeated, and `Fenced` if
+        another producer has the same `transactional_id`.
         """
         return Transaction(self)
 
@@ -215,16 +216,22 @@ class Producer(Blocking):
         self._limit = SendLimit(OUTSTANDING_MAX, self._client.config.buffer_bytes)
 
     def send_nowait(self, topic: str, value: Any = None, **fields: Any) -> Future[Sent]:
-        """Send one record in the background, with the arguments of `send`. The future's `result()` returns the `Sent`.
+        """Send one record in the background, with the arguments of `send`, and return a future.
 
-        Blocks while 10,000 records or `buffer_bytes` are neither stored nor failed. Records that one thread sends to a
-        partition keep their order.
+        Its `result()` returns the `Sent`, or raises the error that `send` would raise. The call blocks while 10,000
+        records or `buffer_bytes` are neither stored nor failed. Records that one thread sends to a partition keep their
+        order.
+
+            futures = [producer.send_nowait("orders", line) for line in lines]
+            offsets = [future.result().offset for future in futures]
         """
         limit = self._limit
         nbytes = len(value) if isinstance(value, (bytes, str)) else 0
         limit.acquire(nbytes)
         try:
-            future = self._opened.start_task_soon(functools.partial(self._client.send, topic, value, **fields))
+            future = self._require_portal().start_task_soon(
+                functools.partial(self._client.send, topic, value, **fields)
+            )
         except BaseException:
             limit.release(nbytes)
             raise
@@ -233,26 +240,30 @@ class Producer(Blocking):
 
 
 class Transaction:
-    """A transaction of `Producer.transaction`."""
+    """A `with` block whose records are stored all together, or not at all. `Producer.transaction` returns it."""
 
     def __init__(self, producer: Producer) -> None:
         self._call = producer._call
-        self._transaction: AsyncTransaction = producer._wait("transaction", (), {})
+        self._transaction: AsyncTransaction = producer._call_by_name("transaction", args=(), kwargs={})
 
     def __enter__(self) -> Transaction:
         self._call(self._transaction.__aenter__)
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._call(self._transaction.__aexit__, kind, error, None)
+        self._call(self._transaction.__aexit__, error_type, error, None)
 
     def send(self, topic: str, value: Any = None, **fields: Any) -> None:
-        """Add one record, with the arguments of `Producer.send`. Does not wait until it is stored."""
+        """Add one record, with the arguments of `Producer.send`. Does not wait until it is stored.
+
+        Raises `BufferFullError`, `SerializationError`, or `DeliveryError` if the topic does not accept the record.
+        """
         self._call(self._add, topic, value, fields)
 
     def _add(self, topic: str, value: Any, fields: Mapping[str, Any]) -> None:
+        """Add a record in the event loop. Its `Delivery` is not returned, because `_call` would await it."""
         self._transaction.send(topic, value, **fields)
 
 
@@ -274,10 +285,12 @@ class SendLimit:
             self._nbytes += nbytes
 
     def _accepts(self, nbytes: int) -> bool:
-        return not self._records or (self._records < self._records_max and self._nbytes + nbytes <= self._nbytes_max)
+        if not self._records:
+            return True
+        return self._records < self._records_max and self._nbytes + nbytes <= self._nbytes_max
 
     def release(self, nbytes: int) -> None:
-        """A record of this size is done."""
+        """Stop counting a record of this size, which is stored or has failed, and wake the threads that wait."""
         with self._changed:
             self._records -= 1
             self._nbytes -= nbytes
@@ -285,17 +298,18 @@ class SendLimit:
 
 
 def __getattr__(name: str) -> Any:
-    """`Admin` was here in 0.7.0. Apps need this module, but not all that `Admin` imports."""
+    """Import `Admin`, which was here in 0.7.0, on demand. Apps need this module, but not all that `Admin` imports."""
     if name != "Admin":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return import_module("redbroker.blocking").Admin
 
 
 class Consumer(Blocking):
-    """`redbroker.Consumer` without async, and `for record in consumer`.
+    """Reads records without async. It has the arguments, settings and errors of `redbroker.Consumer`.
 
-    with Consumer("orders", storage="redis://localhost:6379", group_id="billing") as consumer:
-        for record in consumer: ...
+        with Consumer("orders", storage="redis://localhost:6379", group_id="billing") as consumer:
+            for record in consumer:
+                print(record.value)
 
     `getmany` is many times faster than the `for` loop, which needs one call into the event loop per record. A rebalance
     listener runs in the event loop's thread.
@@ -341,12 +355,15 @@ class Consumer(Blocking):
     skipped = from_sync(AsyncConsumer.skipped)
 
     def commit_nowait(self, offsets: Offsets | None = None) -> Future[None]:
-        """Commit the records returned so far in the background. An error is also logged."""
+        """Commit these offsets, or the records returned so far, in the background. Return a future for the result.
+
+        If the commit fails, the future has the `KafkaError`, and it is also logged.
+        """
 
         async def work() -> None:
             await self._client.commit_nowait(offsets)
 
-        return self._opened.start_task_soon(work)
+        return self._require_portal().start_task_soon(work)
 
     def transactions(self, producer: Producer, max_records: int | None = None) -> Iterator[Work]:
         """Read records, send others, and commit both together: each record has its effect exactly once.
@@ -355,61 +372,79 @@ class Consumer(Blocking):
                 for record in work:
                     work.send("invoices", record.value, key=record.key)
 
-        The rules are those of the async one. If another thread closes the consumer, the loop ends.
+        The end of the body commits. After an exception or `break`, nothing is stored, and the records are read again;
+        to keep them, call `work.commit()` before. Inside the loop, do not commit or poll with the consumer.
+
+        The loop raises `Fenced` if another consumer has the same `group_instance_id`, and the error of a record that
+        can never be stored. If another thread closes the consumer, the loop ends.
         """
-        loop: WorkLoop = self._wait("transactions", (producer._client, max_records), {})
+        work_loop: WorkLoop = self._call_by_name("transactions", args=(producer._client, max_records), kwargs={})
         try:
             while True:
-                yield Work(self, self._call(loop.__anext__))
+                yield Work(self, self._call(work_loop.__anext__))
         except ClientClosed:
             pass
         finally:
             if self._portal is not None:
-                self._call(loop.leave)
+                self._call(work_loop.leave)
 
-    _reader = 0  # the thread that got the last records; 0 while a call reads, or after it was interrupted
+    _reader_thread_id: int | None = None
+    """The id of the thread that got the last records; None while a call reads, or after it was interrupted."""
     _getmany = from_async(AsyncConsumer.getmany)
     _getchunk = from_async(AsyncConsumer.getchunk)
 
     def getmany(self, max_records: int | None = None, timeout_ms: Duration = 1_000) -> list[ConsumerRecord]:
-        """Up to `max_records` records (default: `max_poll_records`), in order per partition. Empty after a timeout."""
-        with self._reading():
+        """Return up to `max_records` records (default: `max_poll_records`), in order per partition.
+
+        Blocks up to `timeout_ms` for the first record; the list is empty if none has arrived. Records of earlier calls
+        then count as finished. Raises `KafkaError` if a record cannot be decoded or a position is lost, and
+        RuntimeError if the consumer is closed.
+        """
+        with self._track_reader():
             return self._getmany(max_records, timeout_ms)
 
     def getchunk(self, timeout_ms: Duration = 1_000) -> Sequence[ConsumerRecord]:
-        """Some records of one partition, as many as are decoded together. Empty after a timeout."""
-        with self._reading():
+        """Return some records of one partition, as many as are decoded together.
+
+        Blocks up to `timeout_ms` for the first record; the result is empty if none has arrived. Raises `KafkaError` if
+        a record cannot be decoded or a position is lost, and RuntimeError if the consumer is closed.
+        """
+        with self._track_reader():
             return self._getchunk(timeout_ms)
 
     def __iter__(self) -> Iterator[ConsumerRecord]:
-        _ = self._opened
+        self._require_portal()
         return self
 
     def __next__(self) -> ConsumerRecord:
         if self._portal is None:
             raise StopIteration
         try:
-            with self._reading():
-                record: ConsumerRecord = self._wait("__anext__", (), {})
+            with self._track_reader():
+                record: ConsumerRecord = self._call_by_name("__anext__", args=(), kwargs={})
                 return record
         except ClientClosed:
             raise StopIteration from None
 
     @contextlib.contextmanager
-    def _reading(self) -> Iterator[None]:
+    def _track_reader(self) -> Iterator[None]:
         """Remember the reading thread, but not if the call is interrupted: its records may be lost."""
-        self._reader = 0
+        self._reader_thread_id = None
         yield
-        self._reader = threading.get_ident()
+        self._reader_thread_id = threading.get_ident()
 
     def _close(self, error: BaseException | None) -> None:
-        if self._reader != threading.get_ident():
+        """Close the consumer.
+
+        Its last records count as finished only if this thread has read them, without an error.
+        """
+        if self._reader_thread_id != threading.get_ident():
             error = error or ClientClosed("The last records are not processed.")
         super()._close(error)
 
 
 class Work:
-    """`redbroker.client.consumer.work.Work` without async."""
+    """The records of one transaction of `Consumer.transactions`. Iterate over them, and `send` the results."""
 
     def __init__(self, consumer: Consumer, work: AsyncWork) -> None:
         self._consumer = consumer
@@ -423,126 +458,17 @@ class Work:
         return iter(self._work)
 
     def commit(self) -> None:
-        """Commit now, and not at the end of the body. Needed before `break` and `return`."""
+        """Commit the results and offsets now, and not at the end of the loop's body.
+
+        Call it before `break` and `return`.
+        """
         self._consumer._call(self._work.commit)
 
 
-# --- the shared event loop ------------------------------------------------------------------------------------------
+# --- the clients of this process ------------------------------------------------------------------------------------
 
 
-class Portal:
-    """An event loop in a thread of its own.
-
-    Names of `threading` are looked up at each call: a web server may replace them, for gevent, after it has loaded the
-    service.
-    """
-
-    def __init__(self) -> None:
-        self._started: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), name="redbroker", daemon=True)
-        self._thread.start()
-        self._loop = self._started.result()
-
-    async def _run(self) -> None:
-        self._ident = threading.get_ident()
-        self._stopping = asyncio.Event()
-        self._started.set_result(asyncio.get_running_loop())
-        await self._stopping.wait()
-
-    def start_task_soon(self, function: Callable[..., Any], *args: Any) -> Future[Any]:
-        """Call a function in the event loop. The future has its result, also that of an async function."""
-        if threading.get_ident() == self._ident:
-            raise RuntimeError("This call would block the event loop in which it runs. Fix: use another thread.")
-
-        async def call() -> Any:
-            result = function(*args)
-            return await result if inspect.isawaitable(result) else result
-
-        coroutine = call()
-        try:
-            return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        except RuntimeError:  # the event loop is closed
-            coroutine.close()
-            raise
-
-    def close(self) -> None:
-        """End the event loop and its thread."""
-        self._loop.call_soon_threadsafe(self._stopping.set)
-        self._thread.join()
-
-
-class Loop:
-    """The portal of all clients. Its thread runs while at least one of them is open."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._clients = 0
-        self._portal: Portal | None = None
-        self.is_last = False
-        """The program ends. Functions of `atexit` can still open clients, but not threads that nothing waits for."""
-
-    def acquire(self) -> Portal:
-        """Count a client, and return the portal into the event loop. The first client starts the thread."""
-        if sys.is_finalizing() or (self.is_last and threading.current_thread() is not threading.main_thread()):
-            raise RuntimeError(
-                "The program ends, so it cannot connect to Redis any more. Fix: send before the end, and join the"
-                " threads that send."
-            )
-        with self._lock:
-            self._portal = self._portal or Portal()
-            self._clients += 1
-            return self._portal
-
-    def release(self) -> None:
-        """A client is closed. The last one ends the thread."""
-        with self._lock:
-            self._clients -= 1
-            if not self._clients and self._portal is not None:
-                self._portal.close()
-                self._portal = None
-
-
-class Call:
-    """A call in the event loop that any thread can cancel, even before it has started."""
-
-    def __init__(self, portal: Portal, work: Callable[[], Awaitable[Any]], cancelled_message: str = "") -> None:
-        self._portal = portal
-        self._work = work
-        self._cancelled_message = cancelled_message
-        self._scope: anyio.CancelScope | None = None
-        self._cancelled = False
-        self._done = False
-
-    def wait(self) -> Any:
-        """Return the result. Raises `ClientClosed` if the call was cancelled. An interrupt cancels it."""
-        try:
-            return self._portal.start_task_soon(self._run).result()
-        except BaseException:
-            self.cancel()
-            raise
-
-    async def _run(self) -> Any:
-        try:
-            with anyio.CancelScope() as self._scope:
-                if not self._cancelled:
-                    return await self._work()
-        finally:
-            self._done = True
-        raise ClientClosed(self._cancelled_message)
-
-    def cancel(self) -> None:
-        """Cancel the call, unless it is done."""
-        self._cancelled = True
-        if not self._done:
-            with contextlib.suppress(RuntimeError):  # the event loop has ended, and the call with it
-                self._portal.start_task_soon(self._cancel_scope)
-
-    def _cancel_scope(self) -> None:
-        if self._scope is not None:
-            self._scope.cancel()
-
-
-LOOP = Loop()
+LOOP = SharedLoop()
 OPEN: set[Blocking] = set()
 """Open clients. They stay open until the end of the process, even if nothing else refers to them."""
 BEFORE_FORK: list[Any] = []
@@ -552,7 +478,7 @@ BEFORE_FORK: list[Any] = []
 @atexit.register
 def close_all() -> None:
     """Close the clients that are still open at the end of the process."""
-    LOOP.is_last = True
+    LOOP.is_exiting = True
     for client in list(OPEN):
         with contextlib.suppress(Exception):
             client._close(ClientClosed("The program ended before the client was closed."))
@@ -563,7 +489,7 @@ def _after_fork() -> None:
     """Reset all clients in the child process, which does not have the event loop's thread."""
     global LOOP
     BEFORE_FORK.append(LOOP)
-    LOOP = Loop()
+    LOOP = SharedLoop()
     for client in list(OPEN):
         BEFORE_FORK.append(client._client)
         client._reset()

@@ -19,31 +19,34 @@ class Clock:
     """The system's clock."""
 
     def now_ms(self) -> int:
-        """Milliseconds since 1970."""
+        """Return the milliseconds since 1970."""
         return time.time_ns() // 1_000_000
 
     def now_s(self) -> float:
-        """Seconds for intervals: they never go back, also if the system's clock is set."""
+        """Return seconds for measuring intervals. They never go back, also if the system's clock is set."""
         return time.monotonic()
 
     def timestamp_ms(self) -> int | None:
-        """The timestamp for a record that is sent now. None if the producer sets it."""
+        """Return the timestamp for a record that is sent now; None if the producer sets it."""
         return None
 
     def timeout(self, seconds: float | None) -> AbstractAsyncContextManager[asyncio.Timeout]:
-        """`redbroker.base.timeouts.timeout` by this clock."""
+        """Return an `async with` block that raises TimeoutError after `seconds` on this clock. None means no limit."""
         return timeout(seconds)
 
     async def sleep(self, seconds: float) -> None:
-        """Wait for an interval."""
+        """Wait for `seconds` on this clock."""
         await asyncio.sleep(seconds)
 
     async def sleep_at_least(self, seconds: float) -> None:
-        """The same for cleaning up, which may be late. A test that moves its clock by a year does not stop for it."""
+        """Wait for `seconds` or longer, before work that may be late, such as cleaning up.
+
+        A test that moves its clock by a year does not stop at the end of each such sleep.
+        """
         await asyncio.sleep(seconds)
 
     async def sleep_until(self, due_ms: int) -> None:
-        """Wait until `now_ms` is `due_ms`."""
+        """Wait until `now_ms` has reached `due_ms`."""
         while (left_ms := due_ms - self.now_ms()) > 0:  # noqa: ASYNC110
             await asyncio.sleep(min(left_ms / 1000, SLEEP_S_MAX))
 
@@ -54,7 +57,7 @@ class ManualClock(Clock):
     def __init__(self, now_ms: int = 1_767_225_600_000) -> None:
         self._now_ms = now_ms
         self._sleeps: dict[asyncio.Future[None], int] = {}  # when each one ends
-        self._may_be_late: dict[asyncio.Future[None], int] = {}
+        self._lenient_sleeps: dict[asyncio.Future[None], int] = {}  # those of `sleep_at_least`
         self._timeouts: dict[asyncio.Timeout, int] = {}  # when each one expires
 
     def now_ms(self) -> int:
@@ -69,43 +72,45 @@ class ManualClock(Clock):
     @property
     def next_due_ms(self) -> int | None:
         """When the next sleep ends or the next timeout expires; None if there is none."""
-        return min(
-            (due for due in (*self._sleeps.values(), *self._timeouts.values()) if due > self._now_ms), default=None
-        )
+        all_due_ms = (*self._sleeps.values(), *self._timeouts.values())
+        return min((due_ms for due_ms in all_due_ms if due_ms > self._now_ms), default=None)
 
     def advance(self, seconds: Duration) -> None:
-        """Move the clock forward."""
+        """Move the clock forward, end the sleeps that are due, and let the timeouts that are due expire."""
         self._now_ms += in_ms("seconds", seconds, most_ms=LONGEST_MS)
-        for sleep, due_ms in (self._sleeps | self._may_be_late).items():
+        for sleep, due_ms in (self._sleeps | self._lenient_sleeps).items():
             if due_ms <= self._now_ms and not sleep.done():
                 sleep.set_result(None)
-        for running in [each for each, due_ms in self._timeouts.items() if due_ms <= self._now_ms]:
-            del self._timeouts[running]
-            running.reschedule(0)
+        expired = [scope for scope, due_ms in self._timeouts.items() if due_ms <= self._now_ms]
+        for scope in expired:
+            del self._timeouts[scope]
+            scope.reschedule(0)  # a time in the past: it expires at once
 
     @contextlib.asynccontextmanager
     async def timeout(self, seconds: Duration | None) -> AsyncIterator[asyncio.Timeout]:
-        async with timeout(None) as running:
+        async with timeout(None) as scope:
             if seconds is not None:
-                self._timeouts[running] = self._after(seconds)
+                self._timeouts[scope] = self._compute_due_ms(seconds)
             try:
-                yield running
+                yield scope
             finally:
-                self._timeouts.pop(running, None)
+                self._timeouts.pop(scope, None)
 
     async def sleep(self, seconds: Duration) -> None:
-        await self.sleep_until(self._after(seconds))
+        await self.sleep_until(self._compute_due_ms(seconds))
 
     async def sleep_at_least(self, seconds: Duration) -> None:
-        await self._sleep_in(self._may_be_late, self._after(seconds))
+        await self._sleep_in(self._lenient_sleeps, self._compute_due_ms(seconds))
 
     async def sleep_until(self, due_ms: int) -> None:
         await self._sleep_in(self._sleeps, due_ms)
 
-    def _after(self, seconds: Duration) -> int:
+    def _compute_due_ms(self, seconds: Duration) -> int:
+        """Return the time in ms that this clock shows after `seconds`."""
         return self._now_ms + round(min(time_left_s("seconds", seconds) * 1000, LONGEST_MS))
 
     async def _sleep_in(self, sleeps: dict[asyncio.Future[None], int], due_ms: int) -> None:
+        """Wait until `advance` reaches `due_ms`. Meanwhile, the sleep is listed in `sleeps`."""
         if due_ms > self._now_ms:
             sleep: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             sleeps[sleep] = due_ms

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from redbroker.base.errors import did_you_mean
-from redbroker.client.foreign_settings import advice
+from redbroker.client.foreign_settings import get_advice
 from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, setting_name
 from redbroker.settings.fields import without_unit
 
@@ -56,57 +56,73 @@ def configure(
     shared: bool = False,
     arguments: Collection[str] = (),
 ) -> tuple[C, Settings]:
-    """The settings of the client and of the storage. Raises SettingsError for the first wrong one.
+    """Split settings into those of the client and those of the storage, validate them, and return both.
 
-    With `shared`, the client uses the storage settings of a `Connection` and accepts none itself. `arguments` are other
+    `mapping` may have Kafka's names, and `keywords` override it. Raises SettingsError for the first wrong setting. With
+    `shared`, the client uses the storage settings of a `Connection` and accepts none itself. `arguments` are other
     arguments of the caller: the error for a misspelt name may suggest them, too.
     """
-    own = {}
-    storage = {}
-    client = f"{'an' if client_name(model)[0] in 'aeiou' else 'a'} {client_name(model)}"
-    for name, value in {**(mapping or {}), **keywords}.items():
-        bare = setting_name(name.replace(".", "_"))
-        bare = model.kafka_names.get(bare, bare)
-        if bare in model.unavailable:
-            raise SettingsError(f"{name} is not a setting of {client}: {model.unavailable[bare]}.")
-        if bare in model.model_fields:
-            own[bare] = _without_unit(model, bare, value)
-        elif bare in STORAGE_SETTINGS and not shared:
-            storage[bare] = value
-        elif bare in STORAGE_SETTINGS:
-            raise SettingsError(f"{name} is a setting of the connection that {client} shares: pass it to `Connection`.")
-        elif bare in WORKERS_ONLY:
-            warn_once(f"{name} is a setting of workers, and has no effect in {client}. Fix: remove it.")
+    client_settings = {}
+    storage_settings = {}
+    article = "an" if _get_client_name(model)[0] in "aeiou" else "a"
+    client = f"{article} {_get_client_name(model)}"
+    for written_name, value in {**(mapping or {}), **keywords}.items():
+        name = setting_name(written_name.replace(".", "_"))
+        name = model.kafka_names.get(name, name)
+        if name in model.unavailable:
+            raise SettingsError(f"{written_name} is not a setting of {client}: {model.unavailable[name]}.")
+        if name in model.model_fields:
+            client_settings[name] = _convert_unit(model, name, value)
+        elif name in STORAGE_SETTINGS and not shared:
+            storage_settings[name] = value
+        elif name in STORAGE_SETTINGS:
+            raise SettingsError(
+                f"{written_name} is a setting of the connection that {client} shares: pass it to `Connection`."
+            )
+        elif name in WORKERS_ONLY:
+            warn_once(f"{written_name} is a setting of workers, and has no effect in {client}. Fix: remove it.")
         else:
-            names = {*arguments, *model.model_fields, *model.kafka_names, *(() if shared else STORAGE_SETTINGS)} - {
-                *model.unavailable
-            }
-            hint = f": {why}." if (why := advice(bare)) else did_you_mean(bare, names)
-            raise SettingsError(f"{name} is not a setting of {client}{hint}")
+            hint = _format_hint(model, name, arguments, shared=shared)
+            raise SettingsError(f"{written_name} is not a setting of {client}{hint}")
     if storage_url is not None:
-        storage["storage_url"] = storage_url
+        storage_settings["storage_url"] = storage_url
+    return _validate(model, client_settings), Settings.load(**storage_settings)
+
+
+def _format_hint(model: type[ClientConfig], name: str, arguments: Collection[str], *, shared: bool) -> str:
+    """Return the end of the error for an unknown setting: advice if Kafka's clients have it, else a similar name."""
+    if why := get_advice(name):
+        return f": {why}."
+    valid_names = {*arguments, *model.model_fields, *model.kafka_names}
+    if not shared:
+        valid_names |= STORAGE_SETTINGS
+    return did_you_mean(name, valid_names - set(model.unavailable))
+
+
+def _validate(model: type[C], settings: Mapping[str, Any]) -> C:
+    """Return the config with these settings. Raises SettingsError for the first wrong one."""
     try:
-        config = model(**own)
-    except ValidationError as wrong:
-        first = wrong.errors()[0]
-        place = str(first["loc"][0]) if first["loc"] else client_name(model)
-        raise SettingsError(f"{place} = {first.get('input')!r} is wrong: {first['msg']}.") from None
-    return config, Settings.load(**storage)
+        return model(**settings)
+    except ValidationError as error:
+        first_error = error.errors()[0]
+        name = str(first_error["loc"][0]) if first_error["loc"] else _get_client_name(model)
+        raise SettingsError(f"{name} = {first_error.get('input')!r} is wrong: {first_error['msg']}.") from None
 
 
-def _without_unit(model: type[ClientConfig], name: str, value: Any) -> Any:
+def _convert_unit(model: type[ClientConfig], name: str, value: Any) -> Any:
+    """Convert a value with a unit, such as "5s", to the number that the setting has. Raises SettingsError."""
     try:
         return without_unit(name, value, whole_ms=model.model_fields[name].annotation is not float)
     except ValueError as reason:
         raise SettingsError(f"{name} = {value!r} is wrong: {reason}.") from None
 
 
-def client_name(model: type[ClientConfig]) -> str:
-    """`producer` for ProducerConfig."""
+def _get_client_name(model: type[ClientConfig]) -> str:
+    """Return the name of a client for messages: `producer` for ProducerConfig."""
     return model.__name__.removesuffix("Config").lower()
 
 
 @lru_cache(WARNINGS_MAX)
-def warn_once(sentence: str) -> None:
+def warn_once(message: str) -> None:
     """Log a warning, only once in this process: clients can be created and opened again and again."""
-    log.warning(sentence)
+    log.warning(message)

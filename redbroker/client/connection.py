@@ -43,9 +43,16 @@ class ConnectionConfig(ClientConfig):
 class Connection:
     """A connection to the storage that several clients of a process share.
 
-    `storage` is a URL as in `redbroker.settings.config.Settings`, or a `Settings` object. The default URL is
-    `REDBROKER_STORAGE_URL`, or `embedded:` if that is unset. `async with` raises `StorageError` if it cannot use the
-    storage. With `kafka://HOST:PORT`, it connects to workers or to Apache Kafka, and raises `KafkaError`.
+    `storage` is a URL such as `redis://localhost:6379`, or a `Settings` object. The default URL is
+    `REDBROKER_STORAGE_URL`, or `embedded:` if that is unset. With `kafka://HOST:PORT`, it connects to workers or to
+    Apache Kafka. Settings of the storage belong here, and not to the clients that share the connection:
+
+        async with Connection("redis://localhost:6379", key_prefix="shop") as connection:
+            async with Producer(connection) as producer, Consumer("orders", storage=connection) as consumer:
+                await producer.send("orders", b"1 x tea")
+
+    The constructor does no I/O, and raises `SettingsError` for a wrong setting. `async with` raises `StorageError` if
+    it cannot use Redis, and `KafkaError` if it cannot use the brokers.
 
         >>> connection = Connection("embedded:./data", key_prefix="shop")
         >>> connection.settings.key_prefix
@@ -63,7 +70,7 @@ class Connection:
         if isinstance(storage, Settings):
             self.settings = storage
         else:
-            _, self.settings = configure(ConnectionConfig, storage, None, settings)
+            _, self.settings = configure(ConnectionConfig, storage, mapping=None, keywords=settings)
         self.client_id = settings.get("client_id", ClientConfig.model_fields["client_id"].default)
         if is_kafka(self.settings.storage_url):
             from redbroker.remote.engine import preload_apis
@@ -91,37 +98,48 @@ class Connection:
                 " redis://HOST:PORT, or to embedded: if you want this."
             )
         if is_kafka(self.settings.storage_url):
-            from redbroker.remote.engine import RemoteEngine
+            await self._connect_to_brokers()
+        else:
+            await self._connect_to_redis()
+        return self
 
-            _warn_of_unused(self.settings)
-            remote = RemoteEngine.of_url(self.settings, self.client_id)
-            self._engine = await remote.__aenter__()
-            self._context = remote
-            return self
+    async def _connect_to_brokers(self) -> None:
+        """Open the engine that uses Kafka's protocol."""
+        from redbroker.remote.engine import RemoteEngine
+
+        _warn_of_unused(self.settings)
+        context = RemoteEngine.of_url(self.settings, self.client_id)
+        self._engine = await context.__aenter__()
+        self._context = context
+
+    async def _connect_to_redis(self) -> None:
+        """Open the engine on Redis, log the risks of its servers, and publish the cluster rules of this process."""
         context = Engine.open(self.settings)
-        self._engine = engine = await context.__aenter__()
+        engine = await context.__aenter__()
+        self._engine = engine
         engine.changes.author = this_user()
         engine.changes.api = self.api
         self._context = context
-        for risk in engine.risks if self.logs_risks else ():
-            warn_once(str(risk))
-        if self.api == "sdk":  # as in Kafka, a client can forbid the creation of topics for itself
+        if self.logs_risks:
+            for risk in engine.risks:
+                warn_once(str(risk))
+        if self.api == "sdk":
             process = f"app {socket.gethostname()} (pid {os.getpid()})"
+            # As in Kafka, a client can forbid the creation of topics for itself.
             engine.own_rules.announce(process, f" {id(self):x}", but=("auto_create_topics",))
-        return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         context = self._context
         self._context = None
         self._engine = None
         if context is not None:
-            await context.__aexit__(kind, error, trace)
+            await context.__aexit__(error_type, error, traceback)
 
 
 def _warn_of_unused(settings: Settings) -> None:
-    """With kafka://, the brokers decide where records are stored, and the defaults of topics."""
+    """Warn of settings that have no effect with kafka://, where the brokers decide storage and topic defaults."""
     for name in ("key_prefix", "num_partitions", "min_insync_replicas", "message_bytes_max"):
         if getattr(settings, name) != DEFAULTS[name]:
             warn_once(f"{name} has no effect with kafka://, where the brokers decide it. Fix: remove it.")
@@ -130,9 +148,12 @@ def _warn_of_unused(settings: Settings) -> None:
 def configure_client(
     model: type[C], storage: str | Connection | None, mapping: Mapping[str, Any] | None, keywords: Mapping[str, Any]
 ) -> tuple[C, Connection, bool]:
-    """The client's settings, its connection, and whether it shares the connection with other clients."""
+    """Return a client's config, its connection, and whether that is shared. Raises SettingsError.
+
+    If `storage` is not a `Connection`, this creates one that the client must open and close.
+    """
     if isinstance(storage, Connection):
-        config, _ = configure(model, None, mapping, keywords, shared=True)
+        config, _ = configure(model, storage_url=None, mapping=mapping, keywords=keywords, shared=True)
         return config, storage, True
     config, settings = configure(model, storage, mapping, keywords)
     return config, Connection(settings, client_id=config.client_id), False

@@ -19,49 +19,51 @@ from pydantic import BaseModel
 
 
 def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
-    """The first part that differs, and how; None if there is none. Without its value, which may be secret.
+    """Describe the first part in which a decoded value differs from the sent one; return None if they are equal.
 
-    defaults   a dict may be read with further keys, and without its `-type`: a schema has both. An enum in it
-               may be read as its value
+    The description names the part by its `path`, and omits its value, which may be secret. `defaults` is for values
+    with a schema: a dict may then be read with further keys and without its `-type`, and an enum in it as its value.
     """
     try:
         if sent == read:
             return None
     except Exception:  # an array compares element by element and has no truth value
-        return None if type(sent) is type(read) else _sentence(sent, read, path)
+        return None if type(sent) is type(read) else _describe_mismatch(sent, read, path)
     if defaults and isinstance(sent, Mapping) and isinstance(read, dict):
-        sent = {key: _without_enums(each) for key, each in sent.items() if key != "-type" or key in read}
-        read = {key: _without_enums(each) for key, each in read.items() if key in sent}
+        sent = {key: _unwrap_enums(item) for key, item in sent.items() if key != "-type" or key in read}
+        read = {key: _unwrap_enums(item) for key, item in read.items() if key in sent}
     if type(sent) is not type(read):
-        return _sentence(sent, read, path)
+        return _describe_mismatch(sent, read, path)
     if isinstance(sent, datetime) and sent.tzinfo and read.tzinfo:  # in a repeated hour, `==` is false between zones
-        return None if sent.astimezone(UTC) == read.astimezone(UTC) else _sentence(sent, read, path)
+        return None if sent.astimezone(UTC) == read.astimezone(UTC) else _describe_mismatch(sent, read, path)
     if isinstance(sent, datetime) and bool(sent.tzinfo) != bool(read.tzinfo):
-        has, read_as = ("a", "without") if sent.tzinfo else ("no", "with")
-        return f"{path or 'it'} has {has} time zone and would be read {read_as} one"
+        if sent.tzinfo:
+            return f"{path or 'it'} has a time zone and would be read without one"
+        return f"{path or 'it'} has no time zone and would be read with one"
     if sent != sent and read != read:  # NaN
         return None
-    ours = _parts(sent)
-    theirs = _parts(read)
-    if ours is None or theirs is None:
-        return _sentence(sent, read, path)
-    if ours.keys() != theirs.keys():
+    sent_parts = _get_parts(sent)
+    read_parts = _get_parts(read)
+    if sent_parts is None or read_parts is None:
+        return _describe_mismatch(sent, read, path)
+    if sent_parts.keys() != read_parts.keys():
         return f"{path or 'it'} would be read with other {'keys' if isinstance(sent, Mapping) else 'items'}"
-    parts = (
-        difference(value, theirs[name], f"{path}.{name}" if path else str(name), defaults=defaults)
-        for name, value in ours.items()
-    )
-    return next(filter(None, parts), None)
+    for name, sent_part in sent_parts.items():
+        part_path = f"{path}.{name}" if path else str(name)
+        if description := difference(sent_part, read_parts[name], part_path, defaults=defaults):
+            return description
+    return None
 
 
-def _without_enums(value: Any) -> Any:
+def _unwrap_enums(value: Any) -> Any:
+    """Return the value of an enum, also inside of lists. Anything else is returned as it is."""
     if type(value) is list:
-        return list(map(_without_enums, value))
+        return list(map(_unwrap_enums, value))
     return value.value if isinstance(value, Enum) else value
 
 
-def _parts(value: Any) -> Mapping[Any, Any] | None:
-    """The parts of a value by name or index; None if it has none."""
+def _get_parts(value: Any) -> Mapping[Any, Any] | None:
+    """Return the parts of a value by name or index; None if it can only be compared as a whole."""
     if isinstance(value, BaseModel):
         encoded = [name for name, field in type(value).model_fields.items() if not field.exclude]
         return {name: getattr(value, name) for name in encoded} | (value.model_extra or {})
@@ -73,11 +75,17 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
         return dict(enumerate(value))
     if names := getattr(value, "__struct_fields__", None):
         return {name: getattr(value, name) for name in names}
-    compares = "__eq__" in {name for each in type(value).__mro__[:-1] for name in vars(each)}
-    return None if compares else getattr(value, "__dict__", None)
+    defines_equality = any("__eq__" in vars(cls) for cls in type(value).__mro__[:-1])  # all but `object`
+    return None if defines_equality else getattr(value, "__dict__", None)
 
 
-def _sentence(sent: Any, read: Any, path: str) -> str:
-    ours = repr(sent) if isinstance(sent, float) else f"of type {type(sent).__name__}"
-    theirs = "null" if read is None else type(read).__name__ if type(read) is not type(sent) else "another value"
-    return f"{path or 'it'} is {ours} and would be read as {theirs}"
+def _describe_mismatch(sent: Any, read: Any, path: str) -> str:
+    """Return the sentence that says how the part at `path` would be read. Only a float is shown with its value."""
+    sent_as = repr(sent) if isinstance(sent, float) else f"of type {type(sent).__name__}"
+    if read is None:
+        read_as = "null"
+    elif type(read) is not type(sent):
+        read_as = type(read).__name__
+    else:
+        read_as = "another value"
+    return f"{path or 'it'} is {sent_as} and would be read as {read_as}"

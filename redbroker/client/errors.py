@@ -34,9 +34,14 @@ class ProducerRecord(NamedTuple):
 
 
 class DeliveryError(KafkaError):
-    """A record could not be stored. `.record` is the `ProducerRecord`, `.code` the reason.
+    """Raised by a producer if a record could not be stored. `.record` is the `ProducerRecord`, `.code` the reason.
 
     With REQUEST_TIMED_OUT and NOT_ENOUGH_REPLICAS_AFTER_APPEND, the record may still be stored.
+
+        try:
+            await producer.send("orders", b"1 x tea")
+        except DeliveryError as error:
+            print(error.code, error.record.value)
     """
 
     def __init__(self, code: ErrorCode, message: str, record: ProducerRecord) -> None:
@@ -45,15 +50,18 @@ class DeliveryError(KafkaError):
 
 
 class SerializationError(DeliveryError):
-    """A key, value or header could not be encoded. The record was not sent."""
+    """Raised by a send if a key, value or header could not be encoded. The record in `.record` was not sent."""
 
 
 class UndeclaredTypeError(SerializationError, ValueError, TypeError):
-    """The same for a topic that the app does not declare. Earlier versions raised ValueError or TypeError for it."""
+    """Raised by a send if a record for a topic that the app does not declare could not be encoded.
+
+    It is also a ValueError and a TypeError, because earlier versions raised these.
+    """
 
 
 class DeserializationError(KafkaError):
-    """The key or value of a record could not be decoded. `.record` has topic, partition and offset."""
+    """Raised if the key or value of a record could not be decoded. `.record` has its topic, partition and offset."""
 
     def __init__(self, message: str, record: Any) -> None:
         super().__init__(ErrorCode.INVALID_RECORD, message)
@@ -61,7 +69,10 @@ class DeserializationError(KafkaError):
 
 
 class BrokenBatchError(KafkaError):
-    """A stored batch that cannot be decoded. `end` is the offset after it."""
+    """Raised by a poll if a stored batch cannot be decoded.
+
+    `first` is its first offset, and `end` the offset after it.
+    """
 
     def __init__(self, error: KafkaError, partition: TopicPartition, batch: bytes, first: int, end: int) -> None:
         super().__init__(error.code, f"{partition}, offsets {first} to {end - 1}: {error.message}")
@@ -72,21 +83,27 @@ class BrokenBatchError(KafkaError):
 
 
 class BufferFullError(KafkaError):
-    """`buffer_bytes` are in use, so the record was not sent. `await producer.ready()`, then send it again."""
+    """Raised by a send if the producer's `buffer_bytes` are in use. The record was not sent.
+
+    Wait with `await producer.ready()`, then send it again.
+    """
 
     def __init__(self, message: str) -> None:
         super().__init__(ErrorCode.REQUEST_TIMED_OUT, message)
 
 
 class Aborted(KafkaError):
-    """A transaction was aborted: nothing of it is stored or visible. Repeat it."""
+    """Raised at the end of a transaction that was aborted: nothing of it is stored or visible. It can be repeated."""
 
     def __init__(self, message: str) -> None:
         super().__init__(ErrorCode.TRANSACTION_ABORTABLE, message)
 
 
 class Fenced(KafkaError):
-    """Another producer uses the transactional id, so this one can store nothing more in transactions. Stop."""
+    """Raised by a transaction if another producer has begun to use the same transactional id.
+
+    This producer can store nothing more in transactions. Stop the process, or give each one its own `transactional_id`.
+    """
 
     def __init__(self, name: str) -> None:
         super().__init__(
@@ -97,7 +114,7 @@ class Fenced(KafkaError):
 
 
 def as_exception(error: BaseException) -> Exception:
-    """The error itself. A RuntimeError for one that asyncio treats specially, such as KeyboardInterrupt."""
+    """Return the error, or wrap it in a RuntimeError if asyncio treats it specially, as it does KeyboardInterrupt."""
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
     wrapped = RuntimeError(f"The handler raised {error!r}.")

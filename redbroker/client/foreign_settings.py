@@ -13,7 +13,7 @@ BROKERS = "the SDK manages its connections itself: remove it"
 METRICS = "RedBroker.metrics(registry) exports metrics for Prometheus"
 TRANSACTIONS = "it is a setting of Producer"
 
-FOREIGN = {
+ADVICE = {
     "bootstrap_servers": "pass a URL, as in Producer('kafka://localhost:9092') or Producer('redis://localhost:6379')",
     "security_protocol": SECURITY,
     "sasl_": SECURITY,
@@ -67,7 +67,11 @@ FOREIGN = {
 """By name, with `_` for `.`. A key that ends in `_` is the prefix of several names."""
 
 
-def advice(name: str) -> str | None:
-    """What to do instead of using this setting. None if no Kafka client has it."""
-    prefixes = (why for start, why in FOREIGN.items() if start[-1] == "_" and name.startswith(start))
-    return FOREIGN.get(name) or next(prefixes, None)
+def get_advice(name: str) -> str | None:
+    """Return what to do instead of using this setting; None if no Kafka client has it."""
+    if name in ADVICE:
+        return ADVICE[name]
+    for prefix, advice in ADVICE.items():
+        if prefix.endswith("_") and name.startswith(prefix):
+            return advice
+    return None

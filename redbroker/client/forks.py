@@ -10,38 +10,39 @@ import os
 import threading
 from collections.abc import Callable
 
-FUNCTIONS: list[Callable[[], None]] = []
+RESET_FUNCTIONS: list[Callable[[], None]] = []
 lock = threading.Lock()
-used_in = 0
-"""The process that has used the SDK."""
+last_user_pid: int | None = None
+"""The id of the process that has used the SDK last; None before the first use."""
 
 
 def after_fork(function: Callable[[], None]) -> Callable[[], None]:
-    """Decorate a function that forgets what belongs to the parent process. It may be called twice."""
-    FUNCTIONS.append(function)
+    """Register a function that forgets what belongs to the parent process, and return it. It may be called twice."""
+    RESET_FUNCTIONS.append(function)
     return function
 
 
 def check_fork() -> None:
-    """Call the functions if this process has not used the SDK yet."""
-    global used_in
-    if used_in == os.getpid():
+    """Call the functions of `after_fork` if this process has not used the SDK yet: it may be a new child process."""
+    global last_user_pid
+    if last_user_pid == os.getpid():
         return
     with lock:
-        if used_in != os.getpid():
-            _forget()
-            used_in = os.getpid()
+        if last_user_pid != os.getpid():
+            _forget_parent()
+            last_user_pid = os.getpid()
 
 
-def _forget() -> None:
-    for function in FUNCTIONS:
+def _forget_parent() -> None:
+    for function in RESET_FUNCTIONS:
         function()
 
 
 def _after_fork() -> None:
+    """Reset the child process after a fork. It needs a new lock: a thread of the parent may have held the old one."""
     global lock
     lock = threading.Lock()
-    _forget()
+    _forget_parent()
 
 
 if hasattr(os, "register_at_fork"):

@@ -1,4 +1,4 @@
-"""Encode and decode keys and values: bytes, text, JSON, dataclasses, and the models of pydantic and msgspec.
+"""Encode and decode keys and values: bytes, strings, JSON, dataclasses, and the models of pydantic and msgspec.
 
     encode, decode = serializer_for(Order)
     Producer(…, value_serializer=encode)
@@ -27,17 +27,22 @@ from redbroker.streams.values.serdes import SchemaSerde, Serde
 from redbroker.streams.values.windowed_key import WindowedKey, windowed
 
 BOTH_NAMES: dict[str, Any] = {} if VERSION.startswith("2.10.") else {"by_alias": True, "by_name": True}
+"""Arguments that let pydantic read a field by its alias or by its name. Version 2.10 does not have them."""
 
 
-def adapter_for(kind: Any) -> TypeAdapter[Any]:
-    """An adapter that reads with `BOTH_NAMES`. An earlier pydantic would give a field with an alias its default."""
-    adapter: TypeAdapter[Any] = TypeAdapter(kind)
+def adapter_for(annotation: Any) -> TypeAdapter[Any]:
+    """Return pydantic's adapter for a type. Read with it with the arguments `BOTH_NAMES`.
+
+    Raises TypeError for a field with an alias if pydantic lacks these arguments: it would give the field its default.
+    """
+    adapter: TypeAdapter[Any] = TypeAdapter(annotation)
     if not BOTH_NAMES and "'validation_alias': " in repr(dict(adapter.core_schema)):
         raise TypeError(f"Fields with an alias need pydantic 2.11, not {VERSION}. Fix: update pydantic.")
     return adapter
 
 
 def _check_bytes(value: Any) -> bytes | None:
+    """Return a bytes-like value as bytes, and None as None. Raises TypeError for anything else."""
     if value is None or isinstance(value, bytes):
         return value
     if isinstance(value, (bytearray, memoryview)):
@@ -45,7 +50,7 @@ def _check_bytes(value: Any) -> bytes | None:
     raise TypeError(f"bytes are expected, not {type(value).__name__}")
 
 
-def _encode_text(value: Any) -> bytes | None:
+def _encode_string(value: Any) -> bytes | None:
     if value is None:
         return None
     if not isinstance(value, str):
@@ -54,14 +59,15 @@ def _encode_text(value: Any) -> bytes | None:
 
 
 BYTES = Serde(_check_bytes, lambda data: data)
-STR = Serde(_encode_text, lambda data: None if data is None else data.decode())
+STR = Serde(_encode_string, lambda data: None if data is None else data.decode())
 
 
-def verified(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> Serde:
-    """A serializer that uses the first writer whose bytes `read` decodes to an equal value.
+def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> Serde:
+    """Return a serializer that uses the first of `writers` whose bytes `read` decodes to an equal value.
 
-    It decodes each value before it is sent. That takes a microsecond, and is more reliable than an analysis of types. A
-    record that consumers cannot decode would stop all of them.
+    If there is none, its encoder raises ValueError with the problem of the first writer. It decodes each value before
+    it is sent. That takes a microsecond, and is more reliable than an analysis of types. A record that consumers cannot
+    decode would stop all of them.
     """
 
     decode = limited(read)
@@ -69,18 +75,18 @@ def verified(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> 
     def encode(value: Any) -> bytes | None:
         if value is None:
             return None
-        why = None
+        first_problem = None
         for write in writers:
             try:
                 data = write(value)
                 problem = difference(value, decode(data))
-            except Exception as fault:
-                problem = reason(fault)
+            except Exception as error:
+                problem = reason(error)
             if problem is None:
                 return data
-            why = why or problem
+            first_problem = first_problem or problem
         raise ValueError(
-            f"consumers would not decode an equal value: {why}."
+            f"consumers would not decode an equal value: {first_problem}."
             " Fix: use a type that JSON preserves, or a custom serializer for the field. Also check that the value has"
             " the declared type."
         )
@@ -95,90 +101,103 @@ def _write_json(value: Any) -> bytes:
         return to_json(value)
 
 
-JSON = verified(from_json, _write_json)
+JSON = make_verified_serializer(from_json, _write_json)
 """Values of JSON: dict with str keys, list, str, numbers, bool and None. Integers of any size are exact."""
 
 
-def serializer_for(kind: Any) -> Serde:
-    """The serializer of a type: bytes, str, `dict`, `list` or Any (JSON), a dataclass, a pydantic model, a msgspec
-    Struct, or any other annotation that pydantic can validate (`int`, `list[Order]`, `Order | Refund`).
+def serializer_for(annotation: Any) -> Serde:
+    """Return the serializer of a type, as a pair of `encode` and `decode`.
 
-    Typed values are stored as JSON, with the aliases of their fields. Raises TypeError if `kind` is not a type of data.
-    The encoder raises ValueError for a value that would not be decoded to an equal one.
+    The type is bytes, str, `dict`, `list` or Any (JSON), a dataclass, a pydantic model, a msgspec Struct, or any other
+    annotation that pydantic can validate (`int`, `list[Order]`, `Order | Refund`).
+
+    Typed values are stored as JSON, with the aliases of their fields. Raises TypeError if `annotation` is not a type of
+    data. The encoder raises ValueError for a value that would not be decoded to an equal one.
 
         >>> encode, decode = serializer_for(list[int])
         >>> decode(encode([1, 2]))
         [1, 2]
     """
-    if kind is bytes:
+    if annotation is bytes:
         return BYTES
-    if kind is str:
+    if annotation is str:
         return STR
-    if kind in (Any, dict, list):
+    if annotation in (Any, dict, list):
         return JSON
-    if kind is WindowedKey or get_origin(kind) is WindowedKey:
-        [key] = get_args(kind) or [str]
-        return windowed(serializer_for(key))
+    if annotation is WindowedKey or get_origin(annotation) is WindowedKey:
+        [key_type] = get_args(annotation) or [str]
+        return windowed(serializer_for(key_type))
     try:
-        if has_structs(kind):
-            return _by_msgspec(kind)
-        adapter = adapter_for(kind)
-    except Exception as fault:
-        raise TypeError(f"{kind!r} is not a type for keys or values: {fault}") from None
+        if has_structs(annotation):
+            return _make_msgspec_serializer(annotation)
+        adapter = adapter_for(annotation)
+    except Exception as error:
+        raise TypeError(f"{annotation!r} is not a type for keys or values: {error}") from None
 
     def read(data: bytes) -> Any:
         return adapter.validator.validate_json(data, **BOTH_NAMES)
 
-    def with_aliases(value: Any) -> bytes:
+    def write_with_aliases(value: Any) -> bytes:
         return adapter.serializer.to_json(value, by_alias=True, warnings=False)
 
-    def without_computed_fields(value: Any) -> bytes:
+    def write_without_computed_fields(value: Any) -> bytes:
         return adapter.serializer.to_json(value, by_alias=True, warnings=False, round_trip=True)
 
-    def with_names(value: Any) -> bytes:
+    def write_with_names(value: Any) -> bytes:
         return adapter.serializer.to_json(value, by_alias=False, warnings=False, round_trip=True)
 
-    serializer = verified(read, with_aliases, without_computed_fields, with_names)
-    exact = isinstance(kind, type) and (issubclass(kind, BaseModel) or dataclasses.is_dataclass(kind))
-    return _of(kind, serializer) if exact else serializer
+    serializer = make_verified_serializer(read, write_with_aliases, write_without_computed_fields, write_with_names)
+    is_model_class = isinstance(annotation, type) and (
+        issubclass(annotation, BaseModel) or dataclasses.is_dataclass(annotation)
+    )
+    return _restrict_to_class(annotation, serializer) if is_model_class else serializer
 
 
-def has_structs(kind: Any) -> bool:
-    """Whether msgspec must decode this type: a Struct, or a list, dict or union with one."""
-    return hasattr(kind, "__struct_fields__") or any(map(has_structs, get_args(kind)))
+def has_structs(annotation: Any) -> bool:
+    """Return whether msgspec must decode this type: a Struct, or a list, dict or union with one."""
+    return hasattr(annotation, "__struct_fields__") or any(map(has_structs, get_args(annotation)))
 
 
-def _by_msgspec(kind: Any) -> Serde:
+def _make_msgspec_serializer(annotation: Any) -> Serde:
+    """Return a JSON serializer that uses msgspec. For a single Struct class, it accepts only instances of that."""
     import msgspec
 
-    serializer = verified(msgspec.json.Decoder(kind).decode, msgspec.json.Encoder().encode)
-    return _of(kind, serializer) if isinstance(kind, type) and hasattr(kind, "__struct_fields__") else serializer
+    serializer = make_verified_serializer(msgspec.json.Decoder(annotation).decode, msgspec.json.Encoder().encode)
+    is_struct_class = isinstance(annotation, type) and hasattr(annotation, "__struct_fields__")
+    return _restrict_to_class(annotation, serializer) if is_struct_class else serializer
 
 
-def _of(kind: type, serializer: Serde) -> Serde:
-    """A serializer that accepts only instances of one class."""
+def _restrict_to_class(cls: type, serializer: Serde) -> Serde:
+    """Return a serializer whose encoder raises TypeError unless the value is None or an instance of `cls`."""
 
     def encode(value: Any) -> bytes | None:
-        if value is not None and not isinstance(value, kind):
-            raise TypeError(f"{kind.__name__} is expected, not {type(value).__name__}")
+        if value is not None and not isinstance(value, cls):
+            raise TypeError(f"{cls.__name__} is expected, not {type(value).__name__}")
         return serializer.encode(value)
 
     return Serde(encode, serializer.decode)
 
 
-def reason(fault: Exception) -> str:
-    """The message of an error, without the value, which may be secret."""
-    if not isinstance(fault, ValidationError):
-        return str(fault) or type(fault).__name__
-    first = fault.errors(include_url=False)[0]
-    why = ": ".join(filter(None, (".".join(map(str, first["loc"])), first["msg"])))
-    if first["type"] == "float_type" and first["input"] is None:
-        why += ", not null (JSON has no NaN and no Infinity)"
-    return why
+def reason(error: Exception) -> str:
+    """Return the message of an error.
+
+    For pydantic's, that is the first problem without the value, which may be secret.
+    """
+    if not isinstance(error, ValidationError):
+        return str(error) or type(error).__name__
+    problem = error.errors(include_url=False)[0]
+    field_path = ".".join(map(str, problem["loc"]))
+    message = ": ".join(filter(None, (field_path, problem["msg"])))
+    if problem["type"] == "float_type" and problem["input"] is None:
+        message += ", not null (JSON has no NaN and no Infinity)"
+    return message
 
 
 def decode_record(record: ConsumerRecord, key: Serde, value: Serde) -> ConsumerRecord:
-    """The record with its key and value decoded. Raises DeserializationError, which names the record and the part."""
+    """Return the record with its key and value decoded, and without the headers that hold their schema ids.
+
+    Raises DeserializationError, which names the record and the part.
+    """
     part = "key"
     try:
         decoded_key = (
@@ -187,7 +206,7 @@ def decode_record(record: ConsumerRecord, key: Serde, value: Serde) -> ConsumerR
         part = "value"
         decoded = record._replace(key=decoded_key, value=decode_value(value, record.value, record.headers))
         return decoded._replace(headers=without_ids(record.headers, key, value)) if record.headers else decoded
-    except Exception as fault:
+    except Exception as error:
         name = record_name(record.topic, record.partition, record.offset)
-        why = reason(fault).rstrip(".")  # first, because lists cut the text
-        raise DeserializationError(f"{why}. The {part} of {name} cannot be decoded.", record) from fault
+        why = reason(error).rstrip(".")  # first, because lists cut the message
+        raise DeserializationError(f"{why}. The {part} of {name} cannot be decoded.", record) from error

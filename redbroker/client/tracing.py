@@ -21,16 +21,16 @@ from redbroker.client.types import ConsumerRecord, EncodedHeaders
 __all__ = ["OpenTelemetry", "context_headers", "merge_headers", "opentelemetry", "processing", "record_error"]
 
 SYSTEM = "messaging.system.name"
-SYSTEM_BEFORE = "messaging.system"
+SYSTEM_LEGACY = "messaging.system"
 OPERATION = "messaging.operation.name"
 OPERATION_TYPE = "messaging.operation.type"
 TOPIC = "messaging.destination.name"
 PARTITION = "messaging.destination.partition.id"
 GROUP = "messaging.consumer.group.name"
 OFFSET = "kafka.offset"
-OFFSET_BEFORE = "messaging.kafka.offset"
+OFFSET_LEGACY = "messaging.kafka.offset"
 TOMBSTONE = "kafka.message.tombstone"
-TOMBSTONE_BEFORE = "messaging.kafka.message.tombstone"
+TOMBSTONE_LEGACY = "messaging.kafka.message.tombstone"
 BODY_BYTES = "messaging.message.body.size"
 BATCH_COUNT = "messaging.batch.message_count"
 ERROR_TYPE = "error.type"
@@ -46,7 +46,7 @@ class OpenTelemetry(NamedTuple):
 
 @functools.cache
 def opentelemetry() -> OpenTelemetry | None:
-    """OpenTelemetry's API; None if it is not installed. The first client that opens imports it."""
+    """Return OpenTelemetry's API; None if it is not installed. The first client that opens imports it."""
     try:
         return OpenTelemetry(*(importlib.import_module(f"opentelemetry.{name}") for name in OpenTelemetry._fields))
     except ImportError:
@@ -55,17 +55,17 @@ def opentelemetry() -> OpenTelemetry | None:
 
 @functools.cache
 def tracer(api: OpenTelemetry) -> Any:
-    """The tracer of all spans. It also works if the service sets its tracer provider later."""
+    """Return the tracer of all spans. It also works if the service sets its tracer provider later."""
     return api.trace.get_tracer("redbroker")
 
 
 def has_provider(api: OpenTelemetry) -> bool:
-    """Whether the program has set a tracer provider. It can do that at any time."""
+    """Return whether the program has set a tracer provider. It can do that at any time."""
     return not isinstance(api.trace.get_tracer_provider(), api.trace.ProxyTracerProvider | api.trace.NoOpTracerProvider)
 
 
 def context_headers(api: OpenTelemetry) -> EncodedHeaders:
-    """The headers with the current trace context. Empty outside of a span."""
+    """Return the headers that carry the current trace context. Outside of a span, there are none."""
     if not api.context.get_current():
         return ()
     carrier: dict[str, str] = {}
@@ -74,9 +74,10 @@ def context_headers(api: OpenTelemetry) -> EncodedHeaders:
 
 
 def merge_headers(headers: EncodedHeaders, added: EncodedHeaders) -> EncodedHeaders:
-    """A record's headers and the added ones, which replace those of the same name."""
-    names = {name for name, _ in added}
-    return (*(each for each in headers if each[0] not in names), *added)
+    """Return a record's headers and the added ones, which replace those of the same name."""
+    added_names = {name for name, _ in added}
+    kept = (header for header in headers if header[0] not in added_names)
+    return (*kept, *added)
 
 
 @contextlib.contextmanager
@@ -111,23 +112,24 @@ def processing(record: ConsumerRecord, group: str | None = None) -> Iterator[Any
 
 
 def attributes_of(record: ConsumerRecord, group: str | None, count: int = 1) -> dict[str, Any]:
-    """The attributes of a span that processes a record, or a batch of `count` records that begins with it."""
+    """Return the attributes of a span that processes a record, or a batch of `count` records that begins with it."""
     attributes: dict[str, Any] = {
         SYSTEM: "kafka",
-        SYSTEM_BEFORE: "kafka",
+        SYSTEM_LEGACY: "kafka",
         OPERATION: "process",
         OPERATION_TYPE: "process",
         TOPIC: record.topic,
         PARTITION: str(record.partition),
         OFFSET: record.offset,
-        OFFSET_BEFORE: record.offset,
+        OFFSET_LEGACY: record.offset,
     }
     if group is not None:
         attributes[GROUP] = group
     if count > 1:
         attributes[BATCH_COUNT] = count
     elif record.value is None:
-        attributes[TOMBSTONE] = attributes[TOMBSTONE_BEFORE] = True
+        attributes[TOMBSTONE] = True
+        attributes[TOMBSTONE_LEGACY] = True
     elif isinstance(record.value, bytes):
         attributes[BODY_BYTES] = len(record.value)
     return attributes
@@ -144,5 +146,5 @@ def record_error(span: Any, error: BaseException) -> None:
 
 
 def carrier_of(headers: Sequence[tuple[str, bytes | None]]) -> dict[str, str]:
-    """Headers as propagators read them: text by name. If a name repeats, the last value counts."""
+    """Return headers as propagators read them: a string for each name. If a name repeats, the last value counts."""
     return {name: value.decode(errors="replace") for name, value in headers if value is not None}

@@ -20,7 +20,7 @@ Partitioner = Callable[[str, bytes | None, int], int]
 
 
 class Sent(NamedTuple):
-    """Where a record is stored. With acks=0 the offset is unknown: -1."""
+    """The result of a send: where the record is stored, and its timestamp. With acks=0 the offset is unknown: -1."""
 
     topic: str
     partition: int
@@ -29,7 +29,11 @@ class Sent(NamedTuple):
 
 
 class OffsetAndMetadata(NamedTuple):
-    """A committed offset: the next record to read, with up to 4,096 characters of metadata."""
+    """A committed offset: that of the next record to read, with up to 4,096 characters of metadata.
+
+    `leader_epoch` is that of the record before, or -1 if it is unknown. It lets a consumer detect that a failover has
+    lost records.
+    """
 
     offset: int
     metadata: str = ""

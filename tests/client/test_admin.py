@@ -148,7 +148,7 @@ async def test_the_offsets_of_a_share_group_are_read_and_changed(valkey: Server)
         zero = TopicPartition("orders", 0)
         for _ in range(3):
             await producer.send("orders", b"v", partition=0)
-        async with admin._asking() as cluster:
+        async with admin._use_cluster() as cluster:
             await cluster.move_offsets("mail", {zero: 0}, {}, share=True)  # creates the group
         assert await admin.seek("mail", {zero: 1}) == {zero: 1}
         found = await admin.describe_group("mail")

@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.client.config import STORAGE_SETTINGS, ClientConfig, configure
 from redbroker.client.consumer.config import ConsumerConfig
-from redbroker.client.foreign_settings import advice
+from redbroker.client.foreign_settings import get_advice
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.settings.config import Settings
 
@@ -39,14 +39,14 @@ def test_every_setting_of_other_clients_works_or_has_advice(model: type[ClientCo
     for name in names(model):
         bare = name.replace(".", "_")
         ours = model.kafka_names.get(bare, bare)
-        if ours not in {**model.model_fields, **Settings.model_fields} and advice(bare) is None:
+        if ours not in {**model.model_fields, **Settings.model_fields} and get_advice(bare) is None:
             unknown.append(name)
     assert not unknown
 
 
 def test_accepted_settings_have_no_advice() -> None:
     accepted = {*ConsumerConfig.model_fields, *ConsumerConfig.kafka_names, *STORAGE_SETTINGS}
-    assert not [name for name in accepted if advice(name) is not None]
+    assert not [name for name in accepted if get_advice(name) is not None]
 
 
 def test_the_names_of_other_clients_are_accepted() -> None:

@@ -18,24 +18,24 @@ if TYPE_CHECKING:
 
 
 def hide_aborted(batches: Sequence[StoredBatch], aborted: Sequence[AbortedTransaction]) -> list[StoredBatch]:
-    """The batches of one read, with those of aborted transactions emptied. `aborted` is sorted by first offset.
+    """Return the batches of one read, with those of aborted transactions emptied. `aborted` is sorted by first offset.
 
     A transaction begins at its first offset. It ends with the next marker of its producer after that.
     """
     visible = []
-    later = list(reversed(aborted))
-    open_producers = set[int]()
+    not_begun = list(reversed(aborted))
+    aborting_producers = set[int]()
     for stored in batches:
         try:
             header = read_header(stored.batch)
         except KafkaError:  # the poll reports it
             visible.append(stored)
             continue
-        while later and later[-1].first_offset < stored.next_offset:
-            open_producers.add(later.pop().producer_id)
-        if header.transactional and header.producer_id in open_producers:
+        while not_begun and not_begun[-1].first_offset < stored.next_offset:
+            aborting_producers.add(not_begun.pop().producer_id)
+        if header.transactional and header.producer_id in aborting_producers:
             if header.control:
-                open_producers.discard(header.producer_id)
+                aborting_producers.discard(header.producer_id)
             else:
                 stored = stored._replace(batch=without_records(stored.batch))
         visible.append(stored)

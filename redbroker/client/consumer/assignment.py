@@ -16,7 +16,7 @@ from uuid import UUID
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener
-from redbroker.client.consumer.partition_state import PartitionState, not_assigned
+from redbroker.client.consumer.partition_state import PartitionState, make_not_assigned_error
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.fetch_buffer import FetchBuffer
@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 class Assignment:
     """Adds and removes entries of `partitions`.
 
-    commit_done   commits the finished records of partitions; awaited before they are removed
+    commit_finished   commits the finished records of partitions; awaited before they are removed
     on_change     called after each change
     """
 
@@ -38,34 +38,38 @@ class Assignment:
         config: ConsumerConfig,
         partitions: dict[TopicPartition, PartitionState],
         buffer: FetchBuffer,
-        commit_done: Callable[[Collection[TopicPartition]], Awaitable[None]],
+        commit_finished: Callable[[Collection[TopicPartition]], Awaitable[None]],
         on_change: Callable[[], None],
     ) -> None:
         self._config = config
         self._partitions = partitions
         self._buffer = buffer
-        self._commit_done = commit_done
+        self._commit_finished = commit_finished
         self._on_change = on_change
         self.listener = RebalanceListener()
         self.topics: ClientTopics | None = None
         """None while the consumer is closed."""
-        self.topics_before: frozenset[UUID] | None = None
+        self.topic_ids_at_subscription: frozenset[UUID] | None = None
         """IDs of the topics that existed when the consumer subscribed. Newer topics are read from their start."""
 
     def add(self, partitions: Collection[TopicPartition], *, rebalancing: bool = False) -> None:
-        """Add partitions. They are read as soon as `rebalancing` is false."""
-        for each in sorted(partitions):
-            topic = self.topics.get(each.topic) if self.topics is not None else None
-            state = self._partitions[each] = PartitionState(each, topic)
+        """Add partitions. They are read as soon as `rebalancing` is false.
+
+        A topic that was created after the subscription is marked to be read from its start.
+        """
+        for partition in sorted(partitions):
+            topic = self.topics.get(partition.topic) if self.topics is not None else None
+            state = PartitionState(partition, topic)
             state.rebalancing = rebalancing
-            before = self.topics_before
-            state.from_beginning = topic is not None and before is not None and topic.id not in before
+            if topic is not None and self.topic_ids_at_subscription is not None:
+                state.from_beginning = topic.id not in self.topic_ids_at_subscription
+            self._partitions[partition] = state
         self._on_change()
 
     def remove(self, partitions: Collection[TopicPartition]) -> None:
-        """Remove partitions."""
-        for each in partitions:
-            state = self._partitions.pop(each, None)
+        """Remove partitions and discard their records, without a commit or a call of the listener."""
+        for partition in partitions:
+            state = self._partitions.pop(partition, None)
             if state is not None:
                 self._buffer.forget(state)
         self._on_change()
@@ -76,11 +80,14 @@ class Assignment:
         self.add(partitions - self._partitions.keys())
 
     def get(self, partitions: Sequence[TopicPartition]) -> list[PartitionState]:
-        """Return the state of these partitions, or of all if there are none. Raises if one is not assigned."""
-        for each in partitions:
-            if each not in self._partitions:
-                raise not_assigned(each)
-        return [self._partitions[each] for each in partitions or tuple(self._partitions)]
+        """Return the state of these partitions, or of all if none is listed.
+
+        Raises KafkaError if one is not assigned.
+        """
+        for partition in partitions:
+            if partition not in self._partitions:
+                raise make_not_assigned_error(partition)
+        return [self._partitions[partition] for partition in partitions or tuple(self._partitions)]
 
     # --- by the group --------------------------------------------------------------------------------------------
 
@@ -90,39 +97,49 @@ class Assignment:
         try:
             await self.listener.on_assigned(sorted(partitions))
         finally:
-            for each in partitions & self._partitions.keys():
-                self._partitions[each].rebalancing = False
+            for partition in partitions & self._partitions.keys():
+                self._partitions[partition].rebalancing = False
             self._on_change()
 
     async def revoke(self, partitions: frozenset[TopicPartition]) -> None:
-        """Remove partitions that the group revokes, after the caller has finished their polled records."""
-        revoked = [self._partitions[each] for each in sorted(partitions) if each in self._partitions]
+        """Give up revoked partitions: stop polls, wait for polled records, call the listener, and commit.
+
+        The partitions are removed also if one of these steps fails.
+        """
+        revoked = [self._partitions[partition] for partition in sorted(partitions) if partition in self._partitions]
         try:
             for state in revoked:
                 self._buffer.discard(state)
                 state.rebalancing = True
                 state.clear_buffer()
-            try:
-                async with timeout(self._config.rebalance_timeout_ms / 1000 / 2):
-                    while any(state.in_progress for state in revoked):
-                        self._buffer.finished.clear()
-                        await self._buffer.finished.wait()
-            except TimeoutError:
-                log.warning(
-                    "%s: the group moves these partitions to another member, but polled records are not finished after"
-                    " half of rebalance_timeout_ms (%d). The other member reads them again. Fix: poll fewer records at"
-                    " once, or raise rebalance_timeout_ms.",
-                    ", ".join(str(state.partition) for state in revoked if state.in_progress),
-                    self._config.rebalance_timeout_ms,
-                )
+            await self._wait_until_finished(revoked)
             await self.listener.on_revoked(sorted(partitions))
             if self._config.enable_auto_commit:
-                await self._commit_done(partitions)
+                await self._commit_finished(partitions)
         finally:
             self.remove(partitions)
 
+    async def _wait_until_finished(self, revoked: list[PartitionState]) -> None:
+        """Wait until the caller has finished the polled records.
+
+        After half of `rebalance_timeout_ms`, log and return.
+        """
+        try:
+            async with timeout(self._config.rebalance_timeout_ms / 1000 / 2):
+                while any(state.in_progress for state in revoked):
+                    self._buffer.finished.clear()
+                    await self._buffer.finished.wait()
+        except TimeoutError:
+            log.warning(
+                "%s: the group moves these partitions to another member, but polled records are not finished after"
+                " half of rebalance_timeout_ms (%d). The other member reads them again. Fix: poll fewer records at"
+                " once, or raise rebalance_timeout_ms.",
+                ", ".join(str(state.partition) for state in revoked if state.in_progress),
+                self._config.rebalance_timeout_ms,
+            )
+
     async def lose(self, partitions: frozenset[TopicPartition]) -> None:
-        """Remove partitions that another member owns already."""
+        """Remove partitions that another member owns already, without a commit. Then call the listener's `on_lost`."""
         self.remove(partitions)
         await self.listener.on_lost(sorted(partitions))
 
@@ -142,7 +159,10 @@ class Assignment:
             unwatch()
 
     def assign_all(self, names: Collection[str]) -> None:
-        """Assign the partitions that these topics have now."""
+        """Assign exactly the partitions that these topics have now. Unknown topics are skipped."""
         assert self.topics is not None
-        topics = [topic for name in names if (topic := self.topics.get(name)) is not None]
-        self.replace({TopicPartition(topic.name, number) for topic in topics for number in range(topic.partitions)})
+        partitions: set[TopicPartition] = set()
+        for name in names:
+            if topic := self.topics.get(name):
+                partitions.update(TopicPartition(topic.name, index) for index in range(topic.partitions))
+        self.replace(partitions)

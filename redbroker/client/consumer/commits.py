@@ -18,8 +18,8 @@ from redbroker.base.background import Tasks
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
-from redbroker.client.consumer.log_offsets import epoch_end_offset
-from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, not_assigned
+from redbroker.client.consumer.log_offsets import load_epoch_end_offset
+from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, make_not_assigned_error
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
 
@@ -35,13 +35,16 @@ log = logging.getLogger(__name__)
 
 RETRIES = 20
 RETRY_S = 0.05
-"""Pause before the first retry. Each further one is longer by this."""
+"""The delay before the first retry. Each further delay is longer by this."""
 IN_TRANSACTION = (
     "This consumer is in a transaction, which commits its offsets. Fix: read `work`, and leave commits and polls to the"
     " loop over `consumer.transactions`."
 )
 Offsets = Mapping[TopicPartition, OffsetAndMetadata | int]
-Due = dict[TopicPartition, tuple[OffsetAndMetadata, PartitionState | None]]
+NO_MEMBER_ID = ""
+NO_MEMBER_EPOCH = -1
+"""What Kafka expects in the commit of a consumer that is not a member of the group."""
+PendingOffsets = dict[TopicPartition, tuple[OffsetAndMetadata, PartitionState | None]]
 """Offsets to commit, and the state of their partitions when the commit was requested."""
 
 
@@ -62,9 +65,9 @@ class Commits:
         self.membership: Membership | None = None
         """The membership whose epoch commits contain; None if the partitions were assigned without the group."""
         self._background = Tasks()
-        self._waiting: tuple[Due, asyncio.Task[None]] | None = None
+        self._waiting_commit: tuple[PendingOffsets, asyncio.Task[None]] | None = None
         """The last background commit, if it has not begun and no other commit was requested since."""
-        self.turn = asyncio.Lock()
+        self.lock = asyncio.Lock()
         """Held during each commit, also that of a transaction."""
         self.in_transaction = False
         """Whether a transaction will commit the offsets. No other commit may begin."""
@@ -77,86 +80,88 @@ class Commits:
     # --- by the caller -------------------------------------------------------------------------------------------
 
     async def commit(self, offsets: Offsets | None, timeout_ms: float | None = None) -> None:
-        """Commit these offsets, or the positions of all partitions."""
-        due = self._requested(offsets)
-        self._waiting = None
+        """Commit these offsets, or the positions of all partitions, after the commits that were requested before."""
+        pending = self._collect_offsets(offsets)
+        self._waiting_commit = None
         await self._let_background_begin()
-        await self._commit_within(due, timeout_ms)
+        await self._commit_within(pending, timeout_ms)
 
     def commit_nowait(self, offsets: Offsets | None) -> asyncio.Task[None]:
-        """Start a `commit` of the current positions in the background.
+        """Start a task that commits these offsets, or the current positions, and return it. A failure is logged.
 
-        If it replaces all offsets of one that has not begun, both are one commit. So their number stays small.
+        If the last such task has not begun, and these offsets replace all of its own, that task commits them and is
+        returned. So the number of tasks stays small.
         """
-        due = self._requested(offsets)
-        if self._waiting is not None:
-            replaced, task = self._waiting
-            if replaced.keys() <= due.keys() and not (task.done() or task.cancelling()):
-                replaced.update(due)
+        pending = self._collect_offsets(offsets)
+        if self._waiting_commit is not None:
+            waiting_offsets, task = self._waiting_commit
+            if waiting_offsets.keys() <= pending.keys() and not (task.done() or task.cancelling()):
+                waiting_offsets.update(pending)
                 return task
-        task = self._background.start(self._commit_within(due, None))
-        self._waiting = due, task
+        task = self._background.start(self._commit_within(pending, timeout_ms=None))
+        self._waiting_commit = pending, task
         task.add_done_callback(self._log_failure)
         return task
 
-    def _requested(self, offsets: Offsets | None) -> Due:
+    def _collect_offsets(self, offsets: Offsets | None) -> PendingOffsets:
+        """Return these offsets, or else the current positions, each with the present state of its partition.
+
+        Raises RuntimeError during a transaction, which commits the offsets itself.
+        """
         if self.in_transaction:
             raise RuntimeError(IN_TRANSACTION)
+        pending: PendingOffsets = {}
         if offsets is not None:
-            return {
-                TopicPartition(*partition): (
-                    OffsetAndMetadata(offset) if isinstance(offset, int) else offset,
-                    self._partitions.get(partition),
-                )
-                for partition, offset in offsets.items()
-            }
+            for partition, offset in offsets.items():
+                to_commit = OffsetAndMetadata(offset) if isinstance(offset, int) else offset
+                pending[TopicPartition(*partition)] = (to_commit, self._partitions.get(partition))
+            return pending
         self._buffer.sync_position()
-        return {
-            state.partition: (OffsetAndMetadata(state.position, "", state.record_epoch), state)
-            for state in self._partitions.values()
-            if state.has_position
-        }
+        for state in self._partitions.values():
+            if state.has_position:
+                pending[state.partition] = (OffsetAndMetadata(state.position, leader_epoch=state.record_epoch), state)
+        return pending
 
-    async def _commit_within(self, due: Due, timeout_ms: float | None) -> None:
+    async def _commit_within(self, pending: PendingOffsets, timeout_ms: float | None) -> None:
+        """Wait for earlier commits, then commit.
+
+        Raises REQUEST_TIMED_OUT after `timeout_ms` or `default_api_timeout_ms`.
+        """
         limit_ms = self._config.default_api_timeout_ms if timeout_ms is None else timeout_ms
         try:
-            async with timeout(limit_ms / 1000), self.turn:
-                if self._waiting is not None and self._waiting[0] is due:
-                    self._waiting = None
-                await self._commit(due)
+            async with timeout(limit_ms / 1000), self.lock:
+                if self._waiting_commit is not None and self._waiting_commit[0] is pending:
+                    self._waiting_commit = None
+                await self._commit(pending)
         except TimeoutError:
-            name = "default_api_timeout_ms" if timeout_ms is None else "timeout_ms"
+            setting = "default_api_timeout_ms" if timeout_ms is None else "timeout_ms"
             raise KafkaError(
                 ErrorCode.REQUEST_TIMED_OUT,
-                f"Group {self._group!r}: the commit timed out after {limit_ms:.0f} ms ({name}), because"
+                f"Group {self._group!r}: the commit timed out after {limit_ms:.0f} ms ({setting}), because"
                 f" {self._engine().server} did not respond. The offsets may be committed or not. Fix: commit again.",
             ) from None
 
     async def committed(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, OffsetAndMetadata | None]:
         """Return the committed offset of each partition; None if there is none."""
-        found = await self._engine().offsets.fetch(self._group, partitions)
-        return {
-            partition: OffsetAndMetadata(each.offset, each.metadata, each.leader_epoch) if each.offset >= 0 else None
-            for partition, each in found.items()
-        }
+        stored = await self._engine().offsets.fetch(self._group, partitions)
+        offsets: dict[TopicPartition, OffsetAndMetadata | None] = {}
+        for partition, commit in stored.items():
+            if commit.offset >= 0:
+                offsets[partition] = OffsetAndMetadata(commit.offset, commit.metadata, commit.leader_epoch)
+            else:
+                offsets[partition] = None
+        return offsets
 
     # --- automatic -----------------------------------------------------------------------------------------------
 
-    async def commit_done(self, partitions: Collection[TopicPartition]) -> None:
+    async def commit_finished(self, partitions: Collection[TopicPartition]) -> None:
         """Commit the finished records of partitions, if automatic commits are enabled. Logs a failure."""
         if self.in_transaction or not (self._config.group_id and self._config.enable_auto_commit):
             return
         await self._let_background_begin()
         try:
-            async with self.turn:  # first: the commits before may change what is due
-                self._buffer.sync_position()
-                await self._commit(
-                    {
-                        state.partition: (OffsetAndMetadata(state.done, "", state.record_epoch), state)
-                        for state in map(self._partitions.get, partitions)
-                        if state is not None and state.has_position and state.done != state.committed
-                    }
-                )
+            async with self.lock:  # first: the commits before may change what is left to commit
+                await self._commit(self._collect_finished(partitions))
         except KafkaError as error:
             log.warning(
                 "Group %r: an automatic commit failed. Unless a later one succeeds, its records are read again: %s",
@@ -164,20 +169,32 @@ class Commits:
                 error,
             )
 
+    def _collect_finished(self, partitions: Collection[TopicPartition]) -> PendingOffsets:
+        """Return the offset after the finished records of each of these partitions, unless it is committed already."""
+        self._buffer.sync_position()
+        pending: PendingOffsets = {}
+        for partition in partitions:
+            state = self._partitions.get(partition)
+            if state is not None and state.has_position and state.done != state.committed:
+                pending[state.partition] = (OffsetAndMetadata(state.done, leader_epoch=state.record_epoch), state)
+        return pending
+
     async def commit_regularly(self) -> None:
-        """Call `commit_done` for all partitions every `auto_commit_interval_ms`."""
+        """Commit the finished records of all partitions every `auto_commit_interval_ms`, until cancelled."""
         while True:
             await asyncio.sleep(self._config.auto_commit_interval_ms / 1000)
-            await self.commit_done(tuple(self._partitions))
+            await self.commit_finished(tuple(self._partitions))
 
-    async def start_offsets(self, partitions: list[TopicPartition]) -> dict[TopicPartition, Committed]:
+    async def fetch_start_offsets(self, partitions: list[TopicPartition]) -> dict[TopicPartition, Committed]:
         """Return the committed offsets where reading starts. Without a group, there are none.
 
         With `read_committed`, an offset is `UNSTABLE` while an open transaction may still change it.
         """
         if self._config.group_id is None:
             return dict.fromkeys(partitions, NO_COMMIT)
-        return await self._engine().offsets.fetch(self._config.group_id, partitions, stable=self._config.committed)
+        return await self._engine().offsets.fetch(
+            self._config.group_id, partitions, stable=self._config.reads_committed
+        )
 
     def leader_epoch_of(self, partition: TopicPartition) -> int:
         """Return the leader epoch to commit with any offset up to the position; -1 if it is unknown."""
@@ -187,18 +204,26 @@ class Commits:
 
     async def truncated_to(self, partition: TopicPartition, leader_epoch: int) -> int | None:
         """Return the offset from which records that were read in a leader epoch are lost; None if it is unknown."""
-        return await epoch_end_offset(self._engine(), partition, leader_epoch)
+        return await load_epoch_end_offset(self._engine(), partition, leader_epoch)
 
     def first_positions(self) -> dict[TopicPartition, int]:
-        """Where reading began without a committed offset, if the next consumer would begin later."""
+        """Return the offset at which reading began, for each partition that had no committed offset.
+
+        It is worth a commit, because the next consumer would begin later. With `earliest` it would not, so the result
+        is empty.
+        """
         if self._config.auto_offset_reset == "earliest":
             return {}
-        return {partition: state.began_at for partition, state in self._partitions.items() if state.began_at >= 0}
+        return {
+            partition: state.first_position
+            for partition, state in self._partitions.items()
+            if state.first_position >= 0
+        }
 
     def forget_first_position(self, partition: TopicPartition) -> None:
-        """From now on, a commit of that position could undo a later one."""
+        """Leave a partition out of `first_positions`: from now on, a commit of that offset could undo a later one."""
         if state := self._partitions.get(partition):
-            state.began_at = UNKNOWN
+            state.first_position = UNKNOWN
 
     async def wait_for_background(self) -> None:
         """Wait until all background commits have ended."""
@@ -224,61 +249,83 @@ class Commits:
         if self._background:
             await asyncio.sleep(0)
 
-    async def _commit(self, due: Due) -> None:
-        """Commit. Retries while Redis is unreachable, or if the member epoch has just changed."""
+    async def _commit(self, pending: PendingOffsets) -> None:
+        """Commit offsets, except those of deleted topics, and note them in the states of their partitions.
+
+        It retries while Redis is unreachable, or if the member epoch has just changed. Raises KafkaError if a member
+        has lost one of the partitions, if an offset is rejected, or after the last retry.
+        """
         group = self._group
         commits = [
-            Commit(each.topic, each.partition, at.offset, at.leader_epoch, at.metadata)
-            for each, (at, _) in due.items()
-            if not self.is_deleted(self.topic_of(each))
+            Commit(partition.topic, partition.partition, offset.offset, offset.leader_epoch, offset.metadata)
+            for partition, (offset, _) in pending.items()
+            if not self.is_deleted(self.get_topic(partition))
         ]
         for attempt in range(RETRIES + 1):
             membership = self.membership
-            for each, (_, state) in due.items() if membership is not None else ():
-                # If it was assigned again since, another member may have committed a later offset.
-                if state is None or self._partitions.get(each) is not state:
-                    raise not_assigned(each)
+            if membership is not None:
+                self._check_still_assigned(pending)
             if not commits:
                 return
-            for _, state in due.values():
+            for _, state in pending.values():
                 if state is not None:
-                    state.committed = UNKNOWN  # until the reply: a commit that fails may be stored
-            member, epoch = (membership.member_id, membership.epoch) if membership else ("", -1)
+                    state.committed = UNKNOWN  # until the response: a commit that fails may be stored
             try:
                 errors = await self._engine().offsets.commit(
-                    group, commits, member_id=member, epoch=epoch, instance_id=self._config.group_instance_id
+                    group,
+                    commits,
+                    member_id=membership.member_id if membership else NO_MEMBER_ID,
+                    epoch=membership.epoch if membership else NO_MEMBER_EPOCH,
+                    instance_id=self._config.group_instance_id,
                 )
             except KafkaError as error:
-                stale = error.code is ErrorCode.STALE_MEMBER_EPOCH and membership is not None
-                if attempt == RETRIES or not (stale or error.retriable):
+                if attempt == RETRIES:
                     raise
-                if stale and membership is not None:
+                if error.code is ErrorCode.STALE_MEMBER_EPOCH and membership is not None:
                     with contextlib.suppress(TimeoutError):
                         async with timeout(1):
-                            await membership.next_response()
-                else:
+                            await membership.next_response()  # it has the new epoch
+                elif error.retriable:
                     await asyncio.sleep(RETRY_S * (attempt + 1))
+                else:
+                    raise
                 continue
-            for error_of_partition in errors:
-                if error_of_partition is not None:
-                    raise error_of_partition
-            self._update_partitions(due)
+            for partition_error in errors:
+                if partition_error is not None:
+                    raise partition_error
+            self._mark_committed(pending)
             return
 
-    def topic_of(self, partition: TopicPartition) -> Topic | None:
-        """The topic whose records are read, also if another one has its name now."""
+    def _check_still_assigned(self, pending: PendingOffsets) -> None:
+        """Raise KafkaError unless each partition has been assigned without a break since the commit was requested.
+
+        If one was assigned again since, another member may have committed a later offset.
+        """
+        for partition, (_, state) in pending.items():
+            if state is None or self._partitions.get(partition) is not state:
+                raise make_not_assigned_error(partition)
+
+    def get_topic(self, partition: TopicPartition) -> Topic | None:
+        """Return the topic whose records are read, also if another one has its name now.
+
+        None if it is not assigned or found.
+        """
         state = self._partitions.get(partition)
         return None if state is None else state.topic
 
     def is_deleted(self, topic: Topic | None) -> bool:
-        """Whether the topic was deleted. Its offsets would be wrong for a new topic of the same name."""
+        """Return whether the topic was deleted. Its offsets would be wrong for a new topic of the same name."""
         return topic is not None and self._engine().topics.by_id(topic.id) is None
 
-    def _update_partitions(self, due: Due) -> None:
-        for at, state in due.values():
+    def _mark_committed(self, pending: PendingOffsets) -> None:
+        """Note that offsets are committed.
+
+        Polled records before them count as finished, which a revocation may wait for.
+        """
+        for offset, state in pending.values():
             if state is not None:
-                state.committed = at.offset
-                state.done = max(state.done, min(at.offset, state.position))
+                state.committed = offset.offset
+                state.done = max(state.done, min(offset.offset, state.position))
         self._buffer.finished.set()
 
     def _log_failure(self, task: asyncio.Task[None]) -> None:

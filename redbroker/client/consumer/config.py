@@ -15,7 +15,7 @@ from redbroker.base.units import time_ms
 from redbroker.client.config import ClientConfig
 from redbroker.engine.metadata.topic import check_name
 
-__all__ = ["ConsumerConfig", "RebalanceListener", "checked_topics"]
+__all__ = ["ConsumerConfig", "RebalanceListener", "validate_topics"]
 
 DURATION = TypeAdapter(timedelta)
 
@@ -96,38 +96,41 @@ class ConsumerConfig(ClientConfig):
 
     @field_validator("auto_offset_reset")
     @classmethod
-    def _is_a_reset(cls, policy: str) -> str:
-        if policy not in ("earliest", "latest", "none") and _duration_ms(policy) is None:
+    def _check_reset_policy(cls, policy: str) -> str:
+        if policy not in ("earliest", "latest", "none") and _parse_duration_ms(policy) is None:
             raise PydanticCustomError("reset", "it is earliest, latest, none, or a duration as in by_duration:PT1H")
         return policy
 
     @property
-    def committed(self) -> bool:
+    def reads_committed(self) -> bool:
         """Whether only committed transactions are read."""
         return self.isolation_level == "read_committed"
 
     @property
     def reset_duration_ms(self) -> int | None:
         """The duration of `auto_offset_reset` in ms; None if it is not a duration."""
-        return _duration_ms(self.auto_offset_reset)
+        return _parse_duration_ms(self.auto_offset_reset)
 
 
-def _duration_ms(policy: str) -> int | None:
+def _parse_duration_ms(policy: str) -> int | None:
     """Return the ms of `by_duration:PT1H` (KIP-1106) or `by_duration:1h`; None for other values and negative ones."""
-    kind, _, duration = policy.partition(":")
-    if kind != "by_duration":
+    prefix, _, duration = policy.partition(":")
+    if prefix != "by_duration":
         return None
     if not duration.startswith("P"):
         return time_ms(duration)
     try:
-        ago = DURATION.validate_python(duration)
+        interval = DURATION.validate_python(duration)
     except ValidationError:
         return None
-    return ago // timedelta(milliseconds=1) if ago >= timedelta() else None
+    return interval // timedelta(milliseconds=1) if interval >= timedelta() else None
 
 
-def checked_topics(topics: Collection[str]) -> tuple[str, ...]:
-    """Return each topic once. Raises INVALID_TOPIC_EXCEPTION for an invalid name."""
+def validate_topics(topics: Collection[str]) -> tuple[str, ...]:
+    """Return the names without duplicates.
+
+    Raises INVALID_TOPIC_EXCEPTION for an invalid name, and TypeError for no `str`.
+    """
     if isinstance(topics, str):
         raise TypeError(f"Topics must be a list. Fix: subscribe([{topics!r}]).")
     for name in topics:
@@ -143,13 +146,25 @@ def checked_topics(topics: Collection[str]) -> tuple[str, ...]:
 
 
 class RebalanceListener:
-    """Methods that a consumer awaits when its partitions change. Override those that you need."""
+    """Methods that a consumer awaits when its partitions change. Override those that you need.
+
+    If one of them raises during a rebalance, the exception is logged and the rebalance continues.
+
+        class Flushing(RebalanceListener):
+            async def on_revoked(self, partitions):
+                await cache.flush(partitions)
+
+        consumer.subscribe(["orders"], listener=Flushing())
+    """
 
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
-        """The group is about to assign these partitions to other members. Their offsets can still be committed."""
+        """Called before the consumer gives up these partitions. Their offsets can still be committed."""
 
     async def on_assigned(self, partitions: Iterable[TopicPartition]) -> None:
-        """These partitions are assigned to this consumer. No record of them was read yet."""
+        """Called when the consumer gets these partitions, before it reads any of their records. It may seek."""
 
     async def on_lost(self, partitions: Iterable[TopicPartition]) -> None:
-        """Other members already own these partitions, so their offsets cannot be committed."""
+        """Called after the consumer has lost these partitions.
+
+        Other members may own them, so it cannot commit their offsets.
+        """

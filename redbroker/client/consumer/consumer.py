@@ -29,13 +29,13 @@ from redbroker.client.connection import Connection, configure_client
 from redbroker.client.consumer import log_offsets
 from redbroker.client.consumer.assignment import Assignment
 from redbroker.client.consumer.commits import IN_TRANSACTION, Commits, Offsets
-from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener, checked_topics
+from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener, validate_topics
 from redbroker.client.consumer.fetch_buffer import DECODED_BYTES, FetchBuffer
 from redbroker.client.consumer.fetcher import Fetcher
 from redbroker.client.consumer.freed_memory import keep_freed_memory
-from redbroker.client.consumer.health import Health, health_of
+from redbroker.client.consumer.health import Health, compute_health
 from redbroker.client.consumer.membership import Membership
-from redbroker.client.consumer.partition_state import DEFAULT, EARLIEST, LATEST, PartitionState, end_of
+from redbroker.client.consumer.partition_state import DEFAULT, EARLIEST, LATEST, PartitionState, get_end_offset
 from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.consumer.work import WorkLoop, WorkSource
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
@@ -53,9 +53,13 @@ YIELD_S = 0.002
 
 
 class Consumer:
-    """Reads records of topics. `ConsumerConfig` lists its settings.
+    """Reads records of topics, alone or as a member of a consumer group. Poll with `async for` or `getmany`.
 
-    Nothing connects before `async with`. Everything it can do:
+    `storage` is a URL, or a `Connection` to share. Settings are keywords, or a mapping `config` with Kafka's names; a
+    wrong one raises `SettingsError`. Nothing connects before `async with`.
+
+    A record is finished when you poll again, or leave the block without an error. Automatic commits contain only
+    finished records, so a crash may repeat records and never skips one. Everything it can do:
 
         async with Consumer(storage="redis://localhost:6379", group_id="g", auto_offset_reset="earliest") as consumer:
             consumer.subscribe(["orders"])  # or pattern="orders-.*", listener=RebalanceListener()
@@ -104,13 +108,15 @@ class Consumer:
         **settings: Unpack[ConsumerSettings],
     ) -> None:
         self.config, self._connection, self._shared = configure_client(ConsumerConfig, storage, config, settings)
-        self._topics: tuple[str, ...] = checked_topics(topics)
+        self._topics: tuple[str, ...] = validate_topics(topics)
         self._pattern: str | None = None
         self._partitions: dict[TopicPartition, PartitionState] = {}
         self._buffer = FetchBuffer(self.config, self._partitions)
         self.commits = Commits(self.config, self._partitions, self._buffer, lambda: self._engine)
-        self._assignment = Assignment(self.config, self._partitions, self._buffer, self.commits.commit_done, self._wake)
-        self._works = WorkSource(self._partitions, self._buffer, self.commits, self.getmany, self._wake)
+        self._assignment = Assignment(
+            self.config, self._partitions, self._buffer, self.commits.commit_finished, on_change=self._wake
+        )
+        self._work_source = WorkSource(self._partitions, self._buffer, self.commits, poll=self.getmany, wake=self._wake)
         self._yielded_s = 0.0
         self._open_engine: ClientEngine | None = None  # None while the consumer is closed
         self._open_fetcher: Fetcher | None = None
@@ -122,8 +128,12 @@ class Consumer:
         group = f" of group {self.config.group_id!r}" if self.config.group_id else ""
         if self._open_engine is None:
             return f"<Consumer{group}: closed>"
-        member = self.membership
-        state = "open" if member is None else "failed" if member.fatal else f"member epoch {member.epoch}"
+        if self.membership is None:
+            state = "open"
+        elif self.membership.fatal:
+            state = "failed"
+        else:
+            state = f"member epoch {self.membership.epoch}"
         return f"<Consumer{group}: {state}, {len(self._partitions)} partitions>"
 
     # --- opening and closing -------------------------------------------------------------------------------------
@@ -133,15 +143,16 @@ class Consumer:
             raise RuntimeError("This consumer is open already.")
         if not self._shared:
             await self._stack.enter_async_context(self._connection)
-        engine = self._open_engine = self._connection.engine
+        engine = self._connection.engine
+        self._open_engine = engine
         self._assignment.topics = engine.topics
         keep_freed_memory(self.config.prefetch_bytes)
-        fetcher = self._open_fetcher = Fetcher(
-            engine, self.config, self._partitions, self.commits.start_offsets, self._buffer.discard
+        self._open_fetcher = Fetcher(
+            engine, self.config, self._partitions, self.commits.fetch_start_offsets, self._buffer.discard
         )
-        self._start("fetch", fetcher.run())
+        self._start_task("fetch", self._open_fetcher.run())
         if self.config.enable_auto_commit and self.config.group_id:
-            self._start("commit", self.commits.commit_regularly())
+            self._start_task("commit", self.commits.commit_regularly())
         try:
             await engine.topics.catch_up(() if self._pattern else self._topics)
             if self._topics or self._pattern:
@@ -152,22 +163,26 @@ class Consumer:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Close the consumer: commit and leave the group within `close_timeout_ms`, then stop all tasks.
+
+        The records that were polled last count as finished only if the block ends without an error.
+        """
         with anyio.CancelScope(shield=True):
             try:
                 with anyio.move_on_after(self.config.close_timeout_ms / 1000):
-                    await self._works.close()
+                    await self._work_source.close()
                     if error is None:
                         self._buffer.finish_polled()
-                    await self._stop("fetch")
-                    await self._stop("commit")
+                    await self._stop_task("fetch")
+                    await self._stop_task("commit")
                     await self.commits.wait_for_background()
                     await self._leave()
                 for name in list(self._tasks):
-                    await self._stop(name)
+                    await self._stop_task(name)
                 self.commits.cancel_background()
-                self._works.cancel()
+                self._work_source.cancel()
             finally:
                 for task in self._tasks.values():  # `__aexit__` itself was cancelled
                     task.cancel()
@@ -183,13 +198,13 @@ class Consumer:
                 await self._stack.aclose()
 
     async def _leave(self) -> None:
-        """Call the listener, commit, and leave the group."""
+        """Call the listener's `on_revoked`, commit the finished records, and leave the group."""
         owned = sorted(self._partitions)
         membership = self.membership
         if membership is not None and owned:
             await self._assignment.listener.on_revoked(owned)
-        await self.commits.commit_done(owned)
-        await self._stop("membership")
+        await self.commits.commit_finished(owned)
+        await self._stop_task("membership")
         self.membership = None
         self.commits.membership = None
         self._fetcher.in_group = False
@@ -202,27 +217,30 @@ class Consumer:
     def subscribe(
         self, topics: Collection[str] = (), *, pattern: str | None = None, listener: RebalanceListener | None = None
     ) -> None:
-        """Share the partitions of topics with the other members of the group.
+        """Read topics, and share their partitions with the other members of the group. It joins in the background.
 
         `pattern` is an RE2 expression that matches whole topic names. Without a `group_id`, the consumer reads all
-        partitions of `topics`.
+        partitions of `topics`. Raises RuntimeError if it is subscribed already, and `KafkaError` for an invalid topic
+        name, or for a pattern without a group.
+
+            consumer.subscribe(["orders", "refunds"])
         """
-        self._topics = checked_topics(topics)
+        self._topics = validate_topics(topics)
         self._pattern = pattern
         self._assignment.listener = listener or self._assignment.listener
         if self._open_engine is None:
             return
         if self.membership is not None or "membership" in self._tasks:
             raise RuntimeError("This consumer is subscribed already. Fix: `await consumer.unsubscribe()` first.")
-        self._assignment.topics_before = frozenset(each.id for each in self._engine.topics.all().values())
+        self._assignment.topic_ids_at_subscription = frozenset(topic.id for topic in self._engine.topics.all().values())
         if self.config.group_id is None:
             if pattern:
                 raise KafkaError(ErrorCode.INVALID_GROUP_ID, "A pattern needs a group. Fix: set group_id.")
             self._assignment.assign_all(self._topics)
-            self._start("membership", self._assignment.follow_topics(self._topics))
+            self._start_task("membership", self._assignment.follow_topics(self._topics))
             return
         self._fetcher.in_group = True
-        self.membership = self.commits.membership = Membership(
+        self.membership = Membership(
             self._engine,
             self.config,
             self._topics,
@@ -231,37 +249,50 @@ class Consumer:
             revoke=self._assignment.revoke,
             lose=self._assignment.lose,
         )
+        self.commits.membership = self.membership
         if self.commits.restarts_after_truncation:
             self._fetcher.reassign = self.membership.reassign
-        self._start("membership", self.membership.run())
+        self._start_task("membership", self.membership.run())
 
     async def unsubscribe(self) -> None:
-        """Leave the group, and remove all partitions."""
+        """Stop reading all partitions, and leave the group.
+
+        With automatic commits, finished records are committed first.
+        """
         await self._leave()
-        await self._stop("membership")
+        await self._stop_task("membership")
         self._assignment.replace(frozenset())
         self._topics = ()
         self._pattern = None
 
     def assign(self, partitions: Collection[TopicPartition]) -> None:
-        """Read exactly these partitions, without sharing them. With a `group_id`, its committed offsets are used."""
+        """Read exactly these partitions, without sharing them. With a `group_id`, its committed offsets are used.
+
+        Raises RuntimeError if the consumer is subscribed to topics.
+
+            consumer.assign([TopicPartition("orders", 0)])
+        """
         if self._topics or self._pattern:
             raise RuntimeError("This consumer is subscribed already. Fix: `await consumer.unsubscribe()` first.")
-        self._assignment.replace({TopicPartition(*each) for each in partitions})
+        self._assignment.replace({TopicPartition(*partition) for partition in partitions})
 
     def assignment(self) -> frozenset[TopicPartition]:
         """Return the partitions that this consumer reads."""
         return frozenset(self._partitions)
 
     def at_end(self, partition: TopicPartition) -> bool:
-        """Whether all records that the log had at the last read were polled."""
+        """Return whether all records were polled that the partition had at the last read.
+
+        False if it is not assigned.
+        """
         state = self._partitions.get(partition)
         return state is not None and state.at_end
 
     def pause(self, *partitions: TopicPartition, keep: bool = False) -> None:
-        """Return no records of these partitions until `resume`.
+        """Return no records of these partitions until `resume`; without arguments, of all that are assigned now.
 
-        Records that are fetched already are discarded. For a short pause, `keep` keeps them.
+        Records that are fetched already are discarded, and fetched again later. For a short pause, `keep` keeps them.
+        Raises `KafkaError` if a partition is not assigned.
         """
         for state in self._assignment.get(partitions):
             state.paused = True
@@ -274,25 +305,31 @@ class Consumer:
             self._wake()
 
     def resume(self, *partitions: TopicPartition) -> None:
-        """Continue to read paused partitions."""
+        """Continue to read paused partitions; without arguments, all. Raises `KafkaError` if one is not assigned."""
         for state in self._assignment.get(partitions):
             state.paused = False
             state.progress_s = time.monotonic()
         self._wake()
 
     def default_to_beginning(self, *partitions: TopicPartition) -> None:
-        """If these have no committed offset, read them from their start, whatever `auto_offset_reset` is."""
+        """Read these partitions from their start if they have no committed offset, whatever `auto_offset_reset` is.
+
+        Call it before they are read, as in a listener's `on_assigned`. Without arguments, it applies to all assigned
+        partitions. Raises `KafkaError` if one is not assigned.
+        """
         for state in self._assignment.get(partitions):
             state.from_beginning = True
 
     def default_to_offset(self, partition: TopicPartition, offset: int, *, leader_epoch: int = -1) -> None:
-        """If the partition has no committed offset, read it from this one, whatever `auto_offset_reset` is.
+        """Read the partition from this offset if it has no committed one, whatever `auto_offset_reset` is.
 
-        With the `leader_epoch` of the record before, reading begins earlier if a failover has lost that record.
+        Call it before the partition is read, as in a listener's `on_assigned`. With the `leader_epoch` of the record
+        before, reading begins earlier if a failover has lost that record. Raises `KafkaError` if the partition is not
+        assigned.
         """
         for state in self._assignment.get([partition]):
-            state.start = offset
-            state.start_epoch = leader_epoch
+            state.default_offset = offset
+            state.default_epoch = leader_epoch
 
     # --- records -------------------------------------------------------------------------------------------------
 
@@ -300,7 +337,14 @@ class Consumer:
         return self
 
     async def __anext__(self) -> ConsumerRecord:
-        """Return the next record. Awaits nothing while decoded records are available."""
+        """Wait for the next record and return it. The record before it then counts as finished.
+
+        It awaits nothing while decoded records are available. Raises `KafkaError` if a record cannot be decoded or a
+        position is lost, and RuntimeError if the consumer is closed or has no topics.
+
+            async for record in consumer:
+                print(record.key, record.value)
+        """
         buffer = self._buffer
         index = buffer.index
         try:  # cheaper than a comparison: it fails once in hundreds of records
@@ -310,32 +354,47 @@ class Consumer:
         else:
             buffer.index = index + 1
             return record
-        self._check_polls()
+        self._check_not_in_transaction()
         buffer.finish_polled()
-        await self._yield()
-        await self._wait_for_records(None)
-        buffer.index = (index := buffer.index) + 1
+        await self._let_other_tasks_run()
+        await self._wait_for_records(timeout_s=None)
+        index = buffer.index
+        buffer.index = index + 1
         return buffer.records[index]
 
     async def getmany(self, max_records: int | None = None, timeout_ms: Duration = 1_000) -> list[ConsumerRecord]:
-        """Return up to `max_records` (default: `max_poll_records`), in order per partition.
+        """Return up to `max_records` records (default: `max_poll_records`), in order per partition.
 
-        Waits up to `timeout_ms` for the first record. The list is empty if none has arrived.
+        Waits up to `timeout_ms` for the first record; the list is empty if none has arrived. The records of earlier
+        polls then count as finished. Raises `KafkaError` if a record cannot be decoded or a position is lost, and
+        RuntimeError if the consumer is closed, has no topics, or is in a transaction.
+
+            for record in await consumer.getmany(500, timeout_ms=5_000):
+                print(record.offset, record.value)
         """
-        most = self.config.max_poll_records if max_records is None else max_records
+        if max_records is None:
+            max_records = self.config.max_poll_records
         buffer = self._buffer
-        found = list[ConsumerRecord]()
+        records = list[ConsumerRecord]()
         if not await self._poll(timeout_ms):
-            return found
-        most_bytes = buffer.decoded_bytes + DECODED_BYTES
-        while len(found) < most and (
-            buffer.records or (buffer.decoded_bytes < most_bytes and buffer.fill(self._fetcher.on_taken, raising=False))
-        ):
-            found += buffer.take(most - len(found))
-        return found
+            return records
+        decoded_bytes_max = buffer.decoded_bytes + DECODED_BYTES
+        while len(records) < max_records:
+            if not buffer.records:
+                if buffer.decoded_bytes >= decoded_bytes_max:
+                    break
+                if not buffer.fill(self._fetcher.on_taken, raising=False):  # the next poll raises an error
+                    break
+            records += buffer.take(max_records - len(records))
+        return records
 
     async def getchunk(self, timeout_ms: Duration = 1_000) -> Sequence[ConsumerRecord]:
-        """Return some records of one partition, as many as are decoded together. Otherwise the same as `getmany`."""
+        """Return some records of one partition, as many as are decoded together.
+
+        Waits up to `timeout_ms` for the first record; the result is empty if none has arrived. The records of earlier
+        polls then count as finished. Raises `KafkaError` if a record cannot be decoded or a position is lost, and
+        RuntimeError if the consumer is closed, has no topics, or is in a transaction.
+        """
         if not await self._poll(timeout_ms):
             return ()
         return self._buffer.take(len(self._buffer.records))
@@ -346,12 +405,14 @@ class Consumer:
             timeout_s = timeout_ms / 1000
         else:
             timeout_s = time_left_s("timeout_ms", timeout_ms)
-        self._check_polls()
+        self._check_not_in_transaction()
         buffer = self._buffer
         buffer.finish_polled()
-        await self._yield()
-        ready = buffer.index < len(buffer.records) and not (self.membership is not None and self.membership.overdue)
-        return ready or await self._wait_for_records(timeout_s)
+        await self._let_other_tasks_run()
+        has_records = buffer.index < len(buffer.records)
+        if has_records and (self.membership is None or not self.membership.overdue):
+            return True
+        return await self._wait_for_records(timeout_s)
 
     def transactions(self, producer: Producer, max_records: int | None = None) -> WorkLoop:
         """Read records, send others, and commit both together: each record has its effect exactly once.
@@ -366,20 +427,25 @@ class Consumer:
         `group_instance_id`, and the error of a record that can never be stored.
 
         Inside the loop, do not commit and do not poll. Other consumers see the results if they read committed records,
-        which is the default.
+        which is the default. The call raises `KafkaError` without a `group_id`, and ValueError if the producer uses
+        another storage.
         """
         if producer.sessions.cluster_id != self._engine.cluster_id:
             raise ValueError("The producer has another storage than the consumer. Fix: pass the same URL to both.")
         transactions = MemberTransactions(self.config, self.commits, producer)
-        most = self.config.max_poll_records if max_records is None else max_records
-        return WorkLoop(self._works, transactions, producer.sessions.encode, most)
+        if max_records is None:
+            max_records = self.config.max_poll_records
+        return WorkLoop(self._work_source, transactions, producer.sessions.encode, max_records)
 
-    def _check_polls(self) -> None:
+    def _check_not_in_transaction(self) -> None:
         if self.commits.in_transaction:
             raise RuntimeError(IN_TRANSACTION)
 
     async def _wait_for_records(self, timeout_s: float | None) -> bool:
-        """Wait until the buffer has records; False after the timeout. Raises errors that the caller must solve."""
+        """Wait until the group session is valid and the buffer has records. Return False after the timeout.
+
+        Raises the errors that the caller must solve.
+        """
         buffer = self._buffer
         try:
             async with timeout(timeout_s):
@@ -396,7 +462,7 @@ class Consumer:
             return False
         return True
 
-    async def _yield(self) -> None:
+    async def _let_other_tasks_run(self) -> None:
         """Let heartbeats and fetches run, if no poll has done so for `YIELD_S`."""
         if time.monotonic() - self._yielded_s > YIELD_S:
             await asyncio.sleep(0)
@@ -415,7 +481,10 @@ class Consumer:
     # --- positions -----------------------------------------------------------------------------------------------
 
     async def position(self, partition: TopicPartition) -> int:
-        """Return the offset of the next record. Raises REQUEST_TIMED_OUT after `default_api_timeout_ms`."""
+        """Return the offset of the next record that a poll returns from this partition. Waits until it is known.
+
+        Raises `KafkaError` if the partition is not assigned, and with REQUEST_TIMED_OUT after `default_api_timeout_ms`.
+        """
         [state] = self._assignment.get((partition,))
         limit_ms = self.config.default_api_timeout_ms
         try:
@@ -434,47 +503,62 @@ class Consumer:
         return state.position
 
     def polled_to(self, partition: TopicPartition) -> int:
-        """Return the offset after the last polled record and the markers behind it; -1 if it is unknown."""
+        """Return the offset after the last polled record of a partition, without waiting; -1 if it is unknown.
+
+        Transaction markers that follow the record count as polled.
+        """
         self._buffer.sync_position()
         state = self._partitions.get(partition)
         return -1 if state is None else state.position
 
     async def seek(self, partition: TopicPartition, offset: int, *, leader_epoch: int = -1) -> None:
-        """Continue at an offset. If the log does not contain it, `auto_offset_reset` applies at the next read.
+        """Continue to read a partition at an offset. If the log does not contain it, `auto_offset_reset` applies.
 
         With the `leader_epoch` of the record before, reading continues earlier if a failover has lost that record.
+        Raises `KafkaError` if the offset is negative or the partition is not assigned.
+
+            await consumer.seek(TopicPartition("orders", 0), 41)
         """
         if offset < 0:
             raise KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{offset} is not an offset. Fix: seek to 0 or more.")
-        for state in self._sought((partition,)):
+        for state in self._prepare_seek((partition,)):
             state.seek(offset, leader_epoch)
         self._wake()
 
     async def seek_to_beginning(self, *partitions: TopicPartition) -> None:
-        """Continue at the log start offset; without arguments, in all partitions."""
-        for state in self._sought(partitions):
+        """Continue at the oldest record of these partitions, or of all. Raises `KafkaError` if one is not assigned."""
+        for state in self._prepare_seek(partitions):
             state.reset(EARLIEST)
         self._wake()
 
     async def seek_to_end(self, *partitions: TopicPartition) -> None:
-        """Continue with new records; without arguments, in all partitions."""
-        for state in self._sought(partitions):
+        """Skip to the end of these partitions, or of all, and read only new records.
+
+        Raises `KafkaError` if one is not assigned.
+        """
+        for state in self._prepare_seek(partitions):
             state.reset(LATEST)
         self._wake()
 
     async def seek_to_default(self, *partitions: TopicPartition) -> None:
-        """Continue where `auto_offset_reset` says, although the group has a committed offset."""
-        for state in self._sought(partitions):
+        """Continue where `auto_offset_reset` says, although the group has a committed offset.
+
+        Without arguments, it applies to all partitions. Raises `KafkaError` if one is not assigned.
+        """
+        for state in self._prepare_seek(partitions):
             state.reset(DEFAULT)
         self._wake()
 
     async def seek_to_time(self, time_ms: int, *partitions: TopicPartition) -> None:
-        """Continue at the first record at or after a time (ms since 1970). If there is none, continue at the end."""
-        for state in self._sought(partitions):
+        """Continue at the first record at or after a time (ms since 1970). If there is none, continue at the end.
+
+        Without `partitions`, it applies to all. Raises `KafkaError` if one is not assigned.
+        """
+        for state in self._prepare_seek(partitions):
             state.reset(time_ms=time_ms)
         self._wake()
 
-    def _sought(self, partitions: Sequence[TopicPartition]) -> list[PartitionState]:
+    def _prepare_seek(self, partitions: Sequence[TopicPartition]) -> list[PartitionState]:
         """Return the state of partitions whose position changes, and discard their decoded records."""
         states = self._assignment.get(partitions)
         for state in states:
@@ -482,42 +566,59 @@ class Consumer:
         return states
 
     async def beginning_offsets(self, *partitions: TopicPartition) -> dict[TopicPartition, int]:
-        """Return the log start offsets."""
-        found = await log_offsets.bounds(self._engine, partitions or tuple(self._partitions))
-        return {each: bounds.log_start_offset for each, bounds in found.items()}
+        """Return the offset at which the log of each partition starts; without arguments, for all assigned ones.
+
+        Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION if one does not exist.
+        """
+        all_bounds = await log_offsets.load_bounds(self._engine, partitions or tuple(self._partitions))
+        return {partition: bounds.log_start_offset for partition, bounds in all_bounds.items()}
 
     async def end_offsets(self, *partitions: TopicPartition) -> dict[TopicPartition, int]:
-        """Return the offsets after the last records that can be read.
+        """Return the offset after the last readable record of each partition; without arguments, of all assigned ones.
 
-        These are the high watermarks; with `read_committed`, the first offsets of open transactions.
+        That is the high watermark; with `read_committed`, the first offset of an open transaction if there is one.
+        Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION if a partition does not exist.
         """
-        found = await log_offsets.bounds(self._engine, partitions or tuple(self._partitions))
-        return {each: end_of(bounds, committed=self.config.committed) for each, bounds in found.items()}
+        all_bounds = await log_offsets.load_bounds(self._engine, partitions or tuple(self._partitions))
+        return {
+            partition: get_end_offset(bounds, committed=self.config.reads_committed)
+            for partition, bounds in all_bounds.items()
+        }
 
     async def offsets_for_times(self, times: Mapping[TopicPartition, int]) -> dict[TopicPartition, int | None]:
-        """Return the offset of the first record at or after each time (ms since 1970); None if there is none."""
-        return await log_offsets.offsets_for_times(self._engine, times)
+        """Return the offset of the first record at or after each time (ms since 1970); None if there is none.
+
+        The position does not change. Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION if a partition does not exist.
+        """
+        return await log_offsets.find_offsets_for_times(self._engine, times)
 
     # --- commits -------------------------------------------------------------------------------------------------
 
     async def commit(self, offsets: Offsets | None = None, *, timeout_ms: Duration | None = None) -> None:
-        """Commit these offsets; without arguments, the positions of all partitions.
+        """Commit these offsets for the group; without arguments, the offsets after all records that were polled.
 
-        An offset is that of the next record to read. If the group has moved the partition to another member, the commit
-        is rejected (STALE_MEMBER_EPOCH). While Redis is unreachable, the commit is retried for `timeout_ms` (default:
-        `default_api_timeout_ms`); then it raises REQUEST_TIMED_OUT.
+        An offset is that of the next record to read. Raises `KafkaError` with STALE_MEMBER_EPOCH if the group has moved
+        a partition to another member, and with INVALID_GROUP_ID without a `group_id`. While Redis is unreachable, the
+        commit is retried for `timeout_ms` (default: `default_api_timeout_ms`); then it raises REQUEST_TIMED_OUT.
+
+            await consumer.commit({TopicPartition(record.topic, record.partition): record.offset + 1})
         """
-        await self.commits.commit(offsets, None if timeout_ms is None else time_left_s("timeout_ms", timeout_ms) * 1000)
+        limit_ms = None if timeout_ms is None else time_left_s("timeout_ms", timeout_ms) * 1000
+        await self.commits.commit(offsets, limit_ms)
 
     def commit_nowait(self, offsets: Offsets | None = None) -> asyncio.Task[None]:
-        """Start a `commit` in the background. If it fails, the error is logged.
+        """Commit these offsets, or those after all polled records, in the background. Return the task that does it.
 
-        Commits run in the order of their calls. If several wait, one task may commit the last offsets of all.
+        If it fails, the error is logged, and awaiting the task raises it. Commits run in the order of their calls. If
+        several wait, one task may commit the last offsets of all.
         """
         return self.commits.commit_nowait(offsets)
 
     async def committed(self, *partitions: TopicPartition) -> dict[TopicPartition, OffsetAndMetadata | None]:
-        """Return the committed offsets of the group; None if there is none."""
+        """Return the group's committed offset, or None, for each partition; without arguments, for all assigned ones.
+
+        Raises `KafkaError` with INVALID_GROUP_ID if the consumer has no `group_id`.
+        """
         return await self.commits.committed(partitions or tuple(self._partitions))
 
     # --- health --------------------------------------------------------------------------------------------------
@@ -526,7 +627,7 @@ class Consumer:
         """Return state and lag of this consumer, without a request to Redis. Never raises."""
         fetch_error = self._open_fetcher.last_error if self._open_fetcher else None
         partitions = self._partitions.values()
-        return health_of(partitions, self._buffer, self.membership, self.config.stuck_after_ms, fetch_error)
+        return compute_health(partitions, self._buffer, self.membership, self.config.stuck_after_ms, fetch_error)
 
     def skipped(self) -> dict[str, int]:
         """Return how many records could not be decoded and were skipped (`undecodable="skip"`), by topic."""
@@ -552,9 +653,12 @@ class Consumer:
             self._open_fetcher.wakeup.wake()
             self._open_fetcher.arrived.set()
 
-    def _start(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        task = self._tasks[name] = asyncio.create_task(work)
+    def _start_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in a task with this name. Its end wakes waiting polls, which then raise its error."""
+        task = asyncio.create_task(work)
+        self._tasks[name] = task
         task.add_done_callback(lambda _: self._wake())
 
-    async def _stop(self, name: str) -> None:
+    async def _stop_task(self, name: str) -> None:
+        """Cancel the task with this name, if there is one, and wait for its end."""
         await stop(self._tasks.pop(name, None))

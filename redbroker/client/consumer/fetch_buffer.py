@@ -1,4 +1,4 @@
-"""Decodes fetched batches, and holds the decoded records until the caller polls them.
+"""Holds decoded records until the caller polls them, and tracks which polled records are finished.
 
     records   polled │ to be polled
               0      index         end
@@ -10,30 +10,21 @@ record; `sync_position` updates the position when it is needed.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, record_name
-from redbroker.client.consumer.partition_state import REFUSED
-from redbroker.client.errors import BrokenBatchError
+from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.decoding import decode_batch
+from redbroker.client.consumer.partition_state import ACCESS_ERRORS, SetAsideRecords
 from redbroker.client.types import ConsumerRecord
-from redbroker.wire.record_set import decode_records
-from redbroker.wire.records import ITEM_BYTES, read_header, read_payload
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
     from redbroker.client.consumer.partition_state import PartitionState
-    from redbroker.engine.log.log import StoredBatch
 
 
-log = logging.getLogger(__name__)
-
-HEADERS = itemgetter(ConsumerRecord._fields.index("headers"))
 DECODED_RECORDS = 500
 """Batches are decoded until there are this many records. Then the event loop can run other tasks."""
 DECODED_BYTES = 32 * 1024 * 1024
@@ -72,42 +63,45 @@ class FetchBuffer:
         self.decoded_bytes = 0
         self.finished = asyncio.Event()
         self.skipped: Counter[str] = Counter()
-        self._empty()
+        self._drop_records()
 
-    def _empty(self) -> None:
+    def _drop_records(self) -> None:
+        """Drop the decoded records, without changing the state of their partition."""
         self.records: Sequence[ConsumerRecord] = ()
-        # `async for` has returned the records between them
         self.index = 0
-        self._iterated_from = 0
+        self._iterated_from = 0  # `async for` has returned the records from this index up to `index`
         self._end_offset = 0  # after the last record, and the markers behind it
         self._end_epoch = -1  # leader epoch of the batch that ends there
         self.state: PartitionState | None = None
 
     def clear(self) -> None:
-        """Discard everything."""
-        self._empty()
+        """Discard the decoded records, and forget which partitions have records in progress."""
+        self._drop_records()
         self._in_progress.clear()
 
     def fill(self, on_taken: Callable[[PartitionState, int], None], *, raising: bool = True) -> bool:
-        """Decode records of the next partition that has some; False if none has.
+        """Decode records of the next partition that has some. Return False if none has. Partitions take turns.
 
-        `on_taken` is called with the partition and the size of its buffer before. A partition with an error raises it;
-        with `raising=False`, it is skipped.
+        `on_taken` is called with the partition, and the bytes that it had buffered before. A partition with an error
+        raises it; with `raising=False`, it is skipped.
         """
         for partition, state in list(self._partitions.items()):
-            failed = state.error is not None and state.set_aside is None  # the records before the error come first
-            if not state.fetchable or (failed and not raising):
+            if not state.fetchable:
                 continue
-            if failed and (error := state.error) is not None:
-                state.error = None if error.code in REFUSED else error
+            error = state.error
+            if error is not None and state.set_aside is None:  # records before the error come first
+                if not raising:
+                    continue
+                if error.code in ACCESS_ERRORS:  # raised once: the next read may have the permission
+                    state.error = None
                 raise error
             if not state.batches and state.set_aside is None:
                 continue
             self._partitions[partition] = self._partitions.pop(partition)  # the next call begins with the others
-            before = state.buffered_bytes
+            bytes_before = state.buffered_bytes
             filled = self._fill_from(state)
             state.progress_s = time.monotonic()
-            on_taken(state, before)
+            on_taken(state, bytes_before)
             if filled:
                 return True
             if state.error is not None and raising:
@@ -115,7 +109,11 @@ class FetchBuffer:
         return False
 
     def _fill_from(self, state: PartitionState) -> bool:
-        """Decode batches of one partition; False if they contain no records."""
+        """Fill the buffer with the records that a partition has set aside, or else by decoding some of its batches.
+
+        Returns False if the batches contain no records; the position then moves past them. An error of decoding is
+        stored in `state.error`, and the later batches are discarded.
+        """
         if state.set_aside is not None:
             self.records, self.index, self._end_offset, self._end_epoch = state.set_aside
             self.state = state
@@ -123,12 +121,21 @@ class FetchBuffer:
             self._iterated_from = self.index
             return True
         records: list[ConsumerRecord] = []
-        end = state.position
-        most_bytes = self.decoded_bytes + DECODED_BYTES
+        end_offset = state.position
+        decoded_bytes_max = self.decoded_bytes + DECODED_BYTES
         end_epoch = state.record_epoch
-        while state.batches and len(records) < DECODED_RECORDS and (self.decoded_bytes < most_bytes or not records):
+        while state.batches and len(records) < DECODED_RECORDS:
+            if records and self.decoded_bytes >= decoded_bytes_max:
+                break
             batch = state.pop_batch()
-            decoded, end, state.error = decode(batch, state.partition, end, self._config, self.skipped, self._count)
+            decoded, end_offset, state.error = decode_batch(
+                batch,
+                state.partition,
+                position=end_offset,
+                config=self._config,
+                skipped=self.skipped,
+                on_size=self._add_decoded_bytes,
+            )
             end_epoch = batch.leader_epoch
             records += decoded
             if state.error is not None:
@@ -136,31 +143,32 @@ class FetchBuffer:
                 state.buffered_bytes = 0
                 break
         if not records:
-            state.position = end
+            state.position = end_offset
             state.record_epoch = end_epoch
             if state not in self._in_progress:
-                state.done = end
+                state.done = end_offset
             return False
         self.records = records
         self.index = 0
         self._iterated_from = 0
         self.state = state
-        self._end_offset = end
+        self._end_offset = end_offset
         self._end_epoch = end_epoch
         return True
 
-    def _count(self, nbytes: int) -> None:
+    def _add_decoded_bytes(self, nbytes: int) -> None:
         self.decoded_bytes += nbytes
 
     def take(self, count: int) -> Sequence[ConsumerRecord]:
-        """Return up to `count` records. There must be at least one."""
+        """Return up to `count` decoded records, and move the position past them. There must be at least one."""
         state = self.state
         assert state is not None
         taken = self.records[self.index : self.index + count]
-        self.index = self._iterated_from = self.index + len(taken)
+        self.index += len(taken)
+        self._iterated_from = self.index
         self._advance_position(state)
         if self.index == len(self.records):
-            self._empty()
+            self._drop_records()
         return taken
 
     def sync_position(self) -> None:
@@ -173,7 +181,7 @@ class FetchBuffer:
             state.done = max(state.done, last_record.offset)  # a commit may have finished it already
 
     def _advance_position(self, state: PartitionState) -> None:
-        """Move the position to the next record that the caller has not polled."""
+        """Move the position to the next record that is not polled, and mark the partition as in progress."""
         if self.index < len(self.records):
             next_record = self.records[self.index]
             state.position = next_record.offset
@@ -185,11 +193,11 @@ class FetchBuffer:
         self._in_progress.add(state)
 
     def finish_polled(self) -> None:
-        """The caller has finished all records that it has polled."""
+        """Mark all polled records as finished, so that automatic commits include them, and set `finished`."""
         self.sync_position()
         self._iterated_from = self.index
         if self.index == len(self.records):
-            self._empty()
+            self._drop_records()
         for state in self._in_progress:
             state.done = state.position
         if self._in_progress:
@@ -197,11 +205,14 @@ class FetchBuffer:
             self.finished.set()
 
     def set_aside(self, state: PartitionState) -> None:
-        """Keep this partition's decoded records for later."""
+        """Move this partition's decoded records that are not polled yet into its state.
+
+        `fill` takes them back later.
+        """
         if self.state is state and self.index < len(self.records):
             self.sync_position()
-            state.set_aside = self.records, self.index, self._end_offset, self._end_epoch
-            self._empty()
+            state.set_aside = SetAsideRecords(self.records, self.index, self._end_offset, self._end_epoch)
+            self._drop_records()
 
     def set_all_aside(self) -> None:
         """Keep all decoded records for later. The next poll waits for `fill`."""
@@ -212,74 +223,9 @@ class FetchBuffer:
         """Discard this partition's decoded records. Polled ones stay in progress."""
         if self.state is state:
             self.sync_position()
-            self._empty()
+            self._drop_records()
 
     def forget(self, state: PartitionState) -> None:
         """Discard this partition's decoded records, and ignore when the caller finishes polled ones."""
         self.discard(state)
         self._in_progress.discard(state)
-
-
-def decode(
-    stored: StoredBatch,
-    partition: TopicPartition,
-    position: int,
-    config: ConsumerConfig,
-    skipped: Counter[str],
-    on_size: Callable[[int], object] = int,
-) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
-    """Return (records from `position` on, the offset after them, the error that ended decoding).
-
-    With `undecodable="skip"`, errors are logged and their records counted in `skipped`, by topic. `on_size` is called
-    with the memory that the records need.
-    """
-    try:
-        header = read_header(stored.batch)
-        end = stored.base_offset + header.last_offset_delta + 1
-        if header.control:
-            return [], end, None
-        shape = (ConsumerRecord, tuple(partition), (stored.leader_epoch,))
-        payload, append_ms = read_payload(stored.batch, header, config.batch_bytes_max)
-        records = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
-        is_large = len(payload) > 2 * ITEM_BYTES * header.count  # otherwise each record has few headers
-        on_size(len(payload) + (ITEM_BYTES * sum(map(len, map(HEADERS, records))) if is_large else 0))
-    except KafkaError as error:
-        end = stored.next_offset
-        broken = BrokenBatchError(error, partition, stored.batch, stored.base_offset, end)
-        if config.undecodable == "raise":
-            return [], position, broken
-        log.error("A batch cannot be decoded and is skipped: %s", broken, exc_info=broken)
-        skipped[partition.topic] += end - max(stored.base_offset, position)
-        return [], end, None
-    if records and records[0].offset < position:
-        records = [each for each in records if each.offset >= position]
-    if config.key_deserializer or config.value_deserializer:
-        return _deserialize(records, end, partition, config, skipped)
-    return records, end, None
-
-
-def _deserialize(
-    records: list[ConsumerRecord], end: int, partition: TopicPartition, config: ConsumerConfig, skipped: Counter[str]
-) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
-    """Apply the caller's deserializers. They are not called for null."""
-    of_key = config.key_deserializer
-    of_value = config.value_deserializer
-    deserialized: list[ConsumerRecord] = []
-    for each in records:
-        try:
-            key = each.key if each.key is None or of_key is None else of_key(each.key)
-            value = each.value if each.value is None or of_value is None else of_value(each.value)
-        except Exception as cause:
-            error = KafkaError(
-                ErrorCode.CORRUPT_MESSAGE,
-                f"{record_name(*partition, each.offset)}: the deserializer failed with"
-                f" {type(cause).__name__}: {cause}.",
-            )
-            error.__cause__ = cause
-            if config.undecodable == "raise":
-                return deserialized, each.offset, error
-            log.error("A record cannot be decoded and is skipped: %s", error, exc_info=error)
-            skipped[partition.topic] += 1
-            continue
-        deserialized.append(each._replace(key=key, value=value))
-    return deserialized, end, None

@@ -23,17 +23,17 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.consumer.partition_state import (
+    ACCESS_ERRORS,
     DEFAULT,
     EARLIEST,
     LATEST,
-    REFUSED,
     LogTruncatedError,
     PartitionState,
-    end_of,
+    get_end_offset,
 )
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.groups.offsets import UNSTABLE
-from redbroker.engine.log.log import Bounds, Read, ReadResult
+from redbroker.engine.log.log import Bounds, EpochEnd, Read, ReadResult
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
@@ -46,7 +46,8 @@ log = logging.getLogger(__name__)
 WAIT_S = 5.0
 """After this time without new records, the log is read anyway, in case a notification was lost."""
 RETRY_S = 0.1
-FOUND_AT_ONCE = 500
+CONCURRENT_LOOK_UPS = 500
+"""The positions of so many partitions are looked up concurrently."""
 EXPLAIN_AFTER_S = 5.0
 """If a partition waits for longer for the end of a transaction, the log explains it."""
 EXPLAIN_AGAIN_S = 60.0
@@ -57,10 +58,10 @@ FetchCommitted = Callable[[list[TopicPartition]], Awaitable["dict[TopicPartition
 class Fetcher:
     """Fills the buffers of `partitions`.
 
-    committed   returns the committed offsets
-    discard     discards the decoded records of a partition
-    in_group    whether a group assigns the partitions. It also handles topics that are deleted and created again
-    arrived     an event that is set when the caller may find new records or an error
+    fetch_committed   returns the committed offsets
+    discard           discards the decoded records of a partition
+    in_group          whether a group assigns the partitions. It also handles topics that are deleted and created again
+    arrived           an event that is set when the caller may find new records or an error
     """
 
     def __init__(
@@ -68,13 +69,13 @@ class Fetcher:
         engine: ClientEngine,
         config: ConsumerConfig,
         partitions: dict[TopicPartition, PartitionState],
-        committed: FetchCommitted,
+        fetch_committed: FetchCommitted,
         discard: Callable[[PartitionState], None],
     ) -> None:
         self._engine = engine
         self._config = config
         self._partitions = partitions
-        self._committed = committed
+        self._fetch_committed = fetch_committed
         self._discard = discard
         self._fetches = engine.log.fetches()
         self.in_group = False
@@ -84,7 +85,7 @@ class Fetcher:
         self.wakeup = Wakeup()
         self.last_error: KafkaError | None = None
         self._explained_s = -math.inf  # when the log explained last why a partition waits
-        self._first = 0  # index of the partition that the next read begins with
+        self._first_index = 0  # index of the partition that the next read begins with
 
     async def run(self) -> None:
         """Fetch until cancelled."""
@@ -102,31 +103,38 @@ class Fetcher:
         """Buffer size of each partition: its share of `prefetch_bytes`."""
         return max(2, self._config.prefetch_bytes // max(1, len(self._partitions)))
 
-    def on_taken(self, state: PartitionState, before: int) -> None:
-        """Fetch again if a buffer that held `before` bytes is now half empty."""
-        if before >= self.partition_bytes // 2 > state.buffered_bytes:
+    def on_taken(self, state: PartitionState, bytes_before: int) -> None:
+        """Wake the fetcher if a partition that had `bytes_before` buffered has just fallen below half of its share."""
+        if bytes_before >= self.partition_bytes // 2 > state.buffered_bytes:
             self.wakeup.wake()
 
     # --- positions -----------------------------------------------------------------------------------------------
 
     async def _find_positions(self) -> None:
-        """Find the position of each partition that has none."""
+        """Find the position of each partition that has none, unless it has an error or waits for a retry.
+
+        A partition whose position the caller changes meanwhile is left as it is. Raises KafkaError if the committed
+        offsets cannot be read; an error of one partition only delays that one.
+        """
         now_s = time.monotonic()
         states = [
-            each
-            for each in self._partitions.values()
-            if not each.has_position and each.error is None and each.retry_s <= now_s
+            state
+            for state in self._partitions.values()
+            if not state.has_position and state.error is None and state.retry_s <= now_s
         ]
         if not states:
             return
-        existing = [each for each in states if self._exists(each)]
-        versions = [each.version for each in existing]
-        unset = [each.partition for each in existing if each.reset_to is None and each.reset_time_ms is None]
+        existing = [state for state in states if self._resolve_topic(state)]
+        versions = [state.version for state in existing]
+        without_reset = [
+            state.partition for state in existing if state.reset_to is None and state.reset_time_ms is None
+        ]
         try:
-            committed = await self._committed(unset) if unset else {}
+            committed = await self._fetch_committed(without_reset) if without_reset else {}
         except KafkaError as error:
-            for state in existing if error.code in REFUSED else ():
-                self._retry_later(state, error)
+            if error.code in ACCESS_ERRORS:
+                for state in existing:
+                    self._retry_later(state, error)
             raise
 
         async def find(state: PartitionState, version: int) -> None:
@@ -136,11 +144,13 @@ class Fetcher:
             except KafkaError as error:  # other partitions may be on a server that responds
                 self._retry_later(state, error)
 
-        for some in split_into_chunks(list(zip(existing, versions, strict=True)), FOUND_AT_ONCE):
-            await all_of(*(find(*each) for each in some))
+        states_with_versions = list(zip(existing, versions, strict=True))
+        for chunk in split_into_chunks(states_with_versions, CONCURRENT_LOOK_UPS):
+            await all_of(*(find(state, version) for state, version in chunk))
         self.arrived.set()
 
     async def _find_position(self, state: PartitionState, committed: Committed | None) -> None:
+        """Set a partition's position: as a seek has requested, else to its committed offset, else to the default."""
         if committed is UNSTABLE:
             self._wait_for_transaction(state)
         elif state.reset_time_ms is not None:
@@ -156,16 +166,23 @@ class Fetcher:
             await self._begin_without_commit(state)
 
     async def _begin_without_commit(self, state: PartitionState) -> None:
+        """Set and remember the first position of a partition without a committed offset.
+
+        A default that the caller has set for the partition comes before `auto_offset_reset`.
+        """
         if state.from_beginning:
             await self._seek_to(state, EARLIEST)
-        elif state.start >= 0:
-            state.seek(state.start, state.start_epoch)
+        elif state.default_offset >= 0:
+            state.seek(state.default_offset, state.default_epoch)
         else:
             await self._apply_reset_policy(state, "there is no committed offset")
-        state.began_at = state.position
+        state.first_position = state.position
 
     def _wait_for_transaction(self, state: PartitionState) -> None:
-        """The committed offset is not final. If that lasts, log the reason."""
+        """Try a partition again later, because an open transaction may change its committed offset.
+
+        If that lasts, log why.
+        """
         message = (
             f"{state.partition}: waiting for the end of a transaction that changes its committed offset. To find the"
             " transaction, run `redbroker transaction list`."
@@ -177,14 +194,20 @@ class Fetcher:
             log.warning("Group %r: %s", self._config.group_id, message)
 
     def _retry_later(self, state: PartitionState, error: KafkaError | None = None) -> None:
-        """Do not read a partition for `RETRY_S`. The caller learns of a missing right at its next poll."""
-        if error is not None and error.code in REFUSED:
+        """Do not read a partition for `RETRY_S`.
+
+        If `error` is a missing permission, the caller's next poll raises it.
+        """
+        if error is not None and error.code in ACCESS_ERRORS:
             self._raise_at_poll(state, error)
         self.last_error = error or self.last_error
         state.retry_s = time.monotonic() + RETRY_S
 
-    def _exists(self, state: PartitionState) -> bool:
-        """Whether the partition exists. If not, it is looked up again later."""
+    def _resolve_topic(self, state: PartitionState) -> bool:
+        """Store the partition's topic in its state, and return True.
+
+        If it does not exist, schedule a retry and return False.
+        """
         topic = self._engine.topics.get(state.partition.topic)
         if topic is not None and 0 <= state.partition.partition < topic.partitions:
             state.topic = topic
@@ -195,7 +218,7 @@ class Fetcher:
         return False
 
     async def _apply_reset_policy(self, state: PartitionState, reason: str) -> None:
-        """Seek as `auto_offset_reset` defines. With `none`, the caller gets an error."""
+        """Seek as `auto_offset_reset` defines. With `none`, the next poll raises an error that gives `reason`."""
         policy = self._config.auto_offset_reset
         ago_ms = self._config.reset_duration_ms
         if policy == "none":
@@ -218,29 +241,32 @@ class Fetcher:
         self.arrived.set()
 
     async def _seek_to(self, state: PartitionState, reset_to: int) -> None:
+        """Seek to the start (EARLIEST) or the end (LATEST) of the log, unless the position changes meanwhile."""
         version = state.version
-        bounds = await self._bounds(state)
+        bounds = await self._load_bounds(state)
         if state.version == version:
-            committed = self._config.committed
-            offset = bounds.log_start_offset if reset_to == EARLIEST else end_of(bounds, committed=committed)
+            committed = self._config.reads_committed
+            offset = bounds.log_start_offset if reset_to == EARLIEST else get_end_offset(bounds, committed=committed)
             state.seek(offset, bounds.leader_epoch)
             state.update_log(bounds, committed=committed)
 
     async def _seek_to_time(self, state: PartitionState, time_ms: int) -> None:
+        """Seek to the first record at or after a time, or to the end if there is none. A seek meanwhile wins."""
         assert state.topic is not None
         version = state.version
-        [found] = await self._engine.log.find_time([(state.topic, state.partition.partition, time_ms)], fail_fast=True)
-        if isinstance(found, KafkaError):
-            raise found
+        [result] = await self._engine.log.find_time([(state.topic, state.partition.partition, time_ms)], fail_fast=True)
+        if isinstance(result, KafkaError):
+            raise result
         if state.version != version:
             return
-        if found is None:
+        if result is None:
             await self._seek_to(state, LATEST)
         else:
-            offset, _, leader_epoch = found
+            offset, _, leader_epoch = result
             state.seek(offset, leader_epoch)
 
-    async def _bounds(self, state: PartitionState) -> Bounds:
+    async def _load_bounds(self, state: PartitionState) -> Bounds:
+        """Return where the partition's log starts and ends. Raises KafkaError without waiting for a failover."""
         assert state.topic is not None
         [bounds] = await self._engine.log.bounds([(state.topic, state.partition.partition)], fail_fast=True)
         if isinstance(bounds, KafkaError):
@@ -250,49 +276,29 @@ class Fetcher:
     # --- reading -------------------------------------------------------------------------------------------------
 
     async def _read(self) -> None:
-        """Read all partitions whose buffer is less than half full. Without new records, wait."""
+        """Read all partitions whose buffer is less than half full, once. If that changes nothing, wait for news."""
         now_s = time.monotonic()
         partition_bytes = self.partition_bytes
-        free_bytes = self._config.prefetch_bytes - sum(each.buffered_bytes for each in self._partitions.values())
-        ready = [
-            each
-            for each in self._partitions.values()
-            if each.has_position
-            and each.fetchable
-            and each.error is None
-            and 2 * each.buffered_bytes < partition_bytes
-            and each.retry_s <= now_s
-            and (each.topic is not None or self._exists(each))
-        ]
+        free_bytes = self._config.prefetch_bytes - sum(state.buffered_bytes for state in self._partitions.values())
+        ready = self._select_ready(partition_bytes, now_s)
         if not ready or free_bytes <= 0:
-            await self.wakeup.wait(asyncio.sleep(self._wait_s(now_s)))
+            await self.wakeup.wait(asyncio.sleep(self._choose_wait_s(now_s)))
             return
-        self._first = (self._first + 1) % len(ready)  # rotate, because the first ones may use up `free_bytes`
-        ready = ready[self._first :] + ready[: self._first]
-        most = self._config.max_partition_fetch_bytes
-        committed = self._config.committed
-        by_id = self._engine.topics.by_id  # returns the topic with its current configs
-        reads = [
-            Read(
-                by_id(each.topic.id) or each.topic,
-                each.partition.partition,
-                each.fetch_offset,
-                min(most, partition_bytes - each.buffered_bytes),
-                each.leader_epoch,
-                committed,
-            )
-            for each in ready
-            if each.topic is not None
-        ]
-        versions = [each.version for each in ready]
+        self._first_index = (self._first_index + 1) % len(
+            ready
+        )  # rotate, because the first ones may use up `free_bytes`
+        ready = ready[self._first_index :] + ready[: self._first_index]
+        reads = self._build_reads(ready, partition_bytes)
+        versions = [state.version for state in ready]
         results = await self._fetches.read(reads, free_bytes)
-        at_end: list[tuple[Read, ReadResult | None]] = []
+        committed = self._config.reads_committed
+        empty_reads: list[tuple[Read, ReadResult | None]] = []
         changed = False
         for state, version, read, result in zip(ready, versions, reads, results, strict=True):
             if state.version != version or self._partitions.get(state.partition) is not state:
-                changed = True
-            elif result is None:
-                at_end.append((read, None))
+                changed = True  # a seek or a rebalance during the read: the result is outdated
+            elif result is None:  # its request is still in flight
+                empty_reads.append((read, None))
             elif isinstance(result, KafkaError):
                 try:
                     await self._handle_error(state, result)
@@ -301,28 +307,53 @@ class Fetcher:
                 changed = True
             elif result.batches:
                 state.update_log(result, committed=committed)
-                batches = result.batches
-                nbytes = result.nbytes
-                if result.aborted:
-                    batches = hide_aborted(batches, result.aborted)
-                    nbytes = sum(len(each.batch) for each in batches)
-                state.append(batches, nbytes)
+                _buffer_batches(state, result)
                 changed = True
             else:
                 state.update_log(result, committed=committed)
-                at_end.append((read, result))
+                empty_reads.append((read, result))
         if changed:
             self.last_error = None
             self.arrived.set()
-        elif at_end:
-            await self.wakeup.wait(self._fetches.wait(at_end, self._wait_s(now_s)))
+        elif empty_reads:
+            await self.wakeup.wait(self._fetches.wait(empty_reads, self._choose_wait_s(now_s)))
 
-    def _wait_s(self, now_s: float) -> float:
-        retrying = any(not each.has_position or each.retry_s > now_s for each in self._partitions.values())
+    def _select_ready(self, partition_bytes: int, now_s: float) -> list[PartitionState]:
+        """Return the partitions that can be read now, and that have buffered less than half of `partition_bytes`."""
+        return [
+            state
+            for state in self._partitions.values()
+            if state.has_position
+            and state.fetchable
+            and state.error is None
+            and 2 * state.buffered_bytes < partition_bytes
+            and state.retry_s <= now_s
+            and (state.topic is not None or self._resolve_topic(state))
+        ]
+
+    def _build_reads(self, states: list[PartitionState], partition_bytes: int) -> list[Read]:
+        """Return a read for each partition, which fills its buffer up to `partition_bytes`."""
+        fetch_bytes_max = self._config.max_partition_fetch_bytes
+        committed = self._config.reads_committed
+        get_topic = self._engine.topics.by_id  # returns the topic with its current configs
+        reads = []
+        for state in states:
+            assert state.topic is not None
+            topic = get_topic(state.topic.id) or state.topic
+            max_bytes = min(fetch_bytes_max, partition_bytes - state.buffered_bytes)
+            # No keywords: they are slower, and this runs for each partition of each fetch.
+            reads.append(
+                Read(topic, state.partition.partition, state.fetch_offset, max_bytes, state.leader_epoch, committed)
+            )
+        return reads
+
+    def _choose_wait_s(self, now_s: float) -> float:
+        """Return how long the fetcher may be idle: briefly if a partition has no position or waits for a retry."""
+        retrying = any(not state.has_position or state.retry_s > now_s for state in self._partitions.values())
         return RETRY_S if retrying else WAIT_S
 
     async def _handle_error(self, state: PartitionState, error: KafkaError) -> None:
-        """React to the error of a read."""
+        """React to the error of a read: correct the position or epoch, pass the error to the caller, or retry."""
         self.last_error = error
         if error.code is ErrorCode.FENCED_LEADER_EPOCH:
             await self._check_truncation(state)
@@ -333,29 +364,34 @@ class Fetcher:
         elif error.code is ErrorCode.CORRUPT_MESSAGE:  # the log is lost
             self._raise_at_poll(state, error)
         elif error.code in DELETED:
-            self._retry_later(state)
-            version = state.version
-            await self._engine.topics.reload()
-            if self.in_group:
-                return
-            topic = self._engine.topics.get(state.partition.topic)
-            if (
-                topic is not None
-                and state.topic is not None
-                and topic.id != state.topic.id
-                and state.version == version
-            ):
-                log.warning("%s was deleted and created again. It is read from its start.", state.partition)
-                state.reset(EARLIEST)
+            await self._handle_deleted_topic(state)
         else:
             self._retry_later(state, error)
 
+    async def _handle_deleted_topic(self, state: PartitionState) -> None:
+        """Retry the partition later, and reload the topics. If its topic was created again, read it from its start."""
+        self._retry_later(state)
+        version = state.version
+        await self._engine.topics.reload()
+        if self.in_group:  # the group revokes the old partition, and assigns the new one
+            return
+        topic = self._engine.topics.get(state.partition.topic)
+        was_recreated = topic is not None and state.topic is not None and topic.id != state.topic.id
+        if was_recreated and state.version == version:
+            log.warning("%s was deleted and created again. It is read from its start.", state.partition)
+            state.reset(EARLIEST)
+
     async def _handle_out_of_range(self, state: PartitionState) -> None:
+        """Find a new position after a read outside of the log, once the caller has polled the buffered records.
+
+        A position after the end may be the result of a failover, which is checked. Otherwise `auto_offset_reset`
+        decides.
+        """
         if state.position < state.fetch_offset:  # buffered records are still valid: poll them first
             self._retry_later(state)
             return
         version = state.version
-        bounds = await self._bounds(state)
+        bounds = await self._load_bounds(state)
         if state.version != version:
             return
         self._retry_later(state)
@@ -371,6 +407,7 @@ class Fetcher:
         await self._lose_position(state, reason)
 
     async def _lose_position(self, state: PartitionState, reason: str) -> None:
+        """Log why the position is invalid, and seek as `auto_offset_reset` defines."""
         log.error(
             "%s: %s. auto_offset_reset (%s) decides where reading continues.",
             state.partition,
@@ -392,15 +429,18 @@ class Fetcher:
             state.leader_epoch = -1
             return
         version = state.version
-        wanted = [(state.topic, state.partition.partition, state.record_epoch)]
-        [end] = await self._engine.log.epoch_end(wanted, fail_fast=True)
+        query = (state.topic, state.partition.partition, state.record_epoch)
+        [end] = await self._engine.log.epoch_end([query], fail_fast=True)
         if isinstance(end, KafkaError):
             raise end
         if state.version != version:
             return
         state.leader_epoch = end.leader_epoch
-        if end.end_offset >= state.position:
-            return
+        if end.end_offset < state.position:
+            await self._handle_truncation(state, end)
+
+    async def _handle_truncation(self, state: PartitionState, end: EpochEnd) -> None:
+        """React to a log that ends before the position: raise at the next poll, reassign the partition, or go back."""
         if self._config.auto_offset_reset == "none":
             self._raise_at_poll(state, LogTruncatedError(state.partition, state.position, end.end_offset))
         elif state.was_polled and self.reassign is not None:
@@ -424,6 +464,16 @@ class Fetcher:
             )
             state.seek(end.end_offset, end.epoch)
             state.leader_epoch = end.leader_epoch
-            state.began_at = min(state.began_at, end.end_offset)
+            state.first_position = min(state.first_position, end.end_offset)
         else:
             await self._lose_position(state, "a failover truncated the log to an unknown offset")
+
+
+def _buffer_batches(state: PartitionState, result: ReadResult) -> None:
+    """Add the batches of a read to the partition's buffer, without the records of aborted transactions."""
+    batches = result.batches
+    nbytes = result.nbytes
+    if result.aborted:
+        batches = hide_aborted(batches, result.aborted)
+        nbytes = sum(len(stored.batch) for stored in batches)
+    state.append(batches, nbytes)

@@ -13,13 +13,13 @@ from __future__ import annotations
 NBYTES_MAX = 31 * 1024 * 1024
 """With its header, the block must be smaller than 32 MiB."""
 
-largest = 0
+largest_block_bytes = 0
 
 
 def keep_freed_memory(nbytes: int) -> None:
     """Let glibc keep up to twice `nbytes` of free memory. Has no effect with other C libraries."""
-    global largest
+    global largest_block_bytes
     nbytes = min(nbytes, NBYTES_MAX)
-    if nbytes > largest:  # a second block of this size would not be mapped, and clearing it takes time
-        largest = nbytes
+    if nbytes > largest_block_bytes:  # a second block of this size would not be mapped, and clearing it takes time
+        largest_block_bytes = nbytes
         bytes(nbytes)  # allocated with calloc: mapped, never written to, and freed

@@ -15,8 +15,15 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.partition_state import PartitionState
 
 
+FIRST_TIMESTAMP = slice(27, 35)
+"""The bytes of a batch that hold the timestamp of its first record."""
+
+
 class Health(NamedTuple):
-    """The result of `Consumer.health()`. Lags count the records that could be read at the last read.
+    """The state and lag of a consumer, as `Consumer.health()` returns them.
+
+    `lag_records` counts the records that were readable at the last read and are not polled. `lag_s` is the age of the
+    oldest record that is fetched and not polled.
 
     `state`:
 
@@ -39,7 +46,7 @@ class Health(NamedTuple):
         return self.state != "stuck"
 
 
-def health_of(
+def compute_health(
     partitions: Collection[PartitionState],
     buffer: FetchBuffer,
     membership: Membership | None,
@@ -50,25 +57,35 @@ def health_of(
     buffer.sync_position()
     stuck_before_s = time.monotonic() - stuck_after_ms / 1000
     if membership is None and not partitions:
-        state = "unassigned"
-    elif any(each.lag and each.fetchable and each.progress_s < stuck_before_s for each in partitions):
-        state = "stuck"
+        status = "unassigned"
+    elif any(state.lag and state.fetchable and state.progress_s < stuck_before_s for state in partitions):
+        status = "stuck"
     elif membership is not None and membership.rebalancing:
-        state = "rebalancing"
+        status = "rebalancing"
+    elif partitions:
+        status = "joined"
     else:
-        state = "joined" if partitions else "standby"
-    error = (membership.fatal or membership.last_error) if membership else None
-    lag = sum(each.lag for each in partitions)
-    assignment = frozenset(each.partition for each in partitions)
-    return Health(state, lag, lag_s(partitions, buffer, int(time.time() * 1000)), assignment, error or fetch_error)
+        status = "standby"
+    group_error = (membership.fatal or membership.last_error) if membership else None
+    return Health(
+        state=status,
+        lag_records=sum(state.lag for state in partitions),
+        lag_s=compute_lag_s(partitions, buffer, now_ms=int(time.time() * 1000)),
+        assignment=frozenset(state.partition for state in partitions),
+        last_error=group_error or fetch_error,
+    )
 
 
-def lag_s(partitions: Collection[PartitionState], buffer: FetchBuffer, now_ms: int) -> float:
+def compute_lag_s(partitions: Collection[PartitionState], buffer: FetchBuffer, now_ms: int) -> float:
     """Return the age in seconds of the oldest record that is fetched and not polled; 0 if there is none."""
-    oldest_ms = [
-        int.from_bytes(each.batches[0].batch[27:35], "big", signed=True) for each in partitions if each.batches
-    ]  # firstTimestamp of a batch
-    oldest_ms += [each.set_aside[0][each.set_aside[1]].timestamp_ms for each in partitions if each.set_aside]
+    timestamps_ms = []
+    for state in partitions:
+        if state.batches:
+            timestamps_ms.append(int.from_bytes(state.batches[0].batch[FIRST_TIMESTAMP], "big", signed=True))
+        if state.set_aside:
+            timestamps_ms.append(state.set_aside.records[state.set_aside.next_index].timestamp_ms)
     if buffer.index < len(buffer.records):
-        oldest_ms.append(buffer.records[buffer.index].timestamp_ms)
-    return max(0.0, (now_ms - min(oldest_ms)) / 1000) if oldest_ms else 0.0
+        timestamps_ms.append(buffer.records[buffer.index].timestamp_ms)
+    if not timestamps_ms:
+        return 0.0
+    return max(0.0, (now_ms - min(timestamps_ms)) / 1000)

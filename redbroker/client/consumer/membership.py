@@ -45,6 +45,9 @@ EXPLAIN_AFTER_S = 5.0
 REMOVED = frozenset({ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH})
 """The group has removed this member, which may join again."""
 
+UNCHANGED_TIMEOUT = -1
+"""Kafka's value for a rebalance timeout that is the same as in the last heartbeat."""
+
 Change = Callable[[frozenset[TopicPartition]], Awaitable[None]]
 
 
@@ -78,9 +81,9 @@ class Membership:
         self._revoke = revoke
         self._lose = lose
         self.member_id = str(uuid4())
-        self.epoch = 0
-        self.owned: Partitions = NONE
-        self.target: Partitions = NONE
+        self.epoch = 0  # 0: not a member yet, so the next heartbeat joins
+        self.owned: Partitions = NONE  # what this member reads now
+        self.target: Partitions = NONE  # what the group wants it to read
         self.reconciled = False  # whether the group has assigned all partitions of the target
         self.fatal: KafkaError | None = None
         """The error that ended the membership."""
@@ -91,7 +94,7 @@ class Membership:
         self._owned_reported = True  # whether the group knows `owned`
         self._reconciling: asyncio.Task[None] | None = None
         self._to_reassign: set[TopicPartition] = set()
-        self._names: dict[str, str] = {}  # topic names by ID, also of deleted topics
+        self._topic_names: dict[str, str] = {}  # topic names by ID, also of deleted topics
         self._confirmed_s = 0.0  # send time of the last heartbeat with a response
         self._warned_s = -1.0  # `_confirmed_s` at the last warning about the session
         self._reconciled_s = 0.0  # when `reconciled` was true last
@@ -125,16 +128,19 @@ class Membership:
         return self._confirmed_s > 0 and asyncio.get_running_loop().time() - self._confirmed_s > self._session_s
 
     async def run(self) -> None:
-        """Send heartbeats until cancelled, or until `fatal`."""
+        """Send heartbeats until cancelled, or until an error ends the membership and is stored in `fatal`.
+
+        A heartbeat follows after the interval, or earlier if the group or a topic changes.
+        """
         unwatch = self._engine.topics.watch(self._wakeup.wake)
-        unreleased_until_s = asyncio.get_running_loop().time() + 2 * self._session_s
+        instance_id_deadline_s = asyncio.get_running_loop().time() + 2 * self._session_s
         try:
             while self.fatal is None:
                 version = self._engine.groups.version(self.group)
                 try:
                     await self._send_heartbeat()
                 except KafkaError as error:
-                    await self._handle_error(error, unreleased_until_s)
+                    await self._handle_error(error, instance_id_deadline_s)
                     continue
                 await self._wakeup.wait(self._engine.groups.wait_for_change(self.group, version, self._interval_s))
                 await asyncio.sleep(random.uniform(0, SPREAD_S))
@@ -145,7 +151,10 @@ class Membership:
             await stop(self._reconciling)
 
     async def confirm_session(self) -> None:
-        """Return when the session has not expired. Until then, other members may own the partitions."""
+        """Wait until the group has responded to a heartbeat within the session timeout. Usually it returns at once.
+
+        Until then, other members may own the partitions. Raises `fatal` or RuntimeError if the membership has ended.
+        """
         while self.overdue:
             if self._ended:
                 raise self.fatal or RuntimeError("This consumer was closed, or has left its group.")
@@ -163,7 +172,7 @@ class Membership:
         self._start_reconciling()
 
     async def leave(self) -> None:
-        """Leave the group. A static member keeps its partitions until its session expires."""
+        """Leave the group; a failure is only logged. A static member keeps its partitions until its session expires."""
         if self.epoch <= 0 and not self._is_joining:
             return
         epoch = LEAVE if self._config.group_instance_id is None else LEAVE_STATIC
@@ -189,18 +198,18 @@ class Membership:
     # --- heartbeats ----------------------------------------------------------------------------------------------
 
     async def _send_heartbeat(self) -> None:
-        """Send one heartbeat, and start to reconcile with the assignment in its response."""
-        expired = self._check_session()
-        reported = self._owned_reported
-        owned = self.owned
+        """Send one heartbeat, store the epoch and target in its response, and start to reconcile if `owned` differs."""
+        had_expired = self._check_session()
+        was_reported = self._owned_reported
+        sent_owned = self.owned
         sent_s = asyncio.get_running_loop().time()
         self._is_joining = self.epoch == 0
-        response: HeartbeatResponse = await self._engine.groups.consumer_heartbeat(self.group, self._heartbeat())
+        response: HeartbeatResponse = await self._engine.groups.consumer_heartbeat(self.group, self._build_heartbeat())
         self._is_joining = False
-        if expired or self._check_session():  # the event loop may also be blocked during the request
+        if had_expired or self._check_session():  # the event loop may also be blocked during the request
             self._warned_s = sent_s
         self._confirmed_s = sent_s  # not the current time: the response may have waited for a blocked event loop
-        if not reported and self.owned == owned:
+        if not was_reported and self.owned == sent_owned:  # it has not changed during the request
             self._owned_reported = True
         if self.epoch == 0:
             self._reconciled_s = self._confirmed_s
@@ -209,10 +218,7 @@ class Membership:
         self.reconciled = response.reconciled
         self.last_error = None
         if response.assigned is not None:
-            if not all(self._knows(topic) for topic, _ in response.assigned):
-                await self._engine.topics.reload()  # another process has just created the topic
-            if self._engine.is_remote and not all(self._knows(topic) for topic, _ in response.assigned - self.owned):
-                raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, "Not all brokers know an assigned topic yet.")
+            await self._load_assigned_topics(response.assigned)
             self.target = response.assigned
         self._explain_wait()
         self._responded.set()
@@ -220,34 +226,50 @@ class Membership:
             self._start_reconciling()
 
     def _start_reconciling(self) -> None:
+        """Start the task that changes `owned` to `target`, unless it runs already or the membership has ended."""
         if not self._ended and (self._reconciling is None or self._reconciling.done()):
             self._reconciling = asyncio.create_task(self._reconcile())
 
-    def _knows(self, topic_id: str) -> bool:
-        return self._engine.topics.by_id(UUID(topic_id)) is not None
+    async def _load_assigned_topics(self, assigned: Partitions) -> None:
+        """Reload the topics if an assigned one is unknown. With kafka://, raise a retriable error if it still is."""
+        if not self._knows_topics(assigned):
+            await self._engine.topics.reload()  # another process has just created the topic
+        if self._engine.is_remote and not self._knows_topics(assigned - self.owned):
+            raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, "Not all brokers know an assigned topic yet.")
 
-    def _heartbeat(self) -> ConsumerHeartbeat:
+    def _knows_topics(self, partitions: Partitions) -> bool:
+        return all(self._engine.topics.by_id(UUID(topic_id)) is not None for topic_id, _ in partitions)
+
+    def _build_heartbeat(self) -> ConsumerHeartbeat:
+        """Return the next heartbeat. The first one has all fields; later ones leave out what has not changed."""
         config = self._config
-        joins = self.epoch == 0
+        is_joining = self.epoch == 0
         # A broker repeats the assignment of a lost response only if the next heartbeat has all fields.
-        full = joins or (self._engine.is_remote and self.last_error is not None)
+        sends_all_fields = is_joining or (self._engine.is_remote and self.last_error is not None)
+        owned: Partitions | None
+        if is_joining:
+            owned = NONE
+        elif sends_all_fields or not self._owned_reported:
+            owned = self.owned
+        else:
+            owned = None  # unchanged
         return ConsumerHeartbeat(
             self.member_id,
             self.epoch,
             config.group_instance_id,
-            rack_id=config.client_rack if joins else None,
-            rebalance_timeout_ms=config.rebalance_timeout_ms if full else -1,
-            session_timeout_ms=(config.session_timeout_ms or 0) if joins else 0,
-            topics=self._topics if full else None,
-            pattern=self._pattern if full else None,
-            assignor=config.group_remote_assignor if joins else None,
-            owned=NONE if joins else None if self._owned_reported and not full else self.owned,
+            rack_id=config.client_rack if is_joining else None,
+            rebalance_timeout_ms=config.rebalance_timeout_ms if sends_all_fields else UNCHANGED_TIMEOUT,
+            session_timeout_ms=(config.session_timeout_ms or 0) if is_joining else 0,
+            topics=self._topics if sends_all_fields else None,
+            pattern=self._pattern if sends_all_fields else None,
+            assignor=config.group_remote_assignor if is_joining else None,
+            owned=owned,
             client_id=config.client_id,
             client_host=socket.gethostname(),
         )
 
     def _check_session(self) -> bool:
-        """Return whether the session may have expired. Logs it once."""
+        """Return whether the session may have expired, and log a warning once for each such gap between heartbeats."""
         if self.epoch <= 0 or not self.overdue:
             return False
         if self._warned_s == self._confirmed_s:
@@ -265,7 +287,7 @@ class Membership:
         return True
 
     def _explain_wait(self) -> None:
-        """If partitions of other members do not arrive, log the reason once."""
+        """Log one warning if this member has waited for `EXPLAIN_AFTER_S` for partitions of other members."""
         if self.reconciled:
             self._reconciled_s = self._confirmed_s
         elif self._confirmed_s - self._reconciled_s > EXPLAIN_AFTER_S:
@@ -277,9 +299,13 @@ class Membership:
                 self._session_s,
             )
 
-    async def _handle_error(self, error: KafkaError, unreleased_until_s: float) -> None:
-        """Join again, retry, or end the membership."""
-        before = self.last_error
+    async def _handle_error(self, error: KafkaError, instance_id_deadline_s: float) -> None:
+        """React to the error of a heartbeat: prepare to join again, wait before a retry, or end the membership.
+
+        Until `instance_id_deadline_s`, it waits if another member has the same `group_instance_id`: that may be its own
+        killed predecessor.
+        """
+        previous_error = self.last_error
         self.last_error = error
         if error.code in REMOVED:
             self._check_session()  # logs why the session expired, if it did
@@ -296,8 +322,11 @@ class Membership:
                 pass
         elif error.retriable:
             await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
-        elif error.code is ErrorCode.UNRELEASED_INSTANCE_ID and asyncio.get_running_loop().time() < unreleased_until_s:
-            if before is None or before.code is not error.code:
+        elif (
+            error.code is ErrorCode.UNRELEASED_INSTANCE_ID
+            and asyncio.get_running_loop().time() < instance_id_deadline_s
+        ):
+            if previous_error is None or previous_error.code is not error.code:
                 log.warning(
                     "Group %r: waiting, because another member has the group_instance_id %r. If its process was killed,"
                     " its session expires within %.0f s (session_timeout_ms). If it runs, give this one another ID.",
@@ -313,30 +342,40 @@ class Membership:
     # --- assignment ----------------------------------------------------------------------------------------------
 
     async def _reconcile(self) -> None:
-        """Change `owned` to `target`. Revoked partitions are reported to the group before others are assigned."""
+        """Change `owned` to `target`. Revoked partitions are reported to the group before others are assigned.
+
+        Partitions of `reassign` come first: they are lost, and assigned again.
+        """
         while self._to_reassign or self.owned != self.target:
             if self._to_reassign:
-                partitions = self._with_names(self.owned) & self._to_reassign
+                partitions = self._resolve_names(self.owned) & self._to_reassign
                 self._to_reassign.clear()
-                await self._call(self._lose, partitions)
+                await self._apply_change(self._lose, partitions)
                 async with self.in_transaction:  # it may still commit offsets, and reading must start behind them
                     pass
-                await self._call(self._assign, partitions)
+                await self._apply_change(self._assign, partitions)
                 continue
             revoked = self.owned - self.target
             if revoked:
-                await self._call(self._revoke, self._with_names(revoked))
+                await self._apply_change(self._revoke, self._resolve_names(revoked))
                 self.owned -= revoked
                 self._owned_reported = False
                 self._wakeup.wake()
                 continue
             assigned = self.target - self.owned
             self.owned |= assigned
-            await self._call(self._assign, self._with_names(assigned))
-        log.info("Group %r: partitions assigned: %s.", self.group, listed(self._with_names(self.owned)) or "none")
+            await self._apply_change(self._assign, self._resolve_names(assigned))
+        log.info(
+            "Group %r: partitions assigned: %s.",
+            self.group,
+            format_partitions(self._resolve_names(self.owned)) or "none",
+        )
 
     async def _lose_partitions(self) -> None:
-        """Remove all partitions, because other members may own them."""
+        """Give up all partitions without a commit, because other members may own them.
+
+        The next heartbeat joins again.
+        """
         await stop(self._reconciling)
         lost = self.owned
         self.epoch = 0
@@ -346,35 +385,44 @@ class Membership:
         self._to_reassign.clear()
         self._owned_reported = True
         if lost:
-            await self._call(self._lose, self._with_names(lost))
+            await self._apply_change(self._lose, self._resolve_names(lost))
 
-    async def _call(self, change: Change, partitions: frozenset[TopicPartition]) -> None:
-        """Await a change. An exception of the caller's listener does not end the membership."""
+    async def _apply_change(self, change: Change, partitions: frozenset[TopicPartition]) -> None:
+        """Await `change(partitions)`.
+
+        An exception of the caller's listener is logged, and does not end the membership.
+        """
         try:
             await change(partitions)
         except Exception:
             log.exception("Group %r: the rebalance listener failed. The rebalance continues.", self.group)
 
-    def _with_names(self, partitions: Partitions) -> frozenset[TopicPartition]:
-        """Convert topic IDs to names. Deleted topics have their last name."""
+    def _resolve_names(self, partitions: Partitions) -> frozenset[TopicPartition]:
+        """Return the partitions with topic names instead of ids.
+
+        A deleted topic has its last name; an unknown one is left out.
+        """
         for topic_id, _ in partitions:
-            if (topic := self._engine.topics.by_id(UUID(topic_id))) is not None:
-                self._names[topic_id] = topic.name
+            if topic := self._engine.topics.by_id(UUID(topic_id)):
+                self._topic_names[topic_id] = topic.name
         return frozenset(
-            TopicPartition(self._names[topic_id], number) for topic_id, number in partitions if topic_id in self._names
+            TopicPartition(self._topic_names[topic_id], index)
+            for topic_id, index in partitions
+            if topic_id in self._topic_names
         )
 
 
-def listed(partitions: Iterable[TopicPartition]) -> str:
+def format_partitions(partitions: Iterable[TopicPartition]) -> str:
     """Format partitions by topic: `invoices 0, orders 0-3 5`."""
-    ranges: dict[str, list[list[int]]] = {}
-    for topic, number in sorted(partitions):
-        of_topic = ranges.setdefault(topic, [])
-        if of_topic and of_topic[-1][1] == number - 1:
-            of_topic[-1][1] = number
+    ranges_by_topic: dict[str, list[list[int]]] = {}  # each range is [first, last]
+    for topic, index in sorted(partitions):
+        ranges = ranges_by_topic.setdefault(topic, [])
+        if ranges and ranges[-1][1] == index - 1:
+            ranges[-1][1] = index
         else:
-            of_topic.append([number, number])
-    return ", ".join(
-        " ".join([topic, *(str(first) if first == last else f"{first}-{last}" for first, last in of_topic)])
-        for topic, of_topic in ranges.items()
-    )
+            ranges.append([index, index])
+    descriptions = []
+    for topic, ranges in ranges_by_topic.items():
+        words = [str(first) if first == last else f"{first}-{last}" for first, last in ranges]
+        descriptions.append(" ".join([topic, *words]))
+    return ", ".join(descriptions)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -33,10 +33,10 @@ LATEST = -1
 """Kafka's numbers for the log start offset and the high watermark."""
 DEFAULT = 0
 """Reset to what `auto_offset_reset` says."""
-REFUSED = frozenset(
+ACCESS_ERRORS = frozenset(
     {ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED, ErrorCode.SASL_AUTHENTICATION_FAILED}
 )
-"""A poll raises these errors. Then the partition is read again: the right may be there now."""
+"""A poll raises these errors. Then the partition is read again: the permission may be there now."""
 
 
 class LogTruncatedError(KafkaError):
@@ -53,18 +53,29 @@ class LogTruncatedError(KafkaError):
         )
 
 
+class SetAsideRecords(NamedTuple):
+    """Decoded records that are kept for later, the index of the next one, and the offset and epoch after them."""
+
+    records: Sequence[ConsumerRecord]
+    next_index: int
+    end_offset: int
+    end_epoch: int
+
+
 class PartitionState:
     """One assigned partition. `reset_to` or `reset_time_ms` decide its first position, else the committed offset."""
 
     __slots__ = (
         "batches",
-        "began_at",
         "buffered_bytes",
         "committed",
+        "default_epoch",
+        "default_offset",
         "done",
         "end_offset",
         "error",
         "fetch_offset",
+        "first_position",
         "from_beginning",
         "leader_epoch",
         "log_start_offset",
@@ -79,8 +90,6 @@ class PartitionState:
         "reset_to",
         "retry_s",
         "set_aside",
-        "start",
-        "start_epoch",
         "topic",
         "version",
         "was_polled",
@@ -96,26 +105,24 @@ class PartitionState:
         self.record_epoch = -1  # leader epoch of the position; -1 if it is unknown
         self.was_polled = False  # whether the caller has received a record
         self.leader_epoch = -1  # leader epoch of the log at the last read; the next read sends it
-        # where readable records begin and end, at the last read
-        self.log_start_offset = -1
-        self.end_offset = -1
+        self.log_start_offset = -1  # where readable records begin, at the last read
+        self.end_offset = -1  # where they end
         self.batches: deque[StoredBatch] = deque()
         self.buffered_bytes = 0  # of `batches`
-        self.set_aside: tuple[Sequence[ConsumerRecord], int, int, int] | None = None
-        """Decoded records kept during a pause, the index of the next one, and the offset and epoch after them."""
+        self.set_aside: SetAsideRecords | None = None  # kept during a pause or a transaction
         self.paused = False  # by the caller
         self.rebalancing = False  # being assigned or revoked
         self.from_beginning = False  # without a committed offset, overrides `auto_offset_reset`
-        self.start = UNKNOWN  # the same with an offset
-        self.start_epoch = -1  # the leader epoch of `start`
-        self.began_at = UNKNOWN  # the first position, if there was no committed offset
+        self.default_offset = UNKNOWN  # where to begin without a committed offset; overrides `auto_offset_reset`
+        self.default_epoch = -1  # the leader epoch of `default_offset`
+        self.first_position = UNKNOWN  # the first position, if there was no committed offset
         self.reset_to: int | None = None  # EARLIEST, LATEST or DEFAULT
         self.reset_time_ms: int | None = None
         self.error: KafkaError | None = None  # raised when the caller polls this partition
         self.retry_s = 0.0  # do not read before
         self.progress_s = time.monotonic()  # when records were polled last, or the partition was resumed
         self.version = 0  # grows with each change of the position: results of earlier reads are discarded
-        self.read_version = -1  # at the last read
+        self.read_version = -1  # `version` at the last read
 
     @property
     def has_position(self) -> bool:
@@ -143,13 +150,14 @@ class PartitionState:
         return max(0, self.end_offset - self.position) if self.has_position and self.end_offset >= 0 else 0
 
     def update_log(self, log: Bounds | ReadResult, *, committed: bool) -> None:
-        """Store the log's offsets and leader epoch. `committed`: see `end_of`."""
-        self.log_start_offset, self.end_offset = log.log_start_offset, end_of(log, committed=committed)
+        """Store the log's offsets and leader epoch. With `committed`, the log ends at its last stable offset."""
+        self.log_start_offset = log.log_start_offset
+        self.end_offset = get_end_offset(log, committed=committed)
         self.leader_epoch = log.leader_epoch
         self.read_version = self.version
 
     def seek(self, offset: int, epoch: int = -1) -> None:
-        """Continue at `offset`, and discard what was fetched."""
+        """Continue at `offset`, and discard the fetched records and any error. `epoch` is its leader epoch, or -1."""
         self.clear_buffer()
         self.position = offset
         self.fetch_offset = offset
@@ -163,7 +171,10 @@ class PartitionState:
         self.progress_s = time.monotonic()
 
     def reset(self, to: int | None = None, time_ms: int | None = None) -> None:
-        """Look up the position again: EARLIEST, LATEST, by time (ms since 1970), or the committed offset."""
+        """Forget the position, so that the fetcher looks it up again.
+
+        It uses `to` (EARLIEST, LATEST or DEFAULT) or `time_ms` (since 1970); without both, the committed offset.
+        """
         self.seek(UNKNOWN)
         self.reset_to = to
         self.reset_time_ms = time_ms
@@ -189,12 +200,12 @@ class PartitionState:
         return stored
 
 
-def end_of(log: Bounds | ReadResult, *, committed: bool) -> int:
-    """The offset after the last readable record. If only `committed` ones are, that is the last stable offset."""
+def get_end_offset(log: Bounds | ReadResult, *, committed: bool) -> int:
+    """Return where readable records end: the high watermark or, with `committed`, the last stable offset."""
     return log.last_stable_offset if committed else log.high_watermark
 
 
-def not_assigned(partition: TopicPartition) -> KafkaError:
+def make_not_assigned_error(partition: TopicPartition) -> KafkaError:
     """Return the error for a request that needs an assigned partition."""
     return KafkaError(
         ErrorCode.STALE_MEMBER_EPOCH,

@@ -17,6 +17,7 @@ from uuid import uuid4
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.commits import NO_MEMBER_EPOCH, NO_MEMBER_ID
 from redbroker.client.errors import Aborted, BufferFullError
 from redbroker.client.producer.transactions import EncodedRecord, GroupOffsets, TransactionalSession
 from redbroker.client.types import OffsetAndMetadata
@@ -45,16 +46,16 @@ LOST = frozenset(
 
 
 class MemberTransactions:
-    """The transactions of one consumer. `of_consumer`: its other commits."""
+    """Stores the results and offsets of one consumer in transactions. `consumer_commits` makes its other commits."""
 
-    def __init__(self, config: ConsumerConfig, of_consumer: Commits, producer: Producer) -> None:
+    def __init__(self, config: ConsumerConfig, consumer_commits: Commits, producer: Producer) -> None:
         if config.group_id is None:
             raise KafkaError(
                 ErrorCode.INVALID_GROUP_ID, "A transaction commits the offsets of a group. Fix: set group_id."
             )
         self._group = config.group_id
         self._instance_id = config.group_instance_id
-        self._of_consumer = of_consumer
+        self._consumer_commits = consumer_commits
         self._producer = producer
         self._random_id = str(uuid4())
         self._session: TransactionalSession | None = None
@@ -67,9 +68,9 @@ class MemberTransactions:
         Raises an error in `LOST` if the group has given a partition to another member, `Fenced`, and the error of a
         record that can never be stored. Then nothing is stored.
         """
-        membership = self._of_consumer.membership
+        membership = self._consumer_commits.membership
         if membership is None:
-            await self._commit(records, offsets, "", -1)
+            await self._commit(records, offsets, NO_MEMBER_ID, NO_MEMBER_EPOCH)
             return
         member_id = membership.member_id
         epoch = membership.epoch
@@ -83,23 +84,30 @@ class MemberTransactions:
         member_id: str,
         epoch: int,
     ) -> None:
-        topics = {each: self._of_consumer.topic_of(each) for each in offsets}
+        """Repeat the transaction until it is committed, or until it fails with an error that a repetition cannot solve.
 
-        def of_group() -> GroupOffsets:
+        If the response to a commit is lost, the outcome is looked up first, so that nothing is stored twice.
+        """
+        topics = {partition: self._consumer_commits.get_topic(partition) for partition in offsets}
+
+        def build_group_offsets() -> GroupOffsets:
+            """Return the offsets for one attempt, without those of topics that are deleted by now."""
             commits = [
-                Commit(each.topic, each.partition, at.offset, at.leader_epoch, at.metadata)
-                for each, at in offsets.items()
-                if not self._of_consumer.is_deleted(topics[each])
+                Commit(partition.topic, partition.partition, offset.offset, offset.leader_epoch, offset.metadata)
+                for partition, offset in offsets.items()
+                if not self._consumer_commits.is_deleted(topics[partition])
             ]
             return GroupOffsets(self._group, commits, member_id, epoch, self._instance_id)
 
-        name = transactional_id_of(self._group, self._instance_id or member_id or self._random_id)
-        session = self._session = self._producer.sessions.get(name, lasting=self._instance_id is not None)
+        transactional_id = transactional_id_of(self._group, self._instance_id or member_id or self._random_id)
+        session = self._producer.sessions.get(transactional_id, lasting=self._instance_id is not None)
+        self._session = session  # the producer has only a weak reference
         undecided = False  # the session's transaction is this one, and may be committed
         while True:
             try:
-                if not (undecided and await session.was_committed()):
-                    await self._store(session, records, of_group())
+                if undecided and await session.was_committed():
+                    return
+                await self._store(session, records, build_group_offsets())
                 return
             except Aborted as error:
                 log.info("Group %r: a transaction is repeated: %s", self._group, error)
@@ -113,11 +121,12 @@ class MemberTransactions:
     async def _store(
         self, session: TransactionalSession, records: Sequence[EncodedRecord], offsets: GroupOffsets
     ) -> None:
+        """Make one attempt: begin a transaction, send the records as space allows, and commit with the offsets."""
         await session.begin(offsets.group)
         try:
             with session.state.flushing():
                 for record in records:
-                    while not accepts(session, record):
+                    while not _try_send(session, record):
                         await self._producer.ready()
         except BaseException:
             await session.abort()
@@ -125,8 +134,8 @@ class MemberTransactions:
         await session.commit(offsets)
 
 
-def accepts(session: TransactionalSession, record: EncodedRecord) -> bool:
-    """Add a record to the transaction, unless the producer's buffer is full."""
+def _try_send(session: TransactionalSession, record: EncodedRecord) -> bool:
+    """Add a record to the transaction, and return True. Return False if the producer's buffer is full."""
     try:
         session.send(record)
     except BufferFullError:

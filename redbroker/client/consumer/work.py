@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.background import shielded
 from redbroker.base.errors import KafkaError
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class Work:
-    """Records, and the results that are stored in the same transaction as their offsets.
+    """The records of one transaction of `Consumer.transactions`, and the results that are stored with their offsets.
 
     Everything it can do:
 
@@ -72,14 +72,30 @@ class Work:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> None:
-        """Send a record when the transaction commits, with the arguments of `Producer.send`."""
+        """Add a record to the results, which are sent when the transaction commits.
+
+        It has the arguments of `Producer.send`. Raises `SerializationError` if the record cannot be encoded, and
+        RuntimeError if the transaction has ended.
+        """
         if not self.open:
             raise RuntimeError("This transaction has ended. Fix: send in the body of its loop, before `commit`.")
         self.results.append(self._encode(topic, value, key, headers, partition, timestamp_ms))
 
     async def commit(self) -> None:
-        """Commit now, and not at the end of the body. Needed before `break` and `return`."""
+        """Commit the results and offsets now, and not at the end of the loop's body.
+
+        Call it before `break` and `return`. Raises `Fenced` if another consumer has the same `group_instance_id`, and
+        the `KafkaError` of a record that can never be stored. If the group has moved a partition, nothing is stored:
+        this is logged, and the records are read again.
+        """
         await self._commit(self)
+
+
+class PolledRange(NamedTuple):
+    """The records of one partition in a `Work`: their first offset, and the offset to commit after them."""
+
+    start_offset: int
+    end: OffsetAndMetadata
 
 
 class WorkSource:
@@ -98,19 +114,18 @@ class WorkSource:
         self._commits = commits
         self._poll = poll
         self._wake = wake
-        self._polled: dict[PartitionState, tuple[int, OffsetAndMetadata]] = {}
-        """The partitions of `work`: where it began, and the offset to commit."""
+        self._polled: dict[PartitionState, PolledRange] = {}  # the partitions of `work`
         self._committing: asyncio.Task[None] | None = None
         self.work: Work | None = None
 
     async def next(self, transactions: MemberTransactions, encode: Encode, max_records: int) -> Work:
-        """Wait for records, and open a `Work` with them."""
+        """Wait for records, and return a new `Work` with them. An earlier one that is still open is discarded."""
         self.leave()
         while not (records := await self._poll(max_records)):
             pass
         self._buffer.set_all_aside()  # so that a poll during the transaction finds none, and raises
         self._polled = {
-            state: (state.done, OffsetAndMetadata(state.position, "", state.record_epoch))
+            state: PolledRange(state.done, OffsetAndMetadata(state.position, leader_epoch=state.record_epoch))
             for state in self._partitions.values()
             if state.in_progress
         }
@@ -129,7 +144,8 @@ class WorkSource:
         if work.open:
             work.open = False
             self._committing = asyncio.create_task(self._store(work, transactions))
-        if (committing := self._committing) is not None:
+        committing = self._committing
+        if committing is not None:
             try:
                 await shielded(committing)
             finally:
@@ -137,30 +153,38 @@ class WorkSource:
                     self._committing = None
 
     async def _store(self, work: Work, transactions: MemberTransactions) -> None:
+        """Store the results and offsets of a work in one transaction. If that fails, go back to its first records.
+
+        The loss of a partition is only logged. Other errors are raised.
+        """
         try:
-            async with self._commits.turn:
-                if all(self._partitions.get(each.partition) is each for each in self._polled):
-                    offsets = {each.partition: at for each, (_, at) in self._polled.items()}
+            async with self._commits.lock:
+                still_assigned = all(self._partitions.get(state.partition) is state for state in self._polled)
+                if still_assigned:
+                    offsets = {state.partition: polled.end for state, polled in self._polled.items()}
                     await transactions.commit(work.results, offsets)
-                    for each, (_, at) in self._polled.items():
-                        each.committed = at.offset
+                    for state, polled in self._polled.items():
+                        state.committed = polled.end.offset
                     self._buffer.finish_polled()
                     self._commits.in_transaction = False
                     return
-            why = "Partitions were revoked before its end."
+            reason = "Partitions were revoked before its end."
         except KafkaError as error:
             if error.code not in LOST:
                 self._rewind()
                 raise
-            why = str(error)
+            reason = str(error)
         except BaseException:
             self._rewind()
             raise
         self._rewind()
-        log.warning("A transaction is aborted, and its %d records are read again: %s", len(work), why)
+        log.warning("A transaction is aborted, and its %d records are read again: %s", len(work), reason)
 
     def leave(self) -> None:
-        """The caller has left the body of its loop before its end: discard the work."""
+        """Discard the open work, if there is one, with a warning.
+
+        The caller has left its loop, so the records are read again.
+        """
         if self.work is not None and self.work.open:
             self.work.open = False
             self._rewind()
@@ -172,10 +196,10 @@ class WorkSource:
 
     def _rewind(self) -> None:
         """Read the records of this work again, in the partitions that this consumer still has."""
-        for state, (began, end) in self._polled.items():
+        for state, (start_offset, end) in self._polled.items():
             if self._partitions.get(state.partition) is state:
                 self._buffer.forget(state)
-                state.seek(began, end.leader_epoch)
+                state.seek(start_offset, end.leader_epoch)
         self._commits.in_transaction = False
         self._buffer.finished.set()
         self._wake()
@@ -193,7 +217,7 @@ class WorkSource:
 
 
 class WorkLoop:
-    """The iterator that `Consumer.transactions` returns."""
+    """The iterator of `Consumer.transactions`. Each step commits the `Work` before, and returns the next one."""
 
     def __init__(self, source: WorkSource, transactions: MemberTransactions, encode: Encode, max_records: int) -> None:
         self._source = source
@@ -213,7 +237,10 @@ class WorkLoop:
         return self._work
 
     def __del__(self) -> None:
-        """Python deletes the iterator as soon as its loop has ended, also by an exception."""
+        """Discard the open work, in its event loop.
+
+        Python deletes the iterator as soon as its loop ends, also by an exception.
+        """
         if self._work is None or not self._work.open or self._work is not self._source.work:
             return
         with contextlib.suppress(RuntimeError):  # no event loop runs in this thread

@@ -22,6 +22,10 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
+NO_SEQUENCE = -1
+"""Kafka's value in a batch without a producer id. Here, it also marks a batch that has no sequence yet."""
+
+
 class Batch:
     """One batch of one partition.
 
@@ -49,7 +53,7 @@ class Batch:
         self.deadline = deadline
         self.in_flight = False
         self.sent_as_oldest = False  # no older batch was incomplete when this one was last sent
-        self.sequence = -1
+        self.sequence = NO_SEQUENCE
         self.encoded = b""
         self.nbytes = 0
         self.values: list[bytes | None] = []
@@ -60,20 +64,21 @@ class Batch:
         return len(self.values)
 
     @property
-    def plain(self) -> bool:
+    def has_only_values(self) -> bool:
         """Whether every record has a value, and none a key or headers."""
         return self._keys is None
 
     def add(
         self, timestamp_ms: int, key: bytes | None, value: bytes | None, headers: EncodedHeaders, nbytes: int
     ) -> Delivery:
-        """Add a record; `nbytes` is the largest size that it can have."""
+        """Add a record, and return its `Delivery`. `nbytes` is the largest size that it can have."""
         index = len(self.values)
         self.result.set_timestamp(index, timestamp_ms)
         self.values.append(value)
         keys = self._keys
         if keys is None and (key is not None or headers or value is None):
-            keys = self._keys = [None] * index
+            keys = [None] * index  # the earlier records have none
+            self._keys = keys
         if keys is not None:
             keys.append(key)
             if headers:
@@ -90,25 +95,29 @@ class Batch:
         epoch: int,
         *,
         transactional: bool = False,
-        stamps: bool = True,
+        sets_append_time: bool = True,
     ) -> None:
-        """Set `encoded`, with the batch's `sequence`. See `compressed_batch`. `stamps`: also set LogAppendTime."""
-        result = self.result
+        """Build and compress the record batch, with its `sequence`, and store it in `encoded`.
+
+        With `sets_append_time`, a topic with LogAppendTime gets the current time in the batch and in its deliveries.
+        Otherwise the broker sets it.
+        """
         times_ms = self.result.timestamps_ms
+        payload = join_columns(self.values, self._keys, self._headers, self.result.run_starts, times_ms)
         encoded = compressed_batch(
-            join_columns(self.values, self._keys, self._headers, result.run_starts, times_ms),
+            payload,
             len(self.values),
-            times_ms[0],
-            max(times_ms),
-            topic,
-            compression,
-            codec,
+            first_ms=times_ms[0],
+            max_ms=max(times_ms),
+            topic=topic,
+            compression=compression,
+            codec=codec,
             producer_id=producer_id,
             producer_epoch=epoch,
             base_sequence=self.sequence,
-            flags=TRANSACTIONAL * transactional,
+            flags=TRANSACTIONAL if transactional else 0,
         )
-        if topic.log_append_time and stamps:
+        if topic.log_append_time and sets_append_time:
             now_ms = time.time_ns() // 1_000_000
             encoded = with_append_time(encoded, now_ms)
             self.stamp(now_ms)
@@ -116,7 +125,8 @@ class Batch:
 
     def stamp(self, append_ms: int) -> None:
         """Give all deliveries this timestamp."""
-        self.result.run_starts, self.result.timestamps_ms = array("q", [0]), array("q", [append_ms])
+        self.result.run_starts = array("q", [0])
+        self.result.timestamps_ms = array("q", [append_ms])
 
     def fail(self, error: KafkaError) -> None:
         """Fail every record; each `DeliveryError` carries its own."""

@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 NS_PER_MS = 1_000_000
 
 
-def _nothing_reserved(*_: Any) -> Any:
+def _raise_not_reserved(*_: Any) -> Any:
     raise AssertionError("No batch has reserved space.")
 
 
 class Reservation:
-    """Space that one batch has taken in advance for plain records: a value of bytes and nothing else.
+    """Space that one batch has taken in advance for value-only records: a value of bytes, and no key or headers.
 
-    `Producer.send_nowait` adds such records itself, with a few operations each. `left` bytes are still free. Records
-    taken before `timestamp_until_ns` get the timestamp of the record before them. There is one reservation at a time,
-    and it ends before any other record is added.
+    `Producer.send_nowait` adds such records itself, with a few operations each. `free_bytes` of `nbytes` are still
+    free. Records taken before `timestamp_until_ns` get the timestamp of the record before them. There is one
+    reservation at a time, and it ends before any other record is added.
     """
 
-    __slots__ = ("append", "batch", "left", "nbytes", "next_delivery", "timestamp_until_ns", "topic")
+    __slots__ = ("append", "batch", "free_bytes", "nbytes", "next_delivery", "timestamp_until_ns", "topic")
 
     append: Callable[[bytes | None], None]
     next_delivery: Callable[[], Delivery]
@@ -43,20 +43,20 @@ class Reservation:
         self.batch: Batch | None = None
         self.topic = ""
         self.nbytes = 0
-        self.left = 0
+        self.free_bytes = 0
         self.timestamp_until_ns = 0
-        self.append = _nothing_reserved
-        self.next_delivery = _nothing_reserved
+        self.append = _raise_not_reserved
+        self.next_delivery = _raise_not_reserved
 
     def start(self, batch: Batch, nbytes: int) -> None:
-        """Accept plain records for `batch`, up to `nbytes`."""
+        """Accept value-only records for `batch`, up to `nbytes`."""
         self.batch = batch
         self.topic = batch.result.topic
         self.nbytes = nbytes
-        self.left = nbytes
+        self.free_bytes = nbytes
         self.timestamp_until_ns = 0
         self.append = batch.values.append
-        self.next_delivery = batch.result.deliveries(len(batch.values))
+        self.next_delivery = batch.result.make_delivery_factory(len(batch.values))
 
     def set_timestamp(self, now_ns: int) -> None:
         """Set the timestamp of the next record and of those that follow in the same millisecond.
@@ -85,7 +85,7 @@ class BufferPool:
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     def take(self, nbytes: int) -> bool:
-        """Take bytes for a record if they are free. Returns whether they were."""
+        """Take bytes for a record if they are free, and return whether they were. It ends the reservation first."""
         if self.reservation.batch is not None:
             self.end_reservation()
         free = self.free - nbytes
@@ -95,7 +95,7 @@ class BufferPool:
         return True
 
     def release(self, nbytes: int) -> None:
-        """Return bytes, and wake the first waiter if its record fits now."""
+        """Give bytes back to the pool, and wake the first waiter if its record fits now."""
         self.free += nbytes
         self._wake_first()
 
@@ -124,17 +124,17 @@ class BufferPool:
     # --- reserved space ------------------------------------------------------------------------------------------
 
     def reserve(self, batch: Batch, nbytes_max: int) -> None:
-        """Take up to `nbytes_max` in advance for plain records of `batch`; nothing while a caller waits for space."""
+        """Take up to `nbytes_max` in advance for value-only records of `batch`, unless a caller waits for space."""
         nbytes = min(nbytes_max, self.free)
         if nbytes > 0 and not self._waiters:
             self.free -= nbytes
             self.reservation.start(batch, nbytes)
 
     def end_reservation(self) -> None:
-        """Return the reserved bytes that no record has used."""
+        """End the reservation, if there is one: add its used bytes to its batch, and give the rest back to the pool."""
         reservation = self.reservation
         batch = reservation.batch
         if batch is not None:
-            batch.nbytes += reservation.nbytes - reservation.left
-            self.free += reservation.left
+            batch.nbytes += reservation.nbytes - reservation.free_bytes
+            self.free += reservation.free_bytes
             reservation.clear()

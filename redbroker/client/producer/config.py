@@ -69,9 +69,9 @@ class ProducerConfig(ClientConfig):
         30_000, ge=1, description="How long one attempt waits for the replicas with acks=all."
     )
     retry_backoff_ms: int = Field(
-        100, ge=1, description="Pause before the first retry of a batch. It doubles with each retry."
+        100, ge=1, description="Delay before the first retry of a batch. It doubles with each retry."
     )
-    retry_backoff_max_ms: int = Field(1_000, ge=1, description="Maximum pause between two retries.")
+    retry_backoff_max_ms: int = Field(1_000, ge=1, description="Maximum delay between two retries.")
     transactional_id: str | None = Field(
         None,
         min_length=1,
@@ -92,7 +92,7 @@ class ProducerConfig(ClientConfig):
 
     @field_validator("acks", mode="before")
     @classmethod
-    def _acks(cls, value: Any) -> int:
+    def _parse_acks(cls, value: Any) -> int:
         if isinstance(value, bool) or value not in ACKS:
             raise ValueError("acks must be all, 1 or 0")
         return ACKS[value]

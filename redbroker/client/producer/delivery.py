@@ -42,29 +42,32 @@ class Delivery(tuple["BatchResult", int], LikeFuture):
     __slots__ = ()
 
     def __await__(self) -> Generator[Any, None, Sent]:
-        """Wait until the record is stored or has failed."""
+        """Wait until the record is stored, and return its `Sent`. Raises `DeliveryError` if it has failed."""
         result, index = self
         if not (result.done or index in result.cancelled):
-            waiter = result.waiter(index)
+            waiter = result.create_waiter(index)
             try:
                 yield from waiter
             except BaseException:
-                result.remove_watchers(index, lambda each: each is waiter)
+                result.remove_watchers(index, lambda watcher: watcher is waiter)
                 raise
         return self.result()
 
     def done(self) -> bool:
-        """Whether the record is stored or has failed, or this delivery is cancelled."""
+        """Return whether the record is stored or has failed, or this delivery is cancelled."""
         result, index = self
         return result.done or index in result.cancelled
 
     def cancelled(self) -> bool:
-        """Whether `cancel` was called before the record was stored or had failed."""
+        """Return whether `cancel` was called before the record was stored or had failed."""
         result, index = self
         return index in result.cancelled
 
     def cancel(self, msg: Any = None) -> bool:
-        """End the wait of every task that awaits this delivery. The record is still stored. False if it is done."""
+        """End the wait of every task that awaits this delivery.
+
+        The record is still stored. Returns False if it is done.
+        """
         if self.done():
             return False
         result, index = self
@@ -72,21 +75,30 @@ class Delivery(tuple["BatchResult", int], LikeFuture):
         return True
 
     def result(self) -> Sent:
-        """The record's place in the log. Raises its DeliveryError, CancelledError, or InvalidStateError if not done."""
+        """Return the `Sent` with the record's partition and offset, without waiting.
+
+        Raises `DeliveryError` if the record has failed, CancelledError after `cancel`, and InvalidStateError if it is
+        not done.
+        """
         result, index = self
-        if (result.failed or result.cancelled or not result.done) and (error := self.exception()) is not None:
-            raise error
-        return result.sent(index)
+        if result.failed or result.cancelled or not result.done:  # saves a call for each stored record
+            error = self.exception()
+            if error is not None:
+                raise error
+        return result.get_sent(index)
 
     def exception(self) -> DeliveryError | None:
-        """Why the record failed; None if it is stored. Raises CancelledError, or InvalidStateError if not done."""
+        """Return the `DeliveryError` of the record; None if it is stored.
+
+        Raises CancelledError after `cancel`, and InvalidStateError if it is not done.
+        """
         result, index = self
         if index in result.cancelled:
             message = result.cancelled[index]
             raise asyncio.CancelledError() if message is None else asyncio.CancelledError(message)
         if not result.done:
             raise asyncio.InvalidStateError("The record is neither stored nor has it failed.")
-        return result.error(index)
+        return result.make_error(index)
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
         """Call `fn(delivery)` in the next iteration of the event loop after the delivery is done."""
@@ -100,10 +112,10 @@ class Delivery(tuple["BatchResult", int], LikeFuture):
     def remove_done_callback(self, fn: Callable[[Any], object], /) -> int:
         """Remove a callback. Returns how many times it was registered."""
         result, index = self
-        return result.remove_watchers(index, lambda each: isinstance(each, tuple) and each[0] == fn)
+        return result.remove_watchers(index, lambda watcher: isinstance(watcher, tuple) and watcher[0] == fn)
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
-        """The producer's event loop."""
+        """Return the producer's event loop."""
         return self[0].loop
 
     def __repr__(self) -> str:
@@ -113,7 +125,7 @@ class Delivery(tuple["BatchResult", int], LikeFuture):
         elif self.cancelled():
             state = "cancelled"
         else:
-            state = str(result.error(index) or result.sent(index))
+            state = str(result.make_error(index) or result.get_sent(index))
         return f"<Delivery {state}>"
 
 
@@ -122,6 +134,7 @@ Columns = tuple[Sequence[bytes | None], Sequence[bytes | None] | None, Mapping[i
 
 new_tuple = tuple.__new__  # skips the argument handling of a named tuple's own constructor
 NONE_CANCELLED: dict[int, Any] = {}
+"""The empty `cancelled` that all results share until their first `cancel`. It is never changed."""
 WHOLE_BATCH = -1
 """Instead of the index of a record: wait for the whole batch."""
 
@@ -156,14 +169,14 @@ class BatchResult:
         self.failed = False
         self.run_starts = array("q")
         self.timestamps_ms = array("q")
-        self.cancelled = NONE_CANCELLED
+        self.cancelled = NONE_CANCELLED  # the message of each cancelled delivery, by index
         self._base_offset = -1
         self._error: KafkaError | None = None
         self._columns: Columns = ((), None, {})
         self._watchers: dict[int, Any] | None = None  # by index: one watcher, or a list of them
 
-    def deliveries(self, start: int) -> Callable[[], Delivery]:
-        """A function that returns the `Delivery` of record `start`, then of the next one, and so on.
+    def make_delivery_factory(self, start: int) -> Callable[[], Delivery]:
+        """Return a function whose calls give the `Delivery` of record `start`, then of the next one, and so on.
 
         It runs in C, because it is called for every record.
         """
@@ -178,37 +191,44 @@ class BatchResult:
     # --- completing ----------------------------------------------------------------------------------------------
 
     def complete(self, base_offset: int) -> None:
-        """The records are stored from `base_offset` on; -1 if the offset is unknown (acks=0)."""
+        """Mark the records as stored from `base_offset` on, and notify their watchers.
+
+        With acks=0, it is unknown: -1.
+        """
         self._base_offset = base_offset
         self._finish()
 
     def fail(self, error: KafkaError, columns: Columns) -> None:
-        """No record is stored. Each `DeliveryError` carries its record from `columns`."""
+        """Mark all records as failed, and notify their watchers.
+
+        Each `DeliveryError` carries its record from `columns`.
+        """
         self.failed = True
         self._error = error
         self._columns = columns
         self._finish()
 
     def cancel(self, index: int, message: Any) -> None:
-        """End every wait for one record."""
+        """Mark the delivery of one record as cancelled, and end every wait for it."""
         if self.cancelled is NONE_CANCELLED:
             self.cancelled = {}
         self.cancelled[index] = message
         if self._watchers is not None:
             self._notify(index, self._watchers.pop(index, []))
 
-    def _copy(self, other: BatchResult, index: int) -> None:
+    def _copy_result(self, other: BatchResult, index: int) -> None:
         """Take the result of one record of another batch for the only record of this one."""
         self.partition = other.partition
-        self.set_timestamp(0, other.timestamp_ms(index))
+        self.set_timestamp(0, other.get_timestamp_ms(index))
         if other._error is None:
-            self.complete(other.sent(index).offset)
+            self.complete(other.get_sent(index).offset)
         else:
             values, keys, headers = other._columns
             key = None if keys is None else keys[index]
             self.fail(other._error, ((values[index],), (key,), {0: headers.get(index, ())}))
 
     def _finish(self) -> None:
+        """Mark the batch as done, and notify all watchers."""
         self.done = True
         watchers = self._watchers
         self._watchers = None
@@ -216,15 +236,18 @@ class BatchResult:
             self._notify(index, watching)
 
     def _notify(self, index: int, watching: Any) -> None:
-        for each in watching if watching.__class__ is list else (watching,):
-            kind = each.__class__
-            if kind is tuple:
-                callback, delivery, context = each
+        """Notify one watcher of a record, or a list of them: schedule a callback, copy the result, or end a future."""
+        # This can run for each record, so it compares classes instead of calling `isinstance`.
+        watchers = watching if watching.__class__ is list else (watching,)
+        for watcher in watchers:
+            watcher_class = watcher.__class__
+            if watcher_class is tuple:
+                callback, delivery, context = watcher
                 self.loop.call_soon(callback, delivery, context=context)
-            elif kind is BatchResult:
-                each._copy(self, index)
-            elif not each.done():
-                each.set_result(None)
+            elif watcher_class is BatchResult:
+                watcher._copy_result(self, index)
+            elif not watcher.done():
+                watcher.set_result(None)
 
     # --- waiting -------------------------------------------------------------------------------------------------
 
@@ -238,14 +261,14 @@ class BatchResult:
             return
         if self._watchers is None:
             self._watchers = {}
-        before = self._watchers.setdefault(index, watcher)
-        if before.__class__ is list:
-            before.append(watcher)
-        elif before is not watcher:
-            self._watchers[index] = [before, watcher]
+        existing = self._watchers.setdefault(index, watcher)
+        if existing.__class__ is list:
+            existing.append(watcher)
+        elif existing is not watcher:
+            self._watchers[index] = [existing, watcher]
 
-    def waiter(self, index: int) -> asyncio.Future[None]:
-        """A new future that is done when the record is stored or has failed. The caller may cancel it."""
+    def create_waiter(self, index: int) -> asyncio.Future[None]:
+        """Return a new future that is done when the record is stored or has failed. The caller may cancel it."""
         waiter: asyncio.Future[None] = self.loop.create_future()
         self.watch(index, waiter)
         return waiter
@@ -257,34 +280,37 @@ class BatchResult:
         watching = self._watchers.pop(index)
         if watching.__class__ is not list:
             watching = [watching]
-        kept = [each for each in watching if not matches(each)]
+        kept = [watcher for watcher in watching if not matches(watcher)]
         if kept:
             self._watchers[index] = kept
         return len(watching) - len(kept)
 
     # --- reading -------------------------------------------------------------------------------------------------
 
-    def sent(self, index: int) -> Sent:
-        """Where a record is stored; only after `complete`."""
+    def get_sent(self, index: int) -> Sent:
+        """Return where a record is stored. Call it only after `complete`."""
         offset = -1 if self._base_offset < 0 else self._base_offset + index
-        return new_tuple(Sent, (self.topic, self.partition, offset, self.timestamp_ms(index)))
+        return new_tuple(Sent, (self.topic, self.partition, offset, self.get_timestamp_ms(index)))
 
-    def error(self, index: int) -> DeliveryError | None:
-        """Why a record failed; None if it did not."""
+    def make_error(self, index: int) -> DeliveryError | None:
+        """Return a new `DeliveryError` that carries the record at `index`; None if the batch has not failed."""
         if self._error is None:
             return None
         values, keys, headers = self._columns
         record = ProducerRecord(
-            self.topic,
-            values[index],
-            None if keys is None else keys[index],
-            headers.get(index, ()),
-            self.partition,
-            self.timestamp_ms(index) if self.timestamps_ms else None,
+            topic=self.topic,
+            value=values[index],
+            key=None if keys is None else keys[index],
+            headers=headers.get(index, ()),
+            partition=self.partition,
+            timestamp_ms=self.get_timestamp_ms(index) if self.timestamps_ms else None,
         )
         return DeliveryError(self._error.code, self._error.message, record)
 
-    def timestamp_ms(self, index: int) -> int:
-        """The timestamp of a record."""
+    def get_timestamp_ms(self, index: int) -> int:
+        """Return the timestamp of the record at `index`: that of the run in which it is."""
         timestamps_ms = self.timestamps_ms
-        return timestamps_ms[0] if len(timestamps_ms) == 1 else timestamps_ms[bisect_right(self.run_starts, index) - 1]
+        if len(timestamps_ms) == 1:
+            return timestamps_ms[0]
+        run = bisect_right(self.run_starts, index) - 1
+        return timestamps_ms[run]

@@ -2,7 +2,7 @@
 
     add ─► open batch ─► Log.submit ─► result ─► deliveries of its records
               │ full, or none in flight    │ retriable error
-              └────────── queue ◄──────────┘ pause, then send all incomplete batches again, in order
+              └────────── queue ◄──────────┘ back off, then send all incomplete batches again, in order
 
 * If no batch is in flight, a batch is sent at the end of the event loop iteration, or after `linger_ms`. Otherwise it
   grows until the batch before it is stored, or until it is full.
@@ -37,7 +37,7 @@ from redbroker.base.background import Tasks
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import Clock
-from redbroker.client.producer.batch import Batch
+from redbroker.client.producer.batch import NO_SEQUENCE, Batch
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.delivery import BatchResult, Delivery
@@ -58,6 +58,7 @@ UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
 SEQUENCE_MASK = 0x7FFFFFFF
 GATHER_S = 0.01
+"""The longest time for which `ProducerState.gather` holds back the open batches of a topic."""
 WINDOW_BYTES_MIN = 4 << 20
 WINDOW_SHARE = 8
 """A window is this part of `buffer_bytes`, so that a producer far from its server can have a larger one."""
@@ -74,10 +75,10 @@ class Window:
 
     def __init__(self, buffer_bytes: int) -> None:
         self.free = max(WINDOW_BYTES_MIN, buffer_bytes // WINDOW_SHARE)
-        self.waiting: dict[PartitionQueue, None] = {}
+        self.waiting: dict[PartitionQueue, None] = {}  # a set that keeps its order
 
     def release(self, nbytes: int) -> None:
-        """A batch has its reply: let those send that have waited longest."""
+        """Free the bytes of a batch that has its response, and let the queues send that have waited longest."""
         self.free += nbytes
         while self.waiting and self.free > 0:
             queue = next(iter(self.waiting))
@@ -109,12 +110,12 @@ class ProducerState:
         self.retries = Tasks()
         self.flushes = 0  # callers for which batches are sent at once, full or not
 
-    def new_queue(self, topic: Topic, partition: int) -> PartitionQueue:
-        """The queue of one partition."""
+    def create_queue(self, topic: Topic, partition: int) -> PartitionQueue:
+        """Create the queue of one partition."""
         return PartitionQueue(self, topic, partition)
 
-    def lost(self, error: KafkaError) -> None:
-        """A record has failed for good."""
+    def note_failed_record(self, error: KafkaError) -> None:
+        """Do nothing. It is called when a record has failed for good, so that a transaction can fail with it."""
 
     @contextlib.contextmanager
     def flushing(self) -> Iterator[None]:
@@ -134,7 +135,12 @@ class ProducerState:
         self.gathering[topic] = True
 
     def _send_gathered(self, topic: str, until_s: float) -> None:
-        if self.gathering.pop(topic) and time.monotonic() < until_s:
+        """Send the batches that are due, unless `gather` was called again: then check in the next iteration.
+
+        After `until_s`, they are sent in any case.
+        """
+        was_called_again = self.gathering.pop(topic)
+        if was_called_again and time.monotonic() < until_s:
             self.gathering[topic] = False
             asyncio.get_running_loop().call_soon(self._send_gathered, topic, until_s)
         else:
@@ -170,15 +176,15 @@ class PartitionQueue:
         self._producer_id = None if state.idempotent else NO_PRODUCER  # None: the next batch needs a new one
         self._epoch = 0 if state.idempotent else -1
         self._sequence = 0
-        self._batches = 0
-        self._accepted = not state.idempotent  # the log has stored a batch of this producer id and epoch
-        self._restart_sequence = False
-        self._follows_failed = False  # the next batch, whose sequence the log may not expect
+        self._next_batch_number = 0
+        self._epoch_accepted = not state.idempotent  # the log has stored a batch of this producer id and epoch
+        self._restart_sequence = False  # the next attempt needs a new epoch
+        self._follows_failed = False  # a batch has failed, so the log may not expect the next sequence
         self._failure: KafkaError | None = None  # why batches are sent again
         self._last_error: KafkaError | None = None  # since the last batch was stored
         self._backoff = Backoff(self._config.retry_backoff_ms / 1000, self._config.retry_backoff_max_ms / 1000)
         self._throttled = False
-        self._expiry_timer = False
+        self._has_expiry_timer = False
         self.update(topic)
 
     def update(self, topic: Topic) -> None:
@@ -196,7 +202,10 @@ class PartitionQueue:
     def add(
         self, timestamp_ms: int, key: bytes | None, value: bytes | None, headers: EncodedHeaders, nbytes: int
     ) -> Delivery:
-        """Add a record; `nbytes` is the largest size that it can have in a batch."""
+        """Add a record to the open batch, or to a new one if it does not fit, and return its `Delivery`.
+
+        `nbytes` is the largest size that the record can have in a batch.
+        """
         batch = self.open
         if batch is None or batch.nbytes + nbytes > self._batch_bytes_max:
             self.close_if_full(nbytes)
@@ -213,39 +222,41 @@ class PartitionQueue:
         return True
 
     def reserve(self) -> None:
-        """Reserve the free space of the open batch for plain records.
+        """Reserve the free space of the open batch for records that have only a value.
 
         Not for a batch of one record: often no second one follows, and then a reservation costs more than it saves.
         """
         batch = self.open
-        if batch is not None and len(batch) > 1 and batch.plain and not self.topic.compacted:
+        if batch is not None and len(batch) > 1 and batch.has_only_values and not self.topic.compacted:
             self._pool.reserve(batch, self._batch_bytes_max - batch.nbytes)
 
     def _open_batch(self) -> Batch:
+        """Open a new batch at the end of the queue, and schedule when it is sent and when it expires."""
         state = self._state
         config = self._config
         loop = self._loop
         timeout_s = config.delivery_timeout_ms / 1000
         result = BatchResult(loop, self.topic.name, self.partition)
-        batch = self.open = Batch(result, self._batches, time.monotonic() + timeout_s)
-        self._batches += 1
+        batch = Batch(result, self._next_batch_number, deadline=time.monotonic() + timeout_s)
+        self.open = batch
+        self._next_batch_number += 1
         self._queue.append(batch)
         state.incomplete[batch] = self
-        if not self._expiry_timer:
-            self._expiry_timer = True
+        if not self._has_expiry_timer:
+            self._has_expiry_timer = True
             loop.call_later(timeout_s, self._check_deadlines)
         if not config.linger_ms or state.flushes:
             loop.call_soon(self.send_due)
         if config.linger_ms:
-            loop.call_later(config.linger_ms / 1000, self._linger_ended, batch)
+            loop.call_later(config.linger_ms / 1000, self._end_linger, batch)
         return batch
 
-    def _linger_ended(self, batch: Batch) -> None:
+    def _end_linger(self, batch: Batch) -> None:
         if batch is self.open:
             self.send_due(lingered=True)
 
     def _close(self, batch: Batch) -> None:
-        """The open batch accepts no more records."""
+        """Let the open batch accept no more records, and end its reservation."""
         self.open = None
         if self._pool.reservation.batch is batch:
             self._pool.end_reservation()
@@ -254,7 +265,11 @@ class PartitionQueue:
     # --- sending -----------------------------------------------------------------------------------------------
 
     def send_due(self, lingered: bool = False) -> None:
-        """Send the batches that are due. With `lingered`, the open batch does not wait for `linger_ms`."""
+        """Send the waiting batches in order, as far as `max_in_flight` and the window allow.
+
+        The open batch is sent during a flush, or when nothing is in flight and it has waited for `linger_ms`;
+        `lingered` says that it has. Nothing is sent while the queue is throttled or recovers from a failure.
+        """
         if self._failure is not None or self._throttled or not self._queue:
             return
         if self._follows_failed and not self._in_flight and all(batch.sequence < 0 for batch in self._queue):
@@ -264,31 +279,55 @@ class PartitionQueue:
         if self._producer_id is None:
             self._producer_id = state.engine.producer_ids.take(self.topic, self.partition)
         if self._producer_id is None:
-            self._failure = self._no_reply()
+            self._failure = self._make_timeout_error()  # holds back all batches until the id has arrived
             state.retries.start(self._renew_id())
             return
-        in_flight_max = config.max_in_flight if self._accepted else 1
-        before = self._in_flight
+        in_flight_max = config.max_in_flight if self._epoch_accepted else 1
+        in_flight_before = self._in_flight
         for batch in tuple(self._queue):
             if batch.in_flight:
                 continue
             if self._in_flight >= in_flight_max or batch.number >= self._queue[0].number + in_flight_max:
                 return
             if batch is self.open:
-                waited = lingered or not config.linger_ms or time.monotonic() >= self._linger_until(batch)
-                gathers = self.topic.name in state.gathering
-                if not (state.flushes or (waited and not self._in_flight and (lingered or not gathers))):
+                if not self._is_open_batch_due(batch, lingered):
                     return
                 self._close(batch)
             if not self._in_flight:  # the partition may have another master by now
-                key = self.topic.name, state.engine.log.master_of(self.topic, self.partition)
-                self._window = state.windows.get(key) or state.windows.setdefault(key, Window(config.buffer_bytes))
-            if self._window.free <= 0 and self._in_flight == before:  # the batches of one turn share a script call
+                self._window = self._find_window()
+            # The window only stops the first batch of this call: the others share its script call.
+            if self._window.free <= 0 and self._in_flight == in_flight_before:
                 self._window.waiting[self] = None
                 return
             self._send(batch)
 
+    def _is_open_batch_due(self, batch: Batch, lingered: bool) -> bool:
+        """Return whether the open batch is sent now, instead of waiting for more records."""
+        if self._state.flushes:
+            return True
+        if self._in_flight:
+            return False
+        if lingered:
+            return True
+        if self.topic.name in self._state.gathering:
+            return False
+        return not self._config.linger_ms or time.monotonic() >= self._compute_linger_end_s(batch)
+
+    def _find_window(self) -> Window:
+        """Return the window of this topic at the partition's present master. It is created if there is none."""
+        state = self._state
+        key = (self.topic.name, state.engine.log.master_of(self.topic, self.partition))
+        window = state.windows.get(key)
+        if window is None:
+            window = Window(self._config.buffer_bytes)
+            state.windows[key] = window
+        return window
+
     async def _renew_id(self) -> None:
+        """Get a new producer id, then resume sending.
+
+        After an error, back off first; one that is not retriable fails all batches.
+        """
         try:
             await self._state.engine.producer_ids.renew(self.topic, self.partition)
         except KafkaError as error:
@@ -298,19 +337,21 @@ class PartitionQueue:
             await self._backoff.pause()
         self._resume()
 
-    def _no_reply(self) -> KafkaError:
+    def _make_timeout_error(self) -> KafkaError:
         return KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{self._state.engine.server} has not replied yet.")
 
-    def _linger_until(self, batch: Batch) -> float:
+    def _compute_linger_end_s(self, batch: Batch) -> float:
+        """Return when a batch has waited for `linger_ms`. Its deadline is `delivery_timeout_ms` after it was opened."""
         return batch.deadline - (self._config.delivery_timeout_ms - self._config.linger_ms) / 1000
 
     def _send(self, batch: Batch) -> None:
+        """Encode a batch if that is still needed, and submit it to the log. With acks=0, it is complete at once."""
         config = self._config
         if not batch.encoded:
             try:
                 self._encode(batch)
-            except Exception as fault:  # an error of the codec must fail this batch only
-                error = KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, f"The batch could not be encoded: {fault!r}.")
+            except Exception as cause:  # an error of the codec must fail this batch only
+                error = KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, f"The batch could not be encoded: {cause!r}.")
                 self._fail(batch, error)
                 return
         batch.in_flight = True
@@ -318,11 +359,12 @@ class PartitionQueue:
         self._in_flight += 1
         self._window.free -= batch.nbytes
         reply = self._append(Append.of(self.topic, self.partition, batch.encoded))
-        reply.add_done_callback(lambda reply: self._replied(batch, reply))
+        reply.add_done_callback(lambda reply: self._handle_reply(batch, reply))
         if config.acks == 0:
             self._complete(batch, UNKNOWN_OFFSET)
 
     def _append(self, entry: Append) -> asyncio.Future[Appended | KafkaError]:
+        """Submit an encoded batch to the log, and return the future of its result."""
         config = self._config
         [reply] = self._state.engine.log.submit([entry], acks=config.acks, timeout_ms=config.request_timeout_ms)
         return reply
@@ -335,17 +377,21 @@ class PartitionQueue:
         assert self._producer_id is not None
         batch.encode(
             self.topic,
-            self._config.compression,
-            self._compression,
-            self._producer_id,
-            self._epoch,
+            codec=self._config.compression,
+            compression=self._compression,
+            producer_id=self._producer_id,
+            epoch=self._epoch,
             transactional=self._state.transactional,
-            stamps=not self._state.engine.is_remote,
+            sets_append_time=not self._state.engine.is_remote,
         )
 
     # --- results -----------------------------------------------------------------------------------------------
 
-    def _replied(self, batch: Batch, reply: asyncio.Future[Appended | KafkaError]) -> None:
+    def _handle_reply(self, batch: Batch, reply: asyncio.Future[Appended | KafkaError]) -> None:
+        """Handle the result of a batch: complete it, or note its error. Then send more batches.
+
+        After an error, the retry begins only when the last batch in flight has its result.
+        """
         batch.in_flight = False
         window = self._window
         self._in_flight -= 1
@@ -357,7 +403,7 @@ class PartitionQueue:
             if isinstance(result, KafkaError) and self._config.acks == 0:
                 log.error("Records for %s:%d were lost: %s", self.topic.name, self.partition, result, exc_info=result)
         elif isinstance(result, Appended):
-            self._accepted = True
+            self._epoch_accepted = True
             self._backoff.failures = 0
             self._last_error = None
             if result.append_ms >= 0:
@@ -375,17 +421,17 @@ class PartitionQueue:
 
     def _throttle(self) -> None:
         """Pause while the partition's master fills up, as a Kafka client does that a broker throttles."""
-        pause_ms = self._state.engine.log.throttle_ms(self.topic, self.partition)
-        if pause_ms and not self._throttled:
+        throttle_ms = self._state.engine.log.throttle_ms(self.topic, self.partition)
+        if throttle_ms and not self._throttled:
             self._throttled = True
-            self._loop.call_later(pause_ms / 1000, self._throttle_ended)
+            self._loop.call_later(throttle_ms / 1000, self._end_throttle)
 
-    def _throttle_ended(self) -> None:
+    def _end_throttle(self) -> None:
         self._throttled = False
         self.send_due(lingered=True)
 
     def _handle_error(self, batch: Batch, error: KafkaError) -> None:
-        """Fail the batch, or note that it and the batches after it must be sent again."""
+        """Note the error of a batch, so that sending stops until the retry. If it can never be stored, fail it."""
         if error.code in SEQUENCE_GAP:
             # A batch that was not the oldest may only follow one that is sent again.
             self._restart_sequence |= batch.sent_as_oldest
@@ -405,7 +451,7 @@ class PartitionQueue:
         self._state.retries.start(self._retry())
 
     async def _retry(self) -> None:
-        """Pause, check that the topic still exists, fail expired batches, and send the others again."""
+        """Back off, check that the topic still exists, fail expired batches, and send the others again."""
         failure = self._failure
         assert failure is not None
         await self._backoff.pause()
@@ -414,6 +460,7 @@ class PartitionQueue:
         self._resume()
 
     def _resume(self) -> None:
+        """Clear the failure, begin a new epoch if the sequences must restart, and send the batches that are due."""
         if self._restart_sequence:
             self._begin_epoch()
         self._failure = None
@@ -428,9 +475,9 @@ class PartitionQueue:
             self._producer_id = None
             self._epoch = 0
         self._sequence = 0
-        self._accepted = False
+        self._epoch_accepted = False
         for batch in self._queue:
-            batch.sequence = -1
+            batch.sequence = NO_SEQUENCE
             batch.encoded = b""
 
     async def _find_topic(self) -> bool:
@@ -440,11 +487,11 @@ class PartitionQueue:
             await topics.reload()
             topic = topics.get(self.topic.name)
             if topic is None or self.partition >= topic.partitions:
-                deleted = f"{self.topic.name}:{self.partition} was deleted before its records were stored."
-                self.fail_all(KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, deleted))
+                message = f"{self.topic.name}:{self.partition} was deleted before its records were stored."
+                self.fail_all(KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message))
                 return False
             if topic.id != self.topic.id:
-                self._accepted = not self._state.idempotent
+                self._epoch_accepted = not self._state.idempotent
                 # A broker would wait for the earlier sequences, which were those of the old topic.
                 self._restart_sequence |= self._state.idempotent and self._state.engine.is_remote
             self.update(topic)
@@ -454,20 +501,24 @@ class PartitionQueue:
 
     def _check_deadlines(self) -> None:
         """Fail expired batches, also while Redis does not reply. Runs again at the next deadline."""
-        self._expire(self._last_error or self._no_reply())
-        self._expiry_timer = bool(self._queue)
+        self._expire(self._last_error or self._make_timeout_error())
+        self._has_expiry_timer = bool(self._queue)
         if self._queue:
             self._loop.call_later(max(0.001, self._queue[0].deadline - time.monotonic()), self._check_deadlines)
 
     def _expire(self, failure: KafkaError) -> None:
+        """Fail the batches whose `delivery_timeout_ms` has ended. The message names `failure` as the last error."""
         now = time.monotonic()
         while self._queue and self._queue[0].deadline <= now:
-            late = f"Not stored within delivery_timeout_ms ({self._config.delivery_timeout_ms}); last error: {failure}"
-            self._fail(self._queue[0], KafkaError(ErrorCode.REQUEST_TIMED_OUT, late))
+            message = (
+                f"Not stored within delivery_timeout_ms ({self._config.delivery_timeout_ms}); last error: {failure}"
+            )
+            self._fail(self._queue[0], KafkaError(ErrorCode.REQUEST_TIMED_OUT, message))
 
     # --- completing --------------------------------------------------------------------------------------------
 
     def _complete(self, batch: Batch, base_offset: int) -> None:
+        """Remove a stored batch, count its records, complete its deliveries, and release its buffer space."""
         self._remove(batch)
         self._state.sent[self.topic.name] += len(batch)
         batch.result.complete(base_offset)
@@ -483,6 +534,7 @@ class PartitionQueue:
         self._drop(batch, error)
 
     def _drop(self, batch: Batch, error: KafkaError) -> None:
+        """Remove a batch, fail its deliveries, and release its buffer space, without counting or logging it."""
         self._remove(batch)
         batch.fail(error)
         self._release(batch)

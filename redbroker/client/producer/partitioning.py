@@ -24,20 +24,24 @@ STICK_BYTES = 16 * 1024
 
 CACHED_KEY_BYTES_MAX = 64
 
-_cached = functools.lru_cache(maxsize=16_384)(partition_of)
+_cached_partition_of = functools.lru_cache(maxsize=16_384)(partition_of)
 
 
 def partition_of_key(key: bytes, partitions: int) -> int:
-    """The partition of a key. Results for short keys are cached."""
-    return _cached(key, partitions) if len(key) <= CACHED_KEY_BYTES_MAX else partition_of(key, partitions)
+    """Return the partition of a key, as Kafka's Java client chooses it. Results for short keys are cached."""
+    return _cached_partition_of(key, partitions) if len(key) <= CACHED_KEY_BYTES_MAX else partition_of(key, partitions)
 
 
-def next_sticky(queues: Sequence[PartitionQueue], current: int) -> PartitionQueue:
-    """The queue for the next records without a key; not that of partition `current`, if there are others."""
-    others = len(queues) - 1
+def choose_sticky_queue(queues: Sequence[PartitionQueue], current: int) -> PartitionQueue:
+    """Return the queue for the next records without a key, and reset its `sticky_bytes`.
+
+    It is the shorter one of two random queues, and not that of partition `current`, if there are others.
+    """
+    count = len(queues)
     chosen = queues[0]
-    if others:
-        one, two = (queues[(current + 1 + random.randrange(others)) % (others + 1)] for _ in range(2))
-        chosen = one if one.queued_bytes <= two.queued_bytes else two
+    if count > 1:
+        first = queues[(current + 1 + random.randrange(count - 1)) % count]
+        second = queues[(current + 1 + random.randrange(count - 1)) % count]
+        chosen = first if first.queued_bytes <= second.queued_bytes else second
     chosen.sticky_bytes = 0
     return chosen

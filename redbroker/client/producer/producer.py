@@ -29,7 +29,7 @@ from redbroker.client.producer.delivery import Delivery
 from redbroker.client.producer.partition_queue import ProducerState
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactions import EncodedRecord, Transaction, TransactionalSessions
-from redbroker.client.producer.validation import RECORD_BYTES, encode_record, headers_nbytes
+from redbroker.client.producer.validation import RECORD_BYTES, encode_record, measure_headers
 from redbroker.client.tracing import OpenTelemetry, context_headers, merge_headers, opentelemetry
 from redbroker.client.types import EncodedHeaders, Headers, Sent
 
@@ -44,9 +44,9 @@ CLOSE_MARGIN_S = 5.0
 class Producer:
     """Sends records. One producer per process is the fastest, because records sent together share batches.
 
-    `storage` is a URL as in `redbroker.settings.config.Settings.storage_url`, or a `Connection` to share. Settings are
-    those of `ProducerConfig` and of the storage, as keywords or as a mapping with Kafka's names. Use it in one event
-    loop.
+    `storage` is a URL such as `redis://localhost:6379` or `kafka://localhost:9092`, or a `Connection` to share.
+    Settings are keywords, or a mapping `config` with Kafka's names; a wrong one raises `SettingsError`. Nothing
+    connects before `async with`, and the end of the block delivers all records. Use it in one event loop.
 
         async with Producer("redis://localhost:6379", {"compression.type": "zstd"}, linger_ms=5) as producer:
             await producer.send("orders", b"1 x tea", key=b"table-4")
@@ -68,8 +68,8 @@ class Producer:
         self._tracing: OpenTelemetry | None = None
         self._transactional_id = self.config.transactional_id or f"{self.config.client_id}-{uuid4()}"
         self._encoders = (self.config.key_serializer, self.config.value_serializer)
-        self._plain = self._encoders == (None, None)
-        self._may_reserve = self._plain and isinstance(self.config.partitioner, str)
+        self._has_serializers = self._encoders != (None, None)
+        self._may_reserve = not self._has_serializers and isinstance(self.config.partitioner, str)
 
     # --- opening and closing -----------------------------------------------------------------------------------
 
@@ -79,7 +79,8 @@ class Producer:
         async with contextlib.AsyncExitStack() as stack:
             if not self._shared:
                 await stack.enter_async_context(self._connection)
-            engine = self._engine = self._connection.engine
+            engine = self._connection.engine
+            self._engine = engine
             self._stack = stack.pop_all()
         self._state = ProducerState(engine, self.config, self._pool, self._connection.clock)
         self._topics = KnownTopics(self._state)
@@ -90,14 +91,14 @@ class Producer:
             self._send_encoded,
             lasting=self.config.transactional_id is not None,
         )
-        self._unwatch = engine.topics.watch(self._topics_changed)
+        self._unwatch = engine.topics.watch(self._mark_topics_outdated)
         self._send_lock = asyncio.Lock()  # held by the first call of `send` that waits for buffer space
         self._tracing = opentelemetry()
         self._closed = False
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
 
@@ -141,11 +142,14 @@ class Producer:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Sent:
-        """Send one record, wait until it is stored as `acks` requires, and return where.
+        """Send one record, wait until it is stored as `acks` requires, and return its partition and offset as a `Sent`.
 
-        While `buffer_bytes` are used up, calls wait in order; after `max_block_ms` they raise `BufferFullError`. Raises
-        `DeliveryError` (`.record`) if the record could not be stored, and the errors of `send_nowait`. If `send` is
-        cancelled, an accepted record is still stored, once.
+        Keys and values are bytes or str, unless you set serializers. Without a `partition`, records with the same key
+        go to the same one.
+
+        Raises `SerializationError` if the record cannot be encoded, and `DeliveryError` (`.record`) if it could not be
+        stored. While `buffer_bytes` are used up, calls wait in order; after `max_block_ms` they raise
+        `BufferFullError`. If `send` is cancelled, an accepted record is still stored, once.
 
             sent = await producer.send("orders", b"1 x tea", key=b"table-4", headers=[("trace", b"7f")])
         """
@@ -163,7 +167,7 @@ class Producer:
             )
         result, index = delivery
         if not result.done:
-            await result.waiter(index)
+            await result.create_waiter(index)
         return delivery.result()
 
     def send_nowait(
@@ -176,7 +180,7 @@ class Producer:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Delivery:
-        """Accept one record and return at once. Await the `Delivery` for its `Sent`, or a `DeliveryError`.
+        """Queue one record, and return its `Delivery` at once. Awaiting it gives the `Sent`, or raises `DeliveryError`.
 
         Records of one partition are stored in the order of the calls. If the call itself raises, nothing is sent:
         `BufferFullError` (wait with `await producer.ready()`), `SerializationError`, and DeliveryError with
@@ -186,8 +190,10 @@ class Producer:
             deliveries = [producer.send_nowait("orders", line) for line in lines]
             await producer.flush()
         """
-        added = () if self._tracing is None else context_headers(self._tracing)
+        trace_headers = () if self._tracing is None else context_headers(self._tracing)
         reserved = self._reservation
+        # The fast path of bulk loads: a record with only a value goes straight into the reserved space of a batch.
+        # It runs for each record, so it makes as few calls as possible.
         if (
             reserved.topic == topic
             and type(value) is bytes
@@ -195,15 +201,16 @@ class Producer:
             and partition is None
             and timestamp_ms is None
             and not headers
-            and not added
-            and (left := reserved.left - RECORD_BYTES - len(value)) >= 0
+            and not trace_headers
+            and (free_bytes := reserved.free_bytes - RECORD_BYTES - len(value)) >= 0
         ):
-            if (now_ns := time_ns()) >= reserved.timestamp_until_ns:
+            now_ns = time_ns()
+            if now_ns >= reserved.timestamp_until_ns:
                 reserved.set_timestamp(now_ns)
-            reserved.left = left
+            reserved.free_bytes = free_bytes
             reserved.append(value)
             return reserved.next_delivery()
-        return self._send_nowait(topic, value, key, headers, partition, timestamp_ms, added)
+        return self._send_nowait(topic, value, key, headers, partition, timestamp_ms, trace_headers)
 
     def _send_nowait(
         self,
@@ -213,27 +220,28 @@ class Producer:
         headers: Any,
         partition: int | None,
         timestamp_ms: int | None,
-        added: EncodedHeaders,
-        encoded: tuple[KnownTopics, int] | None = None,
+        trace_headers: EncodedHeaders,
+        in_transaction: tuple[KnownTopics, int] | None = None,
     ) -> Delivery:
-        """Accept a record for which no space is reserved.
+        """Encode a record, take buffer space for it, and add it to its partition's queue. Return its `Delivery`.
 
-        `encoded`: the record belongs to a transaction, with these topics, and is encoded in this size.
+        If its topic is unknown, the record waits for the look-up. `in_transaction` has the topics of the record's
+        transaction, and its size: such a record is encoded already.
         """
         topics = self._topics
-        if encoded is not None:
-            topics, nbytes = encoded
+        if in_transaction is not None:
+            topics, nbytes = in_transaction
         elif (
-            not self._plain
+            self._has_serializers
             or headers
-            or added
+            or trace_headers
             or type(value) is not bytes
             or (key is not None and type(key) is not bytes)
         ):
             key, value, headers, nbytes = encode_record(topic, key, value, headers, *self._encoders)
-            if added:
-                headers = merge_headers(headers, added)
-                nbytes += headers_nbytes(added)
+            if trace_headers:
+                headers = merge_headers(headers, trace_headers)
+                nbytes += measure_headers(trace_headers)
         else:
             headers = ()
             nbytes = RECORD_BYTES + len(value) + (0 if key is None else len(key))
@@ -249,14 +257,14 @@ class Producer:
         except BaseException:
             self._pool.release(nbytes)
             raise
-        if key is None and partition is None and self._may_reserve and encoded is None:
-            queues.reserve()
+        if key is None and partition is None and self._may_reserve and in_transaction is None:
+            queues.reserve()  # so the next such records take the fast path of `send_nowait`
         return delivery
 
     # --- transactions ------------------------------------------------------------------------------------------
 
     def transaction(self) -> Transaction:
-        """A transaction: consumers see all its records when the block ends, or none if it raises.
+        """Return a transaction for `async with`: consumers see all its records at its end, or none if it raises.
 
             async with producer.transaction() as t:
                 t.send("orders", b"1 x tea")
@@ -272,34 +280,50 @@ class Producer:
     def sessions(self) -> TransactionalSessions:
         """The transactional ids of this producer."""
         if self._closed:
-            raise _not_open()
+            raise _make_not_open_error()
         return self._sessions
 
     def _encode(
         self, topic: str, value: Any, key: Any, headers: Headers, partition: int | None, timestamp_ms: int | None
     ) -> EncodedRecord:
-        """Encode a record for a transaction."""
-        key, value, encoded, nbytes = encode_record(topic, key, value, headers, *self._encoders)
-        if self._tracing is not None and (added := context_headers(self._tracing)):
-            encoded = merge_headers(encoded, added)
-            nbytes += headers_nbytes(added)
-        return EncodedRecord(topic, value, key, encoded, partition, timestamp_ms, nbytes)
+        """Encode a record for a transaction, with the headers of the current trace. Raises SerializationError."""
+        key, value, encoded_headers, nbytes = encode_record(topic, key, value, headers, *self._encoders)
+        trace_headers = () if self._tracing is None else context_headers(self._tracing)
+        if trace_headers:
+            encoded_headers = merge_headers(encoded_headers, trace_headers)
+            nbytes += measure_headers(trace_headers)
+        return EncodedRecord(
+            topic, value, key, encoded_headers, partition, timestamp_ms, nbytes
+        )  # per record: no keywords
 
     def _send_encoded(self, topics: KnownTopics, record: EncodedRecord) -> Delivery:
         """Accept a record of a transaction."""
         topic, value, key, headers, partition, timestamp_ms, nbytes = record
-        return self._send_nowait(topic, value, key, headers, partition, timestamp_ms, (), (topics, nbytes))
+        return self._send_nowait(
+            topic, value, key, headers, partition, timestamp_ms, trace_headers=(), in_transaction=(topics, nbytes)
+        )
 
     async def ready(self) -> None:
-        """Wait until the buffer has space for a record as large as the one that last raised `BufferFullError`."""
+        """Wait until the buffer has space for a record as large as the one that last raised `BufferFullError`.
+
+        Meanwhile, batches are sent without waiting for `linger_ms`.
+
+            try:
+                producer.send_nowait("orders", line)
+            except BufferFullError:
+                await producer.ready()
+                producer.send_nowait("orders", line)
+        """
         self._pool.end_reservation()
         with self._state.flushing():
-            await self._pool.wait(min(self._pool.size, max(self._rejected_bytes, 1)))
+            needed_bytes = max(self._rejected_bytes, 1)
+            await self._pool.wait(min(self._pool.size, needed_bytes))
 
     async def flush(self, timeout_s: Duration | None = None) -> None:
         """Send all batches now, and wait until every accepted record is stored or has failed.
 
-        Raises REQUEST_TIMED_OUT after `timeout_s`; by default, `delivery_timeout_ms` limits the wait.
+        It does not raise the errors of records: their deliveries have them, and they are logged. Raises `KafkaError`
+        with REQUEST_TIMED_OUT after `timeout_s`; by default, `delivery_timeout_ms` limits the wait.
         """
         timeout_s = None if timeout_s is None else time_left_s("timeout_s", timeout_s)
         state = self._state
@@ -314,18 +338,19 @@ class Producer:
                 raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message) from None
 
     async def partitions_for(self, topic: str) -> list[TopicPartition]:
-        """The partitions of a topic. Creates the topic if `auto_create_topics` allows it; otherwise raises
-        UNKNOWN_TOPIC_OR_PARTITION.
+        """Return the partitions of a topic. A missing topic is created if `auto_create_topics` allows it.
+
+        Otherwise, it raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION.
 
             [TopicPartition("orders", 0), TopicPartition("orders", 1)] == await producer.partitions_for("orders")
         """
         if self._closed:
-            raise _not_open()
-        found = await self._topics.find(topic)
-        return [TopicPartition(topic, number) for number in range(found.partitions)]
+            raise _make_not_open_error()
+        topic_metadata = await self._topics.find(topic)
+        return [TopicPartition(topic, index) for index in range(topic_metadata.partitions)]
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:
-        """The numbers of stored and of failed records, by topic, since the producer was opened.
+        """Return the numbers of stored and of failed records, each by topic, since the producer was opened.
 
         stored, failed = producer.counts()
         """
@@ -333,7 +358,8 @@ class Producer:
 
     # --- inside ------------------------------------------------------------------------------------------------
 
-    def _topics_changed(self) -> None:
+    def _mark_topics_outdated(self) -> None:
+        """Have the next send refresh the topics. The reservation ends, because its fast path would skip that."""
         for topics in (self._topics, *self._sessions.topics):
             topics.outdated = True
         self._pool.end_reservation()
@@ -343,7 +369,10 @@ class Producer:
         self._pool.end_reservation()
 
     async def _send_when_free(self, *args: Any, **kwargs: Any) -> Delivery:
-        """Accept a record once the buffer has space for it. Calls are served in order."""
+        """Accept a record once the buffer has space for it. Calls are served in order.
+
+        Raises BufferFullError after `max_block_ms`.
+        """
         self._blocked_sends += 1
         timeout_ms = self.config.max_block_ms
         try:
@@ -368,10 +397,10 @@ class Producer:
                 pass
 
     def _reject(self, topic: str, key: Any, value: Any, headers: Any, nbytes: int) -> NoReturn:
-        """Raise the reason why a record is not accepted."""
+        """Raise why a record is not accepted: the producer is closed, or the buffer is too small, or it is full."""
         size = self._pool.size
         if self._closed:
-            raise _not_open()
+            raise _make_not_open_error()
         if nbytes > size:
             raise DeliveryError(
                 ErrorCode.MESSAGE_TOO_LARGE,
@@ -383,5 +412,5 @@ class Producer:
         raise BufferFullError(f"buffer_bytes ({size}) are in use; await producer.ready() before the next record.")
 
 
-def _not_open() -> RuntimeError:
+def _make_not_open_error() -> RuntimeError:
     return RuntimeError("This producer is not open: use it inside `async with`.")

@@ -16,7 +16,7 @@ from redbroker.base.timeouts import timeout
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.delivery import WHOLE_BATCH, BatchResult, Delivery
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
-from redbroker.client.producer.partitioning import STICK_BYTES, next_sticky, partition_of_key
+from redbroker.client.producer.partitioning import STICK_BYTES, choose_sticky_queue, partition_of_key
 from redbroker.client.producer.validation import check_record, is_timestamp
 from redbroker.client.types import EncodedHeaders
 from redbroker.wire.records import HEADER_BYTES
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-RETRY_PAUSE_S = 0.1
+RETRY_DELAY_S = 0.1
 LOOK_UP_MS_MIN = 1_000
 """A look-up needs round trips to Redis, so it may take this long even if `max_block_ms` is shorter or 0."""
 
@@ -33,23 +33,22 @@ LOOK_UP_MS_MIN = 1_000
 class TopicQueues:
     """A topic and the queues of its partitions.
 
-    `before` is the producer's previous state of this topic: its queues are kept, unless the topic was created again.
+    `previous` is the producer's previous state of this topic: its queues are kept, unless the topic was created again.
     """
 
-    def __init__(self, state: ProducerState, topic: Topic, before: TopicQueues | None = None) -> None:
-        kept: list[PartitionQueue] = []
-        if before is not None and before.topic.id == topic.id:
-            kept = before._queues[: topic.partitions]
-        for queue in kept:
+    def __init__(self, state: ProducerState, topic: Topic, previous: TopicQueues | None = None) -> None:
+        kept_queues: list[PartitionQueue] = []
+        if previous is not None and previous.topic.id == topic.id:
+            kept_queues = previous._queues[: topic.partitions]
+        for queue in kept_queues:
             queue.update(topic)
         self.topic: Topic = topic
-        self._queues: list[PartitionQueue] = kept + [
-            state.new_queue(topic, number) for number in range(len(kept), topic.partitions)
-        ]
+        new_queues = [state.create_queue(topic, partition) for partition in range(len(kept_queues), topic.partitions)]
+        self._queues: list[PartitionQueue] = kept_queues + new_queues
         self._record_bytes_max = topic.max_message_bytes - HEADER_BYTES
         self._clock = state.clock
         self._partitioner = state.partitioner
-        self._sticky = next_sticky(self._queues, 0)
+        self._sticky = choose_sticky_queue(self._queues, current=0)  # gets the records without a key
 
     def add(
         self,
@@ -60,29 +59,35 @@ class TopicQueues:
         timestamp_ms: int | None,
         nbytes: int,
     ) -> Delivery:
-        """Add a record to the queue of its partition. Raises DeliveryError if the topic does not accept the record."""
+        """Choose a record's partition, add it to that queue, and return its `Delivery`.
+
+        The partition is the requested one, else that of the partitioner or the key, else the sticky one. Raises
+        DeliveryError if the topic does not accept the record.
+        """
         if partition is None and self._partitioner is not None:
             partition = self._partitioner(self.topic.name, key, len(self._queues))
         if partition is not None:
-            queue = self._queue_of(partition, key, value, headers)
+            queue = self._require_queue(partition, key, value, headers)
         elif key is not None:
             queue = self._queues[partition_of_key(key, len(self._queues))]
         else:
             queue = self._sticky
             if queue.close_if_full(nbytes) or queue.sticky_bytes >= STICK_BYTES:
-                queue = self._sticky = next_sticky(self._queues, queue.partition)
+                queue = choose_sticky_queue(self._queues, queue.partition)
+                self._sticky = queue
         if timestamp_ms is not None or nbytes > self._record_bytes_max or self.topic.compacted:
             record = ProducerRecord(self.topic.name, value, key, headers, queue.partition, timestamp_ms)
             timestamp_ms = check_record(self.topic, record, nbytes, self._clock.now_ms())
         else:
-            timestamp_ms = time_ns() // 1_000_000
+            timestamp_ms = time_ns() // 1_000_000  # no check can fail
         return queue.add(timestamp_ms, key, value, headers, nbytes)
 
     def reserve(self) -> None:
         """Reserve space for more records without a key, where the last one went."""
         self._sticky.reserve()
 
-    def _queue_of(self, partition: Any, key: Any, value: Any, headers: EncodedHeaders) -> PartitionQueue:
+    def _require_queue(self, partition: Any, key: Any, value: Any, headers: EncodedHeaders) -> PartitionQueue:
+        """Return the queue of a partition. If there is none, raise a DeliveryError that carries the record."""
         if isinstance(partition, int) and 0 <= partition < len(self._queues):
             return self._queues[partition]
         record = ProducerRecord(self.topic.name, value, key, headers, partition)
@@ -113,22 +118,33 @@ class KnownTopics:
     def refresh(self) -> None:
         """Use the present configs and partitions of all topics, and forget deleted topics."""
         self.outdated = False
-        for name, known in list(self.by_name.items()):
+        for name, queues in list(self.by_name.items()):
             topic = self._topics.get(name)
             if topic is None:
                 del self.by_name[name]  # its queues find out when their batches are rejected
-            elif topic is not known.topic:
-                self.by_name[name] = TopicQueues(self._state, topic, known)
+            elif topic is not queues.topic:
+                self.by_name[name] = TopicQueues(self._state, topic, queues)
 
     def get(self, name: str) -> TopicQueues | None:
-        """The queues of a topic; None if it must be looked up, or is being looked up."""
-        known = self.by_name.get(name)
-        if known is None and name not in self._pending and (topic := self._topics.get(name)) is not None:
-            known = self.by_name[name] = TopicQueues(self._state, topic)
-        return known
+        """Return the queues of a topic, which are created at its first use.
+
+        None if it must be looked up, or that is running.
+        """
+        queues = self.by_name.get(name)
+        if queues is not None or name in self._pending:
+            return queues
+        topic = self._topics.get(name)
+        if topic is None:
+            return None
+        queues = TopicQueues(self._state, topic)
+        self.by_name[name] = queues
+        return queues
 
     def add_pending(self, record: ProducerRecord, nbytes: int) -> Delivery:
-        """Add a record after its topic is found. `nbytes` of the buffer pool are taken for it."""
+        """Hold a record until its topic is found, and return its `Delivery`. The first such record starts the look-up.
+
+        The caller has taken `nbytes` of the buffer pool for it.
+        """
         name = record.topic
         loop = asyncio.get_running_loop()
         if not isinstance(name, str):
@@ -141,52 +157,62 @@ class KnownTopics:
         return Delivery((result, 0))
 
     async def _look_up(self, name: str) -> None:
+        """Find a topic, and move the records that wait for it into its queues. If it is not found, fail them."""
         try:
             topic = await self.find(name)
-        except Exception as fault:
-            self._fail_pending(name, _kafka_error(fault, "look-up"))
+        except Exception as error:
+            self._fail_pending(name, _to_kafka_error(error, "look-up"))
             return
-        known = self.by_name[name] = TopicQueues(self._state, topic)
-        for each in self._pending.pop(name):
-            record = each.record
+        queues = TopicQueues(self._state, topic)
+        self.by_name[name] = queues
+        for pending in self._pending.pop(name):
+            record = pending.record
             try:
-                result, index = known.add(
-                    record.key, record.value, tuple(record.headers), record.partition, record.timestamp_ms, each.nbytes
+                result, index = queues.add(
+                    record.key,
+                    record.value,
+                    tuple(record.headers),
+                    record.partition,
+                    record.timestamp_ms,
+                    pending.nbytes,
                 )
-            except Exception as fault:  # the next records must still be added
-                self._fail(each, _kafka_error(fault, "partitioner"))
+            except Exception as error:  # the next records must still be added
+                self._fail(pending, _to_kafka_error(error, "partitioner"))
             else:
-                result.watch(index, each.result)
+                result.watch(index, pending.result)  # the caller's delivery then copies the result of the batch
 
     async def find(self, name: str) -> Topic:
-        """Look a topic up, and create it if that is allowed. Retries while the server is unreachable."""
+        """Look a topic up, and create it if that is allowed. Retries while the server is unreachable.
+
+        Raises UNKNOWN_TOPIC_OR_PARTITION if it does not exist, and REQUEST_TIMED_OUT after the time limit.
+        """
         failure = KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{self._state.engine.server} has not replied yet.")
 
-        def again(error: KafkaError) -> bool:
+        def should_retry(error: KafkaError) -> bool:
             nonlocal failure
             failure = error
             return error.retriable
 
         try:
             async with timeout(self._timeout_s):
-                topic = await Backoff(RETRY_PAUSE_S).retry(lambda: self._topics.auto_create(name), again)
+                topic = await Backoff(RETRY_DELAY_S).retry(lambda: self._topics.auto_create(name), should_retry)
         except TimeoutError:
-            late = f"Topic {name} was not found within {self._timeout_s:g} s (max_block_ms, delivery_timeout_ms)"
-            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{late}; last error: {failure}") from None
+            message = f"Topic {name} was not found within {self._timeout_s:g} s (max_block_ms, delivery_timeout_ms)"
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{message}; last error: {failure}") from None
         if topic is None:
-            off = self._topics.forbids_creation or "the cluster's auto.create.topics.enable"
-            missing = f"Topic {name} does not exist, and {off} is off. Fix: redbroker topic create {name}"
-            raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, missing)
+            setting = self._topics.forbids_creation or "the cluster's auto.create.topics.enable"
+            explanation = f"Topic {name} does not exist, and {setting} is off. Fix: redbroker topic create {name}"
+            raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, explanation)
         return topic
 
     async def flush(self) -> None:
         """Wait until every accepted record is stored or has failed. Call it within `ProducerState.flushing`."""
         await self.look_ups.wait()
         if incomplete := self._state.incomplete:
-            await asyncio.wait([batch.result.waiter(WHOLE_BATCH) for batch in incomplete])
+            await asyncio.wait([batch.result.create_waiter(WHOLE_BATCH) for batch in incomplete])
 
     def discard(self, error: KafkaError) -> None:
-        """Fail all records that are not stored."""
+        """Fail all records that are not stored: those that wait for a look-up, and those in batches."""
         self.close(error)
         self._state.close(error)
 
@@ -197,20 +223,22 @@ class KnownTopics:
             self._fail_pending(name, error)
 
     def _fail_pending(self, name: str, error: KafkaError) -> None:
-        for each in self._pending.pop(name):
-            self._fail(each, error)
+        for pending in self._pending.pop(name):
+            self._fail(pending, error)
 
     def _fail(self, pending: PendingRecord, error: KafkaError) -> None:
+        """Fail the delivery of a record that is in no batch yet, and release its buffer space."""
         record, nbytes, result = pending
         if is_timestamp(record.timestamp_ms):
             result.set_timestamp(0, record.timestamp_ms)
-        self._state.lost(error)
-        result.fail(error, ((record.value,), (record.key,), {0: tuple(record.headers)}))
+        self._state.note_failed_record(error)
+        columns = ((record.value,), (record.key,), {0: tuple(record.headers)})  # of a batch with only this record
+        result.fail(error, columns)
         self._state.pool.release(nbytes)
 
 
-def _kafka_error(fault: Exception, part: str) -> KafkaError:
-    """The error itself; UNKNOWN_SERVER_ERROR for an unexpected one of this part."""
-    if isinstance(fault, KafkaError):
-        return fault
-    return KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, f"The {part} failed: {fault!r}.")
+def _to_kafka_error(error: Exception, step: str) -> KafkaError:
+    """Return a KafkaError as it is. Wrap any other error in an UNKNOWN_SERVER_ERROR that names the failed `step`."""
+    if isinstance(error, KafkaError):
+        return error
+    return KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, f"The {step} failed: {error!r}.")

@@ -31,72 +31,83 @@ NO_PRODUCER = ProducerEpoch(-1, -1)
 class TransactionState(ProducerState):
     """What the queues of one transactional id share, and its open transaction.
 
-    producer    the producer id and epoch of this transaction
-    number      the transaction's number; None until the first partition or group has joined
-    group       a consumer group that joins with the first partition, because its offsets will follow
-    failure     why the transaction cannot be committed
-    begun       how many transactions have begun
+    producer      the producer id and epoch of this transaction
+    number        the transaction's number; None until the first partition or group has joined
+    group         a consumer group that joins with the first partition, because its offsets will follow
+    failure       why the transaction cannot be committed
+    begun_count   how many transactions have begun
     """
 
     transactional = True
 
-    def __init__(self, of_producer: ProducerState, name: str) -> None:
-        config = of_producer.config.model_copy(update={"acks": -1, "enable_idempotence": True})
-        super().__init__(of_producer.engine, config, of_producer.pool, of_producer.clock)
-        self.sent = of_producer.sent
-        self.failed = of_producer.failed
+    def __init__(self, producer_state: ProducerState, name: str) -> None:
+        config = producer_state.config.model_copy(update={"acks": -1, "enable_idempotence": True})
+        super().__init__(producer_state.engine, config, producer_state.pool, producer_state.clock)
+        self.sent = producer_state.sent
+        self.failed = producer_state.failed
         self.name = name
         self.joins = Tasks()
-        self.begun = 0
+        self.begun_count = 0
         self.begin(NO_PRODUCER)
 
     def begin(self, producer: ProducerEpoch, group: str | None = None) -> None:
         """Prepare the next transaction."""
         self.producer = producer
         self.group = group
-        self.begun += 1
+        self.begun_count += 1
         self.number: int | None = None
         self.failure: KafkaError | None = None
         self._joined: set[tuple[Topic, int]] = set()
-        self._due: set[tuple[Topic, int]] = set()
+        self._waiting_to_join: set[tuple[Topic, int]] = set()
         self._joining: asyncio.Task[int] | None = None
 
-    def new_queue(self, topic: Topic, partition: int) -> PartitionQueue:
+    def create_queue(self, topic: Topic, partition: int) -> PartitionQueue:
         return TransactionalQueue(self, topic, partition)
 
-    def lost(self, error: KafkaError) -> None:
+    def note_failed_record(self, error: KafkaError) -> None:
+        """Keep the first error of a record as the reason why the transaction cannot be committed."""
         self.failure = self.failure or error
 
     async def append(self, entry: Append) -> Appended | KafkaError:
-        """Store a batch in the transaction."""
+        """Store a batch in the transaction, after adding its partition if that is new.
+
+        An error is returned, not raised.
+        """
         timeout_ms = self.config.request_timeout_ms
         partition = (entry.topic, entry.partition)
         try:
-            number = self.number if partition in self._joined else await self.join(partition)
+            number = self.number
+            if partition not in self._joined:
+                number = await self.join(partition)
         except KafkaError as error:
             return error
         assert number is not None
         return await self.engine.transactional_writes.append(self.name, number, entry, timeout_ms)
 
     async def join(self, *partitions: tuple[Topic, int]) -> int:
-        """Add partitions, and the group, to the transaction. Returns its number."""
-        self._due.update(partitions)
+        """Add partitions, and the group, to the transaction, and return its number.
+
+        Concurrent calls share one request.
+        """
+        self._waiting_to_join.update(partitions)
         if self._joining is None:
             self._joining = self.joins.start(self._join())
-            self._joining.add_done_callback(lambda task: task.cancelled() or task.exception())  # its batches have it
+            # Mark an error as retrieved, also if all callers are cancelled: the batches report it.
+            self._joining.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await shielded(self._joining)
 
     async def _join(self) -> int:
-        await asyncio.sleep(0)  # the other partitions of this iteration of the event loop
-        joining = self._due
-        self._due = set()
+        """Send one request that adds all collected partitions to the transaction, and return its number."""
+        await asyncio.sleep(0)  # collects the other partitions of this iteration of the event loop
+        joining = self._waiting_to_join
+        self._waiting_to_join = set()
         self._joining = None
         groups = () if self.group is None else (self.group,)
         self.number = await self.engine.transactions.add(self.name, self.producer, joining, groups)
         self._joined |= joining
         return self.number
 
-    async def no_joins(self) -> None:
+    async def wait_for_joins(self) -> None:
         """Wait until no request of `join` is running."""
         while self.joins:
             await self.joins.wait()
@@ -106,16 +117,19 @@ class TransactionalQueue(PartitionQueue):
     """The batches of one partition. The first one of a transaction is sent alone."""
 
     _state: TransactionState
-    _transaction = 0
+    _transaction = 0  # `begun_count` of the transaction for which the sequences count
 
     def send_due(self, lingered: bool = False) -> None:
-        if self._transaction != self._state.begun:
-            self._transaction = self._state.begun
+        """Send the batches that are due.
+
+        In a new transaction, first take its producer epoch and restart the sequences.
+        """
+        if self._transaction != self._state.begun_count:
+            self._transaction = self._state.begun_count
             self._producer_id, self._epoch = self._state.producer
             self._sequence = 0
-            self._accepted = False
-            # an abort also cancels the next attempt
-            self._failure = None
+            self._epoch_accepted = False
+            self._failure = None  # an abort also cancels the next attempt
             self._restart_sequence = False
         super().send_due(lingered)
 
@@ -123,11 +137,12 @@ class TransactionalQueue(PartitionQueue):
         return self._loop.create_task(self._state.append(entry))
 
     def _begin_epoch(self) -> None:
-        """The log lacks an earlier batch of the transaction."""
+        """Fail all batches, because the log lacks an earlier one. A transaction cannot continue in a new epoch."""
         self._restart_sequence = False
         assert self._failure is not None
         self.fail_all(self._failure)
 
     def _fail(self, batch: Batch, error: KafkaError) -> None:
-        self._state.lost(error)
+        """Fail a batch, and with it the transaction. It is not logged, because the commit raises the error."""
+        self._state.note_failed_record(error)
         self._drop(batch, error)

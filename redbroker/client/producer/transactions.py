@@ -77,19 +77,19 @@ class TransactionalSession:
     commit may have succeeded or not, because Redis did not respond. `lasting`: a restarted process uses the same id.
     """
 
-    def __init__(self, name: str, of_producer: ProducerState, send: Send, *, lasting: bool) -> None:
+    def __init__(self, name: str, producer_state: ProducerState, send: Send, *, lasting: bool) -> None:
         self._lasting = lasting
         self.name = name
-        self._config = of_producer.config
+        self._config = producer_state.config
         self._send = send
-        self._transactions = of_producer.engine.transactions
-        self._writes = of_producer.engine.transactional_writes
-        self.state = TransactionState(of_producer, name)
+        self._transactions = producer_state.engine.transactions
+        self._writes = producer_state.engine.transactional_writes
+        self.state = TransactionState(producer_state, name)
         self.topics = KnownTopics(self.state)
         self.undecided = False
-        self._open = asyncio.Lock()  # held from `begin` to the end of the transaction
+        self._transaction_lock = asyncio.Lock()  # held from `begin` to the end of the transaction
         self._owner: asyncio.Task[Any] | None = None  # the task that has called `begin`
-        self._ready = False  # `state.producer` may begin a transaction
+        self._can_begin = False  # `state.producer` may begin a transaction
         self._committing = False
         self._closed = False
         self._fenced: Fenced | None = None
@@ -99,12 +99,12 @@ class TransactionalSession:
 
         Raises `Fenced`, or REQUEST_TIMED_OUT after `max_block_ms`.
         """
-        if self._owner is asyncio.current_task() is not None:
+        if self._owner is not None and self._owner is asyncio.current_task():
             raise RuntimeError("A transaction is open in this task already. Fix: end it first; they cannot be nested.")
         limit_ms = self._config.max_block_ms
         try:
             async with timeout(limit_ms / 1000):
-                await self._open.acquire()
+                await self._transaction_lock.acquire()
         except TimeoutError:
             raise KafkaError(
                 ErrorCode.REQUEST_TIMED_OUT,
@@ -114,18 +114,21 @@ class TransactionalSession:
         try:
             if self._closed:
                 raise RuntimeError("The producer was closed before the transaction began.")
-            await self.state.no_joins()
-            if not self._ready:
-                await self._until_timeout(self._initialize)
+            await self.state.wait_for_joins()
+            if not self._can_begin:
+                await self._retry_until_timeout(self._initialize)
             self.state.begin(self.state.producer, group)
             self.undecided = False
         except BaseException:
-            self._open.release()
+            self._transaction_lock.release()
             raise
         self._owner = asyncio.current_task()
 
     def send(self, record: EncodedRecord) -> Delivery:
-        """Add a record to the open transaction. Errors as `Producer.send_nowait`."""
+        """Add a record to the open transaction.
+
+        Raises BufferFullError, or DeliveryError if its topic does not accept it.
+        """
         return self._send(self.topics, record)
 
     async def commit(self, offsets: GroupOffsets | None = None) -> None:
@@ -135,36 +138,39 @@ class TransactionalSession:
         is `undecided` after `delivery_timeout_ms`.
         """
         if self._owner is None:
-            raise aborted("The producer was closed.")
+            raise _make_aborted_error("The producer was closed.")  # `close` has aborted the transaction
         state = self.state
         self._committing = True
         try:
             await self._store(offsets)
-            if state.number is not None:
+            if state.number is not None:  # otherwise the transaction is empty
                 self.undecided = True
-                await self._until_timeout(self._commit)
+                await self._retry_until_timeout(self._commit)
                 self.undecided = False
         except KafkaError as error:
             if self.undecided and error.code not in ENDED:
-                self._ready = False
+                self._can_begin = False
                 raise
             self.undecided = False
             await self._abort(fenced=error.code in ENDED)
             if self._fenced is not None:
                 raise self._fenced from error
             if error.retriable or error.code in ENDED:
-                raise aborted(str(error)) from error
+                raise _make_aborted_error(str(error)) from error
             raise
         except BaseException:
-            self._ready = False
-            self.topics.discard(aborted("The commit was cancelled."))
+            self._can_begin = False
+            self.topics.discard(_make_aborted_error("The commit was cancelled."))
             raise
         finally:
             self._committing = False
             self._release()
 
     async def abort(self) -> None:
-        """Discard all records. If Redis does not respond, the next `begin` or the transaction's time-out does that."""
+        """Abort the open transaction, if there is one, and discard its records.
+
+        If Redis does not respond, the next `begin` or the transaction's timeout aborts it.
+        """
         if self._owner is None:
             return
         try:
@@ -173,20 +179,26 @@ class TransactionalSession:
             self._release()
 
     async def was_committed(self) -> bool:
-        """The outcome of the last transaction, if it is `undecided`. If it is still open, it is aborted."""
+        """Return whether the last transaction, which is `undecided`, was committed.
+
+        If it is still open, it is aborted.
+        """
         with contextlib.suppress(Fenced):
-            await self._until_timeout(self._initialize)
-        committed = await self._until_timeout(self._is_committed)
+            await self._retry_until_timeout(self._initialize)
+        committed = await self._retry_until_timeout(self._is_committed)
         self.undecided = False
         return committed
 
     async def close(self) -> None:
-        """Abort the open transaction, unless it is being committed: then wait for its end."""
+        """Abort the open transaction, or wait for its end if it is being committed.
+
+        Then delete an id that is not `lasting`.
+        """
         self._closed = True
         if not self._committing:
             await self.abort()
-        async with self._open:
-            if self._ready and not self._lasting:
+        async with self._transaction_lock:
+            if self._can_begin and not self._lasting:
                 with contextlib.suppress(KafkaError):  # then it expires later
                     await self._transactions.forget(self.name)
 
@@ -194,40 +206,49 @@ class TransactionalSession:
 
     def _release(self) -> None:
         self._owner = None
-        self._open.release()
+        self._transaction_lock.release()
 
-    async def _until_timeout(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request while it fails with a retriable error, for `delivery_timeout_ms`."""
+    async def _retry_until_timeout(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of a request, and repeat it after retriable errors.
+
+        Raises REQUEST_TIMED_OUT after `delivery_timeout_ms`.
+        """
         limit_ms = self._config.delivery_timeout_ms
         try:
             return await Backoff(RETRY_S, RETRY_MAX_S).retry(request, within_s=limit_ms / 1000)
         except KafkaError as error:
             if not error.retriable:
                 raise
-            unknown = " The last transaction may be committed or not." if self.undecided else ""
+            outcome_note = " The last transaction may be committed or not." if self.undecided else ""
             raise KafkaError(
                 ErrorCode.REQUEST_TIMED_OUT,
                 f"Transactional id {self.name!r}: {self.state.engine.server} did not respond within delivery_timeout_ms"
-                f" ({limit_ms}).{unknown} Last error: {error}",
+                f" ({limit_ms}).{outcome_note} Last error: {error}",
             ) from error
 
     async def _initialize(self) -> None:
-        """Get a producer id and epoch. That aborts the last transaction if it is open."""
+        """Get a new producer id and epoch. That aborts the last transaction if it is open.
+
+        Raises `Fenced`, from then on, if another producer has the transactional id. The default of
+        `transaction_timeout_ms` is lowered to the cluster's maximum.
+        """
         if self._fenced is not None:
             raise self._fenced
         state = self.state
         timeout_ms = self._config.transaction_timeout_ms
         if timeout_ms == type(self._config).model_fields["transaction_timeout_ms"].default:
             timeout_ms = min(timeout_ms, state.engine.settings.transaction_timeout_ms_max)
-        known = None if state.producer.id < 0 else state.producer
+        previous = None if state.producer.id < 0 else state.producer
         try:
-            state.producer = await self._transactions.init_producer(self.name, timeout_ms, known, outlives_restore=True)
+            state.producer = await self._transactions.init_producer(
+                self.name, timeout_ms, previous, outlives_restore=True
+            )
         except KafkaError as error:
             if error.code is ErrorCode.PRODUCER_FENCED:
                 self._fenced = Fenced(self.name)
                 raise self._fenced from error
             raise
-        self._ready = True
+        self._can_begin = True
 
     async def _store(self, offsets: GroupOffsets | None) -> None:
         """Store all records and the offsets. Raises the first error."""
@@ -240,6 +261,7 @@ class TransactionalSession:
             raise self.state.failure
 
     async def _store_offsets(self, offsets: GroupOffsets) -> None:
+        """Add the group to the transaction, and store its offsets there. Raises the first error."""
         state = self.state
         number = await state.join()
         errors = await self._writes.commit_offsets(
@@ -257,34 +279,43 @@ class TransactionalSession:
                 raise error
 
     async def _commit(self) -> None:
-        """Commit. A repeated request has the same result (KIP-890), unless the epoch has changed since."""
+        """Commit the transaction. A repeated request has the same result (KIP-890), unless the epoch has changed since.
+
+        So after an error that says that it has ended, this checks whether an earlier attempt has committed it.
+        """
         state = self.state
         try:
             state.producer = await self._transactions.end(self.name, state.producer, commit=True)
         except KafkaError as error:
             if error.code not in ENDED or not await self._is_committed():
                 raise
-            self._ready = False
+            self._can_begin = False
 
     async def _is_committed(self) -> bool:
-        return self.state.number is not None and await self._transactions.is_committed(self.name, self.state.number)
+        if self.state.number is None:
+            return False
+        return await self._transactions.is_committed(self.name, self.state.number)
 
     async def _abort(self, *, fenced: bool = False) -> None:
-        """Discard all records, and abort the transaction. `fenced`: another process has ended it."""
+        """Discard all records, and abort the transaction. A failure is only logged.
+
+        With `fenced`, another process has ended it. Getting a new epoch then shows whether that was a timeout or
+        another producer.
+        """
         state = self.state
-        self.topics.discard(aborted("The transaction was aborted."))
-        await state.no_joins()
-        if state.number is None and self._ready and not fenced:
+        self.topics.discard(_make_aborted_error("The transaction was aborted."))
+        await state.wait_for_joins()
+        if state.number is None and self._can_begin and not fenced:
             # It may have timed out before the reply to its first request. Then the next one needs a new epoch.
-            self._ready = state.failure is None or state.failure.code not in ENDED
+            self._can_begin = state.failure is None or state.failure.code not in ENDED
             return
-        self._ready = False
+        self._can_begin = False
         try:
             if fenced:
                 await self._initialize()
             else:
                 state.producer = await self._transactions.end(self.name, state.producer, commit=False)
-                self._ready = True
+                self._can_begin = True
         except KafkaError as error:
             if error.code in ENDED:
                 return
@@ -308,34 +339,41 @@ class TransactionalSessions:
         self._lasting = lasting
         self.cluster_id = state.engine.cluster_id
         self._by_name: WeakValueDictionary[str, TransactionalSession] = WeakValueDictionary()
-        self._own: TransactionalSession | None = None
+        self._default_session: TransactionalSession | None = None
 
-    def get(self, name: str = "", *, lasting: bool = True) -> TransactionalSession:
-        """The session of a transactional id, by default the producer's own. The caller must keep others."""
-        session = self._by_name.get(name or self._default_name)
+    def get(self, name: str | None = None, *, lasting: bool = True) -> TransactionalSession:
+        """Return the session of a transactional id, by default the producer's own. It is created at its first use.
+
+        For other ids, the caller must keep the session, and `lasting` says whether a restart uses the id again.
+        """
+        transactional_id = name or self._default_name
+        session = self._by_name.get(transactional_id)
         if session is None:
             session = TransactionalSession(
-                name or self._default_name,
-                self._state,
-                self._send,
-                lasting=lasting if name else self._lasting,
+                transactional_id, self._state, self._send, lasting=lasting if name else self._lasting
             )
-            self._by_name[session.name] = session
-            self._own = self._own if name else session
+            self._by_name[transactional_id] = session
+            if not name:
+                self._default_session = session  # `_by_name` has only weak references
         return session
 
     async def check(self, topic: str, *fields: Any) -> EncodedRecord:
-        """Encode a record, with the fields of `EncodedRecord`. Raises DeliveryError if its topic does not accept it."""
+        """Encode a record and return it. Raises DeliveryError if its topic does not accept it.
+
+        `fields` are its value, key, headers, partition and timestamp.
+        """
         record = self.encode(topic, *fields)
-        found = self._state.engine.topics.get(topic) or await self.get().topics.find(topic)
-        of_user = ProducerRecord(topic, record.value, record.key, record.headers, record.partition, record.timestamp_ms)
-        check_record(found, of_user, record.nbytes, self._state.clock.now_ms())
+        topic_metadata = self._state.engine.topics.get(topic) or await self.get().topics.find(topic)
+        producer_record = ProducerRecord(
+            topic, record.value, record.key, record.headers, record.partition, record.timestamp_ms
+        )
+        check_record(topic_metadata, producer_record, record.nbytes, self._state.clock.now_ms())
         return record
 
     @property
     def topics(self) -> list[KnownTopics]:
         """The topics of each session."""
-        return [each.topics for each in self._by_name.values()]
+        return [session.topics for session in self._by_name.values()]
 
     async def close(self) -> None:
         """End all transactions."""
@@ -343,17 +381,20 @@ class TransactionalSessions:
             await session.close()
 
 
-def aborted(why: str) -> Aborted:
-    """The error of a transaction that was aborted."""
-    return Aborted(f"The transaction was aborted, so nothing of it is stored. It can be repeated. Reason: {why}")
+def _make_aborted_error(reason: str) -> Aborted:
+    """Return the error for a transaction that was aborted for this reason."""
+    return Aborted(f"The transaction was aborted, so nothing of it is stored. It can be repeated. Reason: {reason}")
 
 
 class Transaction:
-    """A transaction of `Producer.transaction`. Everything it can do:
+    """An `async with` block whose records are stored all together, or not at all. `Producer.transaction` returns it.
 
-    async with producer.transaction() as t:
-        t.send("orders", b"1 x tea", key=b"table-4")
-        sent = await t.send("invoices", b"3.50")  # the offset is known before the commit
+        async with producer.transaction() as t:
+            t.send("orders", b"1 x tea", key=b"table-4")
+            sent = await t.send("invoices", b"3.50")  # the offset is known before the commit
+
+    The end of the block commits, and an exception aborts. The commit raises `Aborted` if the block can be repeated, and
+    `Fenced` if another producer has the same `transactional_id`.
     """
 
     def __init__(self, session: TransactionalSession, encode: Encode) -> None:
@@ -369,7 +410,7 @@ class Transaction:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._state = "ended"
         if error is None:
@@ -387,7 +428,11 @@ class Transaction:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Delivery:
-        """Add one record, with the arguments and errors of `Producer.send_nowait`. You need not await the result."""
+        """Add one record, with the arguments of `Producer.send`, and return its `Delivery`. You need not await it.
+
+        Raises `BufferFullError`, `SerializationError`, `DeliveryError` if the topic does not accept the record, and
+        RuntimeError outside of the block.
+        """
         if self._state != "open":
             raise RuntimeError("This transaction is not open. Fix: send inside `async with producer.transaction()`.")
         return self._session.send(self._encode(topic, value, key, headers, partition, timestamp_ms))

@@ -24,7 +24,7 @@ RECORD_BYTES = 33
 
 HEADER_OVERHEAD_BYTES = 10
 TIMESTAMP_MAX = (1 << 63) - 1
-FIX = "Fix: pass milliseconds since 1970"
+TIMESTAMP_FIX = "Fix: pass milliseconds since 1970"
 
 Encoder = Callable[[Any], bytes | None]
 
@@ -32,7 +32,7 @@ Encoder = Callable[[Any], bytes | None]
 def encode_record(
     topic: str, key: Any, value: Any, headers: Any, encode_key: Encoder | None, encode_value: Encoder | None
 ) -> tuple[bytes | None, bytes | None, EncodedHeaders, int]:
-    """The encoded key, value and headers, and the most bytes that the record can take in a batch.
+    """Return the encoded key, value and headers, and the most bytes that the record can take in a batch.
 
     Raises SerializationError, which names the part that could not be encoded.
     """
@@ -43,23 +43,29 @@ def encode_record(
         encoded_value = _encode(value, encode_value)
         part = "headers"
         pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
-        encoded_headers = tuple((name + "", _encode(header, None)) for name, header in pairs)
-        nbytes = RECORD_BYTES + len(encoded_value or b"") + len(encoded_key or b"") + headers_nbytes(encoded_headers)
-    except Exception as fault:
+        # `name + ""` raises TypeError unless the name is a str.
+        encoded_headers = tuple((name + "", _encode(header, encoder=None)) for name, header in pairs)
+        nbytes = RECORD_BYTES + len(encoded_value or b"") + len(encoded_key or b"") + measure_headers(encoded_headers)
+    except Exception as error:
         record = ProducerRecord(topic, value, key, headers)
-        why = fault if part != "headers" or isinstance(fault, UnicodeError) else "each is a str with bytes, str or None"
+        has_wrong_header_type = part == "headers" and not isinstance(error, UnicodeError)
+        reason = "each is a str with bytes, str or None" if has_wrong_header_type else error
         raise SerializationError(
-            ErrorCode.INVALID_RECORD, f"The {part} of a record for {topic} could not be encoded: {why}", record
-        ) from fault
+            ErrorCode.INVALID_RECORD, f"The {part} of a record for {topic} could not be encoded: {reason}", record
+        ) from error
     return encoded_key, encoded_value, encoded_headers, nbytes
 
 
-def headers_nbytes(headers: Sequence[tuple[str, bytes | None]]) -> int:
-    """The most bytes that headers can take in a batch."""
+def measure_headers(headers: Sequence[tuple[str, bytes | None]]) -> int:
+    """Return the most bytes that headers can take in a batch."""
     return sum(HEADER_OVERHEAD_BYTES + len(name.encode()) + len(header or b"") for name, header in headers)
 
 
 def _encode(value: Any, encoder: Encoder | None) -> bytes | None:
+    """Apply the encoder, if there is one, and return bytes or None.
+
+    A str becomes UTF-8; other types raise TypeError.
+    """
     encoded = value if encoder is None else encoder(value)
     if encoded is None or type(encoded) is bytes:
         return encoded
@@ -72,44 +78,51 @@ def _encode(value: Any, encoder: Encoder | None) -> bytes | None:
 
 
 def is_timestamp(value: object) -> TypeGuard[int]:
-    """Whether a record can contain this timestamp."""
+    """Return whether a record can contain this timestamp: an integer of 64 bits."""
     return isinstance(value, int) and abs(value) <= TIMESTAMP_MAX
 
 
 def check_record(topic: Topic, record: ProducerRecord, nbytes: int, now_ms: int) -> int:
-    """The timestamp that a record gets. Raises DeliveryError if the topic does not accept the record.
+    """Check a record's size, key and timestamp against its topic, and return its timestamp. Raises DeliveryError.
 
     `nbytes` is the most that the record can take in a batch. The exact size is computed only if that is too large.
     """
 
-    def error(code: ErrorCode, message: str) -> DeliveryError:
+    def make_error(code: ErrorCode, message: str) -> DeliveryError:
         return DeliveryError(code, message, record)
 
     nbytes += HEADER_BYTES
     if nbytes > topic.max_message_bytes:
-        encoded = Record(0, now_ms, record.key, record.value, record.headers)
-        nbytes = HEADER_BYTES + len(join_records([encoded], 0)[0])
+        wire_record = Record(offset=0, timestamp=now_ms, key=record.key, value=record.value, headers=record.headers)
+        payload = join_records([wire_record], 0)[0]
+        nbytes = HEADER_BYTES + len(payload)
     if nbytes > topic.max_message_bytes:
-        raise error(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, topic.max_message_bytes, topic.name))
+        raise make_error(
+            ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, topic.max_message_bytes, topic.name)
+        )
     if topic.compacted and record.key is None:
-        raise error(ErrorCode.INVALID_RECORD, f"{topic.name} is compacted, so its records need a key. Fix: pass key=…")
+        raise make_error(
+            ErrorCode.INVALID_RECORD, f"{topic.name} is compacted, so its records need a key. Fix: pass key=…"
+        )
     timestamp_ms = record.timestamp_ms
     if timestamp_ms is None or topic.log_append_time:
         return now_ms
     if not is_timestamp(timestamp_ms):
-        raise error(ErrorCode.INVALID_TIMESTAMP, f"Timestamp {timestamp_ms!r} is not a 64-bit integer. {FIX}")
+        raise make_error(
+            ErrorCode.INVALID_TIMESTAMP, f"Timestamp {timestamp_ms!r} is not a 64-bit integer. {TIMESTAMP_FIX}"
+        )
     if timestamp_ms < 0:
-        raise error(ErrorCode.INVALID_TIMESTAMP, f"Timestamp {timestamp_ms} is before 1970. {FIX}")
+        raise make_error(ErrorCode.INVALID_TIMESTAMP, f"Timestamp {timestamp_ms} is before 1970. {TIMESTAMP_FIX}")
     if timestamp_ms < now_ms - topic.timestamp_before_max_ms:
-        raise error(
+        raise make_error(
             ErrorCode.INVALID_TIMESTAMP,
             f"Timestamp {timestamp_ms} is older than message.timestamp.before.max.ms of {topic.name} allows"
-            f" ({topic.timestamp_before_max_ms}). {FIX}, or raise this config with redbroker topic config",
+            f" ({topic.timestamp_before_max_ms}). {TIMESTAMP_FIX}, or raise this config with redbroker topic config",
         )
     if timestamp_ms > now_ms + topic.timestamp_after_max_ms:
-        raise error(
+        raise make_error(
             ErrorCode.INVALID_TIMESTAMP,
             f"Timestamp {timestamp_ms} is later than message.timestamp.after.max.ms of {topic.name} allows"
-            f" ({topic.timestamp_after_max_ms}). {FIX}, or raise this config with redbroker topic config",
+            f" ({topic.timestamp_after_max_ms}). {TIMESTAMP_FIX}, or raise this config with redbroker topic config",
         )
     return timestamp_ms

@@ -71,7 +71,7 @@ async def test_automatic_commits_contain_only_finished_records(connection: Conne
 
         assert (await anext(consumer)).value == b"a"
         await reached(0)  # the start position: after a restart, "latest" must not skip records
-        await until_called(consumer.commits, "commit_done")
+        await until_called(consumer.commits, "commit_finished")
         await reached(0)
         assert (await anext(consumer)).value == b"b"
         await reached(1)

@@ -11,7 +11,8 @@ import pytest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig
-from redbroker.client.consumer.fetch_buffer import DECODED_RECORDS, FetchBuffer, decode
+from redbroker.client.consumer.decoding import decode_batch
+from redbroker.client.consumer.fetch_buffer import DECODED_RECORDS, FetchBuffer
 from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.log import StoredBatch
@@ -182,7 +183,7 @@ def stored(*records: Record, base_offset: int = 40, **fields: object) -> StoredB
 
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
 def test_decoded_records_equal_the_stored_ones(codec: str) -> None:
-    records, end, error = decode(stored(codec=codec), P0, 40, ConsumerConfig(), Counter())
+    records, end, error = decode_batch(stored(codec=codec), P0, 40, ConsumerConfig(), Counter())
     assert (end, error) == (43, None)
     assert records[0] == ConsumerRecord("orders", 0, 40, 1_000, b"k", b"1", HEADERS, 5)
     assert [(each.offset, each.timestamp_ms, each.key, each.value) for each in records[1:]] == [
@@ -192,20 +193,20 @@ def test_decoded_records_equal_the_stored_ones(codec: str) -> None:
 
 
 def test_a_batch_whose_last_records_were_compacted_keeps_its_end_offset() -> None:
-    records, end, _ = decode(stored(RECORDS[0], last_offset_delta=9), P0, 40, ConsumerConfig(), Counter())
+    records, end, _ = decode_batch(stored(RECORDS[0], last_offset_delta=9), P0, 40, ConsumerConfig(), Counter())
     assert ([each.offset for each in records], end) == ([40], 50)
 
 
 def test_a_corrupt_batch_is_an_error_or_skipped(caplog: pytest.LogCaptureFixture) -> None:
     whole = stored()
     corrupt = whole._replace(batch=whole.batch[:70] + b"\xff" * (len(whole.batch) - 70))
-    records, end, error = decode(corrupt, P0, 41, ConsumerConfig(), Counter())
+    records, end, error = decode_batch(corrupt, P0, 41, ConsumerConfig(), Counter())
     assert (records, end) == ([], 41)
     assert error is not None
     assert error.code is ErrorCode.CORRUPT_MESSAGE
     assert "orders:0, offsets 40 to 42: " in str(error)
     skipped: Counter[str] = Counter()
-    assert decode(corrupt, P0, 41, ConsumerConfig(undecodable="skip"), skipped) == ([], 43, None)
+    assert decode_batch(corrupt, P0, 41, ConsumerConfig(undecodable="skip"), skipped) == ([], 43, None)
     assert skipped == {"orders": 2}
     assert "A batch cannot be decoded and is skipped: CORRUPT_MESSAGE: orders:0, offsets 40 to 42" in caplog.text
 
@@ -213,14 +214,14 @@ def test_a_corrupt_batch_is_an_error_or_skipped(caplog: pytest.LogCaptureFixture
 def test_a_batch_larger_than_batch_bytes_max_is_rejected() -> None:
     bomb = stored(Record(0, 0, None, bytes(1_000_000)), codec="gzip")
     assert len(bomb.batch) < 10_000
-    records, end, error = decode(bomb, P0, 40, ConsumerConfig(batch_bytes_max=100_000), Counter())
+    records, end, error = decode_batch(bomb, P0, 40, ConsumerConfig(batch_bytes_max=100_000), Counter())
     assert (records, end) == ([], 40)
     assert isinstance(error, KafkaError)
 
 
 def test_deserializers_are_not_called_for_null() -> None:
     config = ConsumerConfig(key_deserializer=bytes.decode, value_deserializer=json.loads)
-    records, _, error = decode(stored(), P0, 40, config, Counter())
+    records, _, error = decode_batch(stored(), P0, 40, config, Counter())
     assert error is None
     assert [(each.key, each.value) for each in records] == [("k", 1), (None, None), ("", 3)]
 

@@ -11,7 +11,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.fetch_buffer import FetchBuffer
-from redbroker.client.consumer.health import Health, health_of, lag_s
+from redbroker.client.consumer.health import Health, compute_health, compute_lag_s
 from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.engine.log.log import StoredBatch
 from redbroker.wire.records import Record, build_batch
@@ -38,7 +38,7 @@ def partition(*, lag: int = 0, idle_s: float = 0.0, number: int = 0) -> Partitio
 
 
 def health(*states: PartitionState, member: Member | None = None, failed: KafkaError | None = None) -> Health:
-    return health_of(states, FetchBuffer(ConsumerConfig(), {}), member, STUCK_MS, failed)  # type: ignore[arg-type]
+    return compute_health(states, FetchBuffer(ConsumerConfig(), {}), member, STUCK_MS, failed)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -84,13 +84,13 @@ def test_lag_s_is_the_age_of_the_oldest_record_that_was_not_polled() -> None:
     first = partition()
     second = partition(number=1)
     buffer = FetchBuffer(ConsumerConfig(), {first.partition: first})
-    assert lag_s([first, second], buffer, 10_000) == 0
+    assert compute_lag_s([first, second], buffer, 10_000) == 0
     for state, time_ms in ((first, 7_000), (second, 8_000)):
         batch = build_batch([Record(0, time_ms, None, b""), Record(1, 9_500, None, b"")])
         state.append([StoredBatch(batch, 5, 7, 1)], len(batch))
-    assert lag_s([first, second], buffer, 10_000) == 3
+    assert compute_lag_s([first, second], buffer, 10_000) == 3
     assert buffer.fill(lambda state, before: None)
-    assert lag_s([first, second], buffer, 10_000) == 3  # decoded, but not polled
+    assert compute_lag_s([first, second], buffer, 10_000) == 3  # decoded, but not polled
     buffer.take(1)
-    assert lag_s([first, second], buffer, 10_000) == 2
-    assert lag_s([first, second], buffer, 1_000) == 0  # this clock is behind the producers'
+    assert compute_lag_s([first, second], buffer, 10_000) == 2
+    assert compute_lag_s([first, second], buffer, 1_000) == 0  # this clock is behind the producers'

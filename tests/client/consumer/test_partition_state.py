@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
-from redbroker.client.consumer.partition_state import EARLIEST, LogTruncatedError, PartitionState, not_assigned
+from redbroker.client.consumer.partition_state import (
+    EARLIEST,
+    LogTruncatedError,
+    PartitionState,
+    make_not_assigned_error,
+)
 from redbroker.engine.log.log import Bounds, StoredBatch
 
 P0 = TopicPartition("orders", 0)
@@ -42,7 +47,7 @@ def test_a_seek_discards_buffer_error_and_earlier_resets() -> None:
     state = PartitionState(P0, None)
     state.seek(0)
     state.append([StoredBatch(bytes(100), 0, 5, 3)], 100)
-    state.position, state.record_epoch, state.error, state.retry_s = 2, 3, not_assigned(P0), 1e9
+    state.position, state.record_epoch, state.error, state.retry_s = 2, 3, make_not_assigned_error(P0), 1e9
     before = state.version
     state.reset(EARLIEST)
     assert (state.has_position, state.in_progress, state.reset_to) == (False, False, EARLIEST)

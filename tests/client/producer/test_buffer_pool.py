@@ -46,6 +46,6 @@ async def test_reserved_space_that_no_record_used_is_free_for_others() -> None:
     batch = Batch(BatchResult(asyncio.get_running_loop(), "t", 0), 0, 0.0)
     pool.reserve(batch, 80)
     assert pool.free == 20 and pool.reservation.topic == "t"
-    pool.reservation.left -= 30
+    pool.reservation.free_bytes -= 30
     assert pool.take(70) and pool.free == 0
     assert batch.nbytes == 30 and pool.reservation.topic == ""

@@ -24,7 +24,7 @@ def batch_of(count: int) -> tuple[BatchResult, list[Delivery]]:
     result.set_timestamp(0, 7)
     result.set_timestamp(1, 7)
     result.set_timestamp(2, 8)
-    next_delivery = result.deliveries(0)
+    next_delivery = result.make_delivery_factory(0)
     return result, [next_delivery() for _ in range(count)]
 
 
@@ -218,7 +218,7 @@ async def test_a_dropped_delivery_is_freed_without_the_garbage_collector() -> No
     gc.disable()
     try:
         result = BatchResult(asyncio.get_running_loop(), "t", 0)
-        next_delivery = result.deliveries(0)
+        next_delivery = result.make_delivery_factory(0)
         before = len(gc.get_objects())
         for _ in range(1_000):
             next_delivery()

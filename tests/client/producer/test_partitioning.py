@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from redbroker.client.producer.partitioning import next_sticky, partition_of_key
+from redbroker.client.producer.partitioning import choose_sticky_queue, partition_of_key
 from redbroker.wire.partitioner import partition_of
 
 
@@ -19,8 +19,8 @@ def test_a_cached_partition_is_the_one_of_the_hash() -> None:
 def test_the_next_sticky_partition_is_a_new_one_with_few_queued_bytes() -> None:
     queues: list[Any] = [SimpleNamespace(queued_bytes=0, sticky_bytes=9) for _ in range(3)]
     queues[2].queued_bytes = 1_000_000
-    chosen = [queues.index(next_sticky(queues, 0)) for _ in range(200)]
+    chosen = [queues.index(choose_sticky_queue(queues, 0)) for _ in range(200)]
     assert 0 not in chosen
     assert chosen.count(1) > chosen.count(2) > 0
     assert queues[1].sticky_bytes == 0
-    assert next_sticky(queues[:1], 0) is queues[0]
+    assert choose_sticky_queue(queues[:1], 0) is queues[0]

@@ -1,0 +1,103 @@
+"""Decodes a fetched batch into records, and applies the deserializers of the consumer."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition, record_name
+from redbroker.client.errors import BrokenBatchError
+from redbroker.client.types import ConsumerRecord
+from redbroker.wire.record_set import decode_records
+from redbroker.wire.records import ITEM_BYTES, read_header, read_payload
+
+if TYPE_CHECKING:
+    from redbroker.client.consumer.config import ConsumerConfig
+    from redbroker.engine.log.log import StoredBatch
+
+
+log = logging.getLogger("redbroker.client.consumer.fetch_buffer")  # programs filter logs by this name
+
+GET_HEADERS = itemgetter(ConsumerRecord._fields.index("headers"))
+
+
+def decode_batch(
+    stored: StoredBatch,
+    partition: TopicPartition,
+    position: int,
+    config: ConsumerConfig,
+    skipped: Counter[str],
+    on_size: Callable[[int], object] = int,
+) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
+    """Decode one batch.
+
+    Return its records from `position` on, the offset after them, and the error that ended decoding. With
+    `undecodable="skip"`, errors are logged and their records counted in `skipped`, by topic. `on_size` is called with
+    the memory that the records need.
+    """
+    try:
+        header = read_header(stored.batch)
+        end_offset = stored.base_offset + header.last_offset_delta + 1
+        if header.control:  # the marker of a transaction
+            return [], end_offset, None
+        # The class of each record, and the fields before and after those that the batch stores.
+        shape = (ConsumerRecord, tuple(partition), (stored.leader_epoch,))
+        payload, append_ms = read_payload(stored.batch, header, config.batch_bytes_max)
+        records = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
+        nbytes = len(payload)
+        if nbytes > 2 * ITEM_BYTES * header.count:  # otherwise each record has few headers
+            header_count = sum(map(len, map(GET_HEADERS, records)))  # without a Python call for each record
+            nbytes += ITEM_BYTES * header_count
+        on_size(nbytes)
+    except KafkaError as error:
+        end_offset = stored.next_offset
+        broken = BrokenBatchError(error, partition, stored.batch, stored.base_offset, end_offset)
+        if config.undecodable == "raise":
+            return [], position, broken
+        log.error("A batch cannot be decoded and is skipped: %s", broken, exc_info=broken)
+        skipped[partition.topic] += end_offset - max(stored.base_offset, position)
+        return [], end_offset, None
+    if records and records[0].offset < position:
+        records = [record for record in records if record.offset >= position]
+    if config.key_deserializer or config.value_deserializer:
+        return _deserialize(records, end_offset, partition, config, skipped)
+    return records, end_offset, None
+
+
+def _deserialize(
+    records: list[ConsumerRecord],
+    end_offset: int,
+    partition: TopicPartition,
+    config: ConsumerConfig,
+    skipped: Counter[str],
+) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
+    """Apply the caller's deserializers to keys and values that are not None.
+
+    Returns the new records, the offset after them, and the error that ended the work. With `undecodable="skip"`, a
+    record that fails is logged and counted instead.
+    """
+    decode_key = config.key_deserializer
+    decode_value = config.value_deserializer
+    deserialized: list[ConsumerRecord] = []
+    for record in records:
+        try:
+            key = record.key if record.key is None or decode_key is None else decode_key(record.key)
+            value = record.value if record.value is None or decode_value is None else decode_value(record.value)
+        except Exception as cause:
+            error = KafkaError(
+                ErrorCode.CORRUPT_MESSAGE,
+                f"{record_name(*partition, record.offset)}: the deserializer failed with"
+                f" {type(cause).__name__}: {cause}.",
+            )
+            error.__cause__ = cause
+            if config.undecodable == "raise":
+                return deserialized, record.offset, error
+            log.error("A record cannot be decoded and is skipped: %s", error, exc_info=error)
+            skipped[partition.topic] += 1
+            continue
+        deserialized.append(record._replace(key=key, value=value))
+    return deserialized, end_offset, None
