@@ -4,6 +4,6 @@ engine.py        what the SDK needs of an engine, from the parts below
 topics.py  log.py  appends.py  fetches.py  groups.py  offsets.py  transactions.py  queues/
 leaders.py       requests about partitions
 brokers.py       finds the broker and the connection for a request
-lane.py          a connection that is opened again: target.py, login.py
+connection.py    a connection that is opened again: target.py, login.py
 channel.py       requests and responses on one socket
 """

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended
+from redbroker.remote.brokers import INT32_MAX
 from redbroker.remote.leaders import Shape
 from redbroker.security.permissions import Permission
 
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
     from redbroker.remote.leaders import Leaders, Part
     from redbroker.remote.target import Address
 
-    Route = tuple[Address | KafkaError, int, int, str | None]
-    """The leader, acks, the time limit in ms, and the transactional id."""
 
 PRODUCE = Shape(
     "produce",
@@ -31,17 +30,28 @@ PRODUCE = Shape(
     number=("index", "index"),
 )
 REQUEST_BYTES = 1 << 20
+"""A batch that would make a request larger than this begins a new request."""
 ENGINE_CODES = {
     ErrorCode.UNKNOWN_PRODUCER_ID: ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER,
     ErrorCode.TRANSACTION_ABORTABLE: ErrorCode.INVALID_TXN_STATE,
 }
 """The SDK reacts to the codes that the engine has for the same causes."""
 PARTITIONS_MAX = 100_000
+"""One producer id is used for at most this many partitions, which limits the set that remembers them."""
+
+
+class Route(NamedTuple):
+    """What batches must have in common to share a request. `leader` is an error if the partition has none."""
+
+    leader: Address | KafkaError
+    acks: int
+    timeout_ms: int
+    transactional_id: str | None
 
 
 @dataclass
 class Request:
-    """At most one batch of each partition."""
+    """A Produce request that collects batches: at most one of each partition, with a future for its result."""
 
     parts: dict[tuple[bytes, int], Part] = field(default_factory=dict)
     replies: list[asyncio.Future[Appended | KafkaError]] = field(default_factory=list)
@@ -49,98 +59,125 @@ class Request:
 
 
 class Appends:
-    """A leader receives the batches in the order in which they were submitted."""
+    """Sends batches to the leaders of their partitions. A leader receives them in the order of `submit`."""
 
     def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
         self._leaders = leaders
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
-        self._open: dict[Route, Request] = {}
+        self._unsent_requests: dict[Route, Request] = {}  # not sent yet, so they still accept batches
         self._throttled_until_s: dict[object, float] = {}  # by leader
 
     def submit(
         self, entry: Append, acks: int, timeout_ms: int, transactional_id: str | None = None
     ) -> asyncio.Future[Appended | KafkaError]:
-        """Send a batch. acks=0 has a response, too, so that a loss can be logged."""
+        """Add a batch to the next Produce request to its leader, and return the future of its result.
+
+        acks=0 is sent as acks=1: it then has a response, too, so that a loss can be logged.
+        """
         topic = entry.topic
-        number = entry.partition
-        route = self._leaders.topics.leader(topic, number), acks or 1, min(timeout_ms, 2**31 - 1), transactional_id
-        request = self._open.get(route)
-        if request is None or (topic.hex, number) in request.parts or request.nbytes + len(entry.batch) > REQUEST_BYTES:
-            request = self._open[route] = Request()
-            self._tasks.start(self._send(route, request))
-        request.parts[topic.hex, number] = topic, number, {"records": [entry.batch]}
+        partition = entry.partition
+        leader = self._leaders.topics.leader(topic, partition)
+        route = Route(leader, acks or 1, min(timeout_ms, INT32_MAX), transactional_id)
+        partition_key = (topic.hex, partition)
+        request = self._unsent_requests.get(route)
+        if request is None or partition_key in request.parts or request.nbytes + len(entry.batch) > REQUEST_BYTES:
+            request = Request()
+            self._unsent_requests[route] = request
+            self._tasks.start(self._send(route, request))  # it runs in the next iteration of the event loop
+        request.parts[partition_key] = (topic, partition, {"records": [entry.batch]})
         request.nbytes += len(entry.batch)
         request.replies.append(self._loop.create_future())
         return request.replies[-1]
 
     def throttle_ms(self, topic: Topic, partition: int) -> int:
-        """How long the leader of a partition wants no more batches (KIP-219)."""
+        """Return for how many more ms the leader of a partition wants no batches (KIP-219), or 0."""
         if not self._throttled_until_s:
             return 0
         until_s = self._throttled_until_s.get(self._leaders.topics.leader(topic, partition), 0)
         return max(0, int(1000 * (until_s - time.monotonic())))
 
     async def _send(self, route: Route, request: Request) -> None:
-        if self._open.get(route) is request:
-            del self._open[route]
-        leader, acks, timeout_ms, name = route
+        """Send a request, note whether its leader throttles, and set the result of each batch.
+
+        If this task is cancelled or fails, the futures without a result are cancelled.
+        """
+        if self._unsent_requests.get(route) is request:
+            del self._unsent_requests[route]
+        leader, acks, timeout_ms, transactional_id = route
         try:
-            results, throttle_s = await self._leaders.ask_one(
+            results, throttle_s = await self._leaders.ask_leader(
                 leader,
                 PRODUCE,
                 list(request.parts.values()),
-                (Permission.WRITE_TRANSACTIONAL_ID, name or ""),
+                (Permission.WRITE_TRANSACTIONAL_ID, transactional_id or ""),
                 lane="produce",
                 acks=acks,
                 timeout_ms=timeout_ms,
-                transactional_id=name,
+                transactional_id=transactional_id,
             )
             self._throttled_until_s.pop(leader, None)
             if throttle_s:
                 self._throttled_until_s[leader] = time.monotonic() + throttle_s
             for reply, result in zip(request.replies, results, strict=True):
                 if not reply.done():
-                    reply.set_result(_appended(result))
+                    reply.set_result(_parse_append_result(result))
         finally:
             for reply in request.replies:
                 reply.cancel()
 
 
 class RemoteProducerIds:
-    """See `ClientProducerIds`. Sequences are counted by partition, so one id serves each partition once."""
+    """Gets ids for idempotent producers from the brokers. It implements `ClientProducerIds`.
+
+    Sequences are counted by partition, so one id is handed out once for each partition.
+    """
 
     def __init__(self, brokers: Brokers) -> None:
         self._brokers = brokers
-        self._turn = asyncio.Lock()
-        self._id: int | None = None
-        self._taken: set[tuple[str, int]] = set()
+        self._renew_lock = asyncio.Lock()
+        self._producer_id: int | None = None
+        self._used_partitions: set[tuple[str, int]] = set()
 
     def take(self, topic: Topic, partition: int) -> int | None:
+        """Return an id that is new to this partition, and mark it as used there. After None, await `renew`."""
         if not self._is_free(topic, partition):
             return None
-        self._taken.add((topic.name, partition))
-        return self._id
+        self._used_partitions.add((topic.name, partition))
+        return self._producer_id
 
     async def renew(self, topic: Topic, partition: int) -> None:
-        async with self._turn:
+        """Get a new id from a broker, unless the current one is still unused in this partition."""
+        async with self._renew_lock:
             if not self._is_free(topic, partition):
                 response = await self._brokers.ask("init_producer_id", transactional_id=None)
                 if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
                     raise self._brokers.refusal(Permission.WRITE_TOPIC, topic.name)
-                self._id = self._brokers.check(response).producer_id
-                self._taken = set()
+                self._producer_id = self._brokers.check(response).producer_id
+                self._used_partitions = set()
 
     def _is_free(self, topic: Topic, partition: int) -> bool:
-        return self._id is not None and (topic.name, partition) not in self._taken and len(self._taken) < PARTITIONS_MAX
+        """Return whether there is an id, and this partition may still take it."""
+        return (
+            self._producer_id is not None
+            and (topic.name, partition) not in self._used_partitions
+            and len(self._used_partitions) < PARTITIONS_MAX
+        )
 
 
-def as_of_engine(error: KafkaError) -> KafkaError:
-    """See `ENGINE_CODES`."""
+def with_engine_code(error: KafkaError) -> KafkaError:
+    """Return the error with the code that the engine on Redis has for the same cause (`ENGINE_CODES`)."""
     return KafkaError(ENGINE_CODES[error.code], error.message) if error.code in ENGINE_CODES else error
 
 
-def _appended(result: Any) -> Appended | KafkaError:
+def _parse_append_result(result: Any) -> Appended | KafkaError:
+    """Convert the result of one partition in a Produce response. It has no leader epoch, and marks no duplicates."""
     if isinstance(result, KafkaError):
-        return as_of_engine(result)
-    return Appended(result.base_offset, result.log_start_offset, -1, False, result.log_append_time_ms)
+        return with_engine_code(result)
+    return Appended(
+        result.base_offset,
+        result.log_start_offset,
+        leader_epoch=-1,
+        duplicate=False,
+        append_ms=result.log_append_time_ms,
+    )

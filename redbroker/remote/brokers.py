@@ -1,8 +1,8 @@
 """Finds the broker and the connection for a request. It does not repeat requests: the callers do.
 
-A broker answers the requests of a connection one after another. So there are several connections to each:
+A broker handles the requests of a connection one after another. So there are several connections to each:
 
-    a named lane        for requests that must stay in order, such as Produce
+    a named connection  for requests that must stay in order, such as Produce
     requests that wait  each takes a free connection, such as Fetch
     all others          share a few
 """
@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.remote.channel import OWN_KEYS, table
-from redbroker.remote.lane import Lane
+from redbroker.remote.channel import OWN_KEYS, load_api
+from redbroker.remote.connection import BrokerConnection
 from redbroker.remote.target import Address
 from redbroker.security.permissions import Permission
 
@@ -32,15 +32,21 @@ RESPONSE_S = 20.0
 GONE_S = 2.0
 """The limit for a broker that the cluster lists no more: it stops, or hangs."""
 SHARED_MAX = 3
+"""The most connections to one broker that ordinary requests share."""
 WAITING_MAX = 256
-"""Connections to one broker."""
+"""The most connections to one broker for requests that wait."""
 IDLE_S = 60.0
+"""An extra connection that was not used for this long is closed."""
 COORDINATORS_MAX = 10_000
 GROUP = 0
 TRANSACTION = 1
-"""What a coordinator is for."""
+"""`GROUP` and `TRANSACTION` are Kafka's key types in FindCoordinator: what a coordinator is for."""
 SERVER = "the broker"
-CODES = frozenset(ErrorCode)
+KNOWN_CODES = frozenset(ErrorCode)
+INT32_MAX = 2**31 - 1
+"""The largest value of Kafka's 32-bit fields."""
+UNKNOWN_PRINCIPAL = "User:NAME"
+"""The placeholder in messages while only the broker knows the name, which is in a certificate or a token."""
 
 
 class Brokers:
@@ -56,27 +62,28 @@ class Brokers:
         self.nodes: dict[int, Address] = {}
         self.features: dict[str, int] = {}
         self.cluster_id = ""
-        self.principal = f"User:{target.user or ('NAME' if target.tls or target.mechanism else 'ANONYMOUS')}"
-        self._versions: dict[int, int] = {}
+        self.principal = _guess_principal(target)
+        self._versions: dict[int, int] = {}  # the newest version of each API key
         self._addresses = list(target.addresses)  # the first one gets the requests that any broker can answer
-        self._lanes: dict[tuple[Address, str], list[Lane]] = {}
+        self._connections: dict[tuple[Address, str], list[BrokerConnection]] = {}  # by broker and connection name
         self._coordinators: dict[tuple[int, str], Address] = {}
         self._is_closed = False
 
     async def open(self) -> None:
         """Connect to the first broker that responds. Raises NETWORK_EXCEPTION with the reasons if there is none."""
         for name in ("api_versions", "sasl_handshake", "sasl_authenticate", "metadata"):
-            table(name)
+            load_api(name)  # imports now, before a time limit begins
         codecs.lookup("idna")  # of host names; Python imports it for the first one
         await self.metadata(topics=[])
-        if self.principal == "User:NAME" and self.are_workers:
-            self.principal = orjson.loads(checked(await self.ask("report", report="principal")).json)
+        if self.principal == UNKNOWN_PRINCIPAL and self.are_workers:
+            response = await self.ask("report", report="principal")
+            self.principal = orjson.loads(checked(response).json)
 
     def close(self) -> None:
         """Close all connections for good."""
         self._is_closed = True
-        for key in list(self._lanes):
-            self._drop(key)
+        for key in list(self._connections):
+            self._close_connections(key)
 
     @property
     def are_workers(self) -> bool:
@@ -84,37 +91,47 @@ class Brokers:
         return max(self._versions, default=0) >= OWN_KEYS
 
     def has(self, name: str) -> bool:
-        """Whether the brokers have an API."""
-        return table(name).key in self._versions
+        """Return whether the brokers support the API with this name."""
+        return load_api(name).key in self._versions
 
     # --- requests --------------------------------------------------------------------------------------------------
 
     async def ask(
         self, name: str, /, *, to: Address | None = None, lane: str = "", wait_s: float = 0, **fields: Any
     ) -> Any:
-        """Return the response of the broker `to`, or of any; see `Channel.ask`. Raises NETWORK_EXCEPTION without one.
+        """Send a request of the API `name`, and return the response. Raises NETWORK_EXCEPTION if none arrives.
 
-        `wait_s`: for so long, the request asks the broker to wait.
+        to       the broker; by default, any
+        lane     the name of a connection. Requests with the same name use one connection, so they stay in order
+        wait_s   how long the request asks the broker to wait. The time limit is that much longer
+        fields   the fields of the request, with dicts for structs
         """
-        table(name)
+        load_api(name)  # it may import, which must not count against the time limit
         address = self._addresses[0] if to is None or self.only_one else to
-        found = self._lane(
-            address, lane or "waiting" * bool(wait_s), 1 if lane else WAITING_MAX if wait_s else SHARED_MAX
-        )
+        if lane:
+            connection = self._choose_connection(address, lane, connections_max=1)
+        elif wait_s:
+            connection = self._choose_connection(address, "waiting", connections_max=WAITING_MAX)
+        else:
+            connection = self._choose_connection(address, name="", connections_max=SHARED_MAX)
         try:
-            return await found.ask(name, RESPONSE_S + wait_s, fields)
+            return await connection.ask(name, RESPONSE_S + wait_s, fields)
         except KafkaError as error:
             if is_lost(error):
                 self.avoid(address)
             raise
 
     async def metadata(self, **fields: Any) -> Any:
-        """Return the first response to Metadata that a broker gives, and note the brokers in it."""
+        """Send a Metadata request to one broker after another, and return the first usable response.
+
+        It also updates the list of brokers, their API versions and features. Raises NETWORK_EXCEPTION with the reason
+        for each broker if none gives one.
+        """
         reasons = []
         for address in list(self._addresses):
-            lane = self._lane(address, "metadata", 1)
+            connection = self._choose_connection(address, "metadata", connections_max=1)
             try:
-                response = await lane.ask("metadata", self.target.connect_s, fields)
+                response = await connection.ask("metadata", self.target.connect_s, fields)
             except KafkaError as error:
                 if not is_lost(error):
                     raise
@@ -125,102 +142,151 @@ class Brokers:
                 reasons.append(f"{address} knows no broker yet")
                 self.avoid(address)
                 continue
-            if lane.channel is not None:
-                self._versions = lane.channel.versions
-                self.features = lane.channel.features
-            self._note(address, response)
+            if connection.channel is not None:
+                self._versions = connection.channel.versions
+                self.features = connection.channel.features
+            self._update_brokers(address, response)
             return response
         raise KafkaError(ErrorCode.NETWORK_EXCEPTION, ". ".join(reasons))
 
     @contextlib.asynccontextmanager
-    async def coordinator(self, kind: int, name: str) -> AsyncIterator[Address]:
-        """The coordinator of a GROUP or TRANSACTION. If the block raises a retriable error, it is looked up again."""
-        if (address := self._coordinators.get((kind, name))) is None:
-            [found] = (await self.ask("find_coordinator", key_type=kind, coordinator_keys=[name])).coordinators
-            self.check(
-                found, (Permission.READ_GROUP, name), (Permission.WRITE_TRANSACTIONAL_ID, name)
-            )  # they include Describe
+    async def coordinator(self, key_type: int, name: str) -> AsyncIterator[Address]:
+        """Yield the address of the coordinator of a group or a transactional id. `key_type` is GROUP or TRANSACTION.
+
+        The address is cached. If the block raises a retriable error, the next call looks it up again.
+        """
+        address = self._coordinators.get((key_type, name))
+        if address is None:
+            response = await self.ask("find_coordinator", key_type=key_type, coordinator_keys=[name])
+            [result] = response.coordinators
+            # The request needs only Describe. An error names these permissions, which include it.
+            self.check(result, (Permission.READ_GROUP, name), (Permission.WRITE_TRANSACTIONAL_ID, name))
             if len(self._coordinators) >= COORDINATORS_MAX:
                 self._coordinators.clear()
-            address = self._coordinators[kind, name] = Address(found.host, found.port)
+            address = Address(result.host, result.port)
+            self._coordinators[key_type, name] = address
         try:
             yield address
         except KafkaError as error:
             if error.retriable:
-                self._coordinators.pop((kind, name), None)
+                self._coordinators.pop((key_type, name), None)
             raise
 
     def avoid(self, address: Address | None = None) -> None:
-        """Prefer other brokers to this one, by default to the one in use."""
+        """Move the preferred broker to the end of the list, so that requests for any broker go to the next one.
+
+        With an `address`, this happens only if that broker is the preferred one.
+        """
         if address in (None, self._addresses[0]):
             self._addresses.append(self._addresses.pop(0))
 
-    def close_lane(self, lane: str) -> None:
-        """Close the connections with this name."""
-        for key in [key for key in self._lanes if key[1] == lane]:
-            self._drop(key)
+    def close_lane(self, name: str) -> None:
+        """Close the connections with this name, to all brokers."""
+        for address, connection_name in list(self._connections):
+            if connection_name == name:
+                self._close_connections((address, name))
 
     # --- errors ----------------------------------------------------------------------------------------------------
 
     def error(self, result: Any, *needed: tuple[Permission, str]) -> KafkaError | None:
-        """The error in a response, or in a part of it. If one of the `needed` permissions is missing, it names that."""
-        for permission, name in needed if result.error_code else ():
-            if result.error_code == permission.error_code:
-                return self.refusal(permission, name)
+        """Return the error in a response, or in a part of it; None if it has none.
+
+        `needed` has the permissions that the request needs, each with the name of its resource. If the error means that
+        one of them is missing, the message names it.
+        """
+        if result.error_code:
+            for permission, name in needed:
+                if result.error_code == permission.error_code:
+                    return self.refusal(permission, name)
         return error_of(result)
 
     def check(self, result: Any, *needed: tuple[Permission, str]) -> Any:
-        """Return the result, or raise its `error`."""
+        """Return a response, or a part of it.
+
+        Raise its error if it has one, naming a missing permission of `needed`.
+        """
         if error := self.error(result, *needed):
             raise error
         return result
 
     def refusal(self, permission: Permission, name: str) -> KafkaError:
-        """The error for a missing right, with the command that adds it."""
+        """Return the error for a missing permission on the resource `name`, with the command that grants it."""
         return KafkaError(permission.error_code, permission.missing(self.principal, name))
 
     # --- inside ----------------------------------------------------------------------------------------------------
 
-    def _lane(self, address: Address, name: str, most: int) -> Lane:
+    def _choose_connection(self, address: Address, name: str, connections_max: int) -> BrokerConnection:
+        """Return an idle connection of this broker and name; else a new one or, at `connections_max`, the least busy.
+
+        Raises NETWORK_EXCEPTION after `close`.
+        """
         if self._is_closed:
             raise KafkaError(ErrorCode.NETWORK_EXCEPTION, "The connection was closed.")
-        lanes = self._lanes.setdefault((address, name), [])
-        if (free := next((each for each in lanes if not each.load), None)) is not None:
-            return free
-        if len(lanes) < most:
-            lanes.append(Lane(self.target, address, lambda: bool(self.nodes) and not self.only_one))
-        return min(lanes, key=lambda each: each.load)
+        connections = self._connections.setdefault((address, name), [])
+        for connection in connections:
+            if not connection.pending_requests:
+                return connection
+        if len(connections) < connections_max:
+            connections.append(
+                BrokerConnection(self.target, address, has_logged_in=lambda: bool(self.nodes) and not self.only_one)
+            )
+        return min(connections, key=lambda connection: connection.pending_requests)
 
-    def _drop(self, key: tuple[Address, str]) -> None:
-        for lane in self._lanes.pop(key):
-            lane.close()
+    def _close_connections(self, key: tuple[Address, str]) -> None:
+        for connection in self._connections.pop(key):
+            connection.close()
 
-    def _note(self, asked: Address, metadata: Any) -> None:
-        nodes = {each.node_id: Address(each.host, each.port) for each in metadata.brokers}
-        self.cluster_id, live = metadata.cluster_id or "", {asked, *nodes.values()}
+    def _update_brokers(self, responder: Address, metadata: Any) -> None:
+        """Store the cluster id and the brokers of a Metadata response, and close connections that are not needed."""
+        nodes = {broker.node_id: Address(broker.host, broker.port) for broker in metadata.brokers}
+        self.cluster_id = metadata.cluster_id or ""
         if nodes != self.nodes:
             self.nodes = nodes
             self._coordinators = {}
-            self._addresses = list(dict.fromkeys([asked, *self.target.addresses, *nodes.values()]))
-        for key, lanes in list(self._lanes.items()):
-            if key[0] not in live and not any(each.load for each in lanes):
-                self._drop(key)
-            while len(lanes) > 1 and not lanes[-1].load and time.monotonic() - lanes[-1].used_s > IDLE_S:
-                lanes.pop().close()
-            for channel in filter(None, (each.channel for each in lanes)):
-                channel.limit_s = math.inf if key[0] in live else GONE_S
+            self._addresses = list(dict.fromkeys([responder, *self.target.addresses, *nodes.values()]))
+        self._prune_connections(live_addresses={responder, *nodes.values()})
+
+    def _prune_connections(self, live_addresses: set[Address]) -> None:
+        """Close idle connections to brokers that are gone, and extra ones that were idle for `IDLE_S`.
+
+        Connections that still wait for a broker that is gone get the short time limit `GONE_S`.
+        """
+        for (address, name), connections in list(self._connections.items()):
+            is_live = address in live_addresses
+            if not is_live and not any(connection.pending_requests for connection in connections):
+                self._close_connections((address, name))
+            while len(connections) > 1:
+                newest = connections[-1]
+                if newest.pending_requests or time.monotonic() - newest.last_used_s <= IDLE_S:
+                    break
+                connections.pop().close()
+            for connection in connections:
+                if connection.channel is not None:
+                    connection.channel.limit_s = math.inf if is_live else GONE_S
+
+
+def _guess_principal(target: Target) -> str:
+    """Return the principal that the brokers see, as far as the settings show it. Error messages name it."""
+    if target.user:
+        return f"User:{target.user}"
+    if target.tls or target.mechanism:
+        return UNKNOWN_PRINCIPAL
+    return "User:ANONYMOUS"
 
 
 def is_lost(error: KafkaError) -> bool:
-    """Whether a request has no response."""
+    """Return whether the error means that a request got no response."""
     return error.code is ErrorCode.NETWORK_EXCEPTION
 
 
 def error_of(result: Any) -> KafkaError | None:
-    """The error in a response, or in a part of it."""
+    """Return the error in a response, or in a part of it; None if it has none.
+
+    An unknown code is UNKNOWN_SERVER_ERROR.
+    """
     if not result.error_code:
         return None
-    code = ErrorCode(result.error_code) if result.error_code in CODES else ErrorCode.UNKNOWN_SERVER_ERROR
+    code = ErrorCode(result.error_code) if result.error_code in KNOWN_CODES else ErrorCode.UNKNOWN_SERVER_ERROR
     return KafkaError(code, getattr(result, "error_message", None) or "")
 
 

@@ -21,18 +21,19 @@ if TYPE_CHECKING:
 
     from redbroker.broker.api import Api
 
-FIRST_BYTES_MAX = 65_536
-"""Of the first response. A server with another protocol seems to send a huge one."""
+FIRST_RESPONSE_BYTES_MAX = 65_536
+"""The largest size of the first response. A server with another protocol seems to send a huge one."""
 RESPONSE_BYTES_MAX = 1 << 30
 BUFFER_BYTES = 16_384
 """Small responses share a buffer. A larger one gets its own, which saves a copy."""
 API_VERSIONS = 3
 """The first version of ApiVersions in which a client has a name."""
-OLDEST = {"metadata": 10, "find_coordinator": 4, "offset_fetch": 8, "consumer_group_heartbeat": 1}
-"""Earlier versions lack fields that the callers need."""
+OLDEST_VERSIONS = {"metadata": 10, "find_coordinator": 4, "offset_fetch": 8, "consumer_group_heartbeat": 1}
+"""The oldest usable version of these APIs. Earlier versions lack fields that the callers need."""
 OWN_KEYS = 21_058
 """APIs from this key on are not Kafka's."""
-CHECK_S = 0.5
+TIMEOUT_CHECK_S = 0.5
+"""While requests are in flight, their time limit is checked at this interval."""
 BROKEN = (OSError, EOFError, MalformedMessage, IndexError)
 """After these errors, a channel cannot be used any more."""
 
@@ -40,7 +41,7 @@ BROKEN = (OSError, EOFError, MalformedMessage, IndexError)
 class InFlight(NamedTuple):
     """A request without a response."""
 
-    number: int
+    correlation_id: int
     api: Api
     version: int
     limit_s: float
@@ -48,7 +49,11 @@ class InFlight(NamedTuple):
 
 
 class Channel(asyncio.BufferedProtocol):
-    """`features` are the finalized levels of the cluster. No response may take longer than `limit_s`."""
+    """One socket to a broker: it encodes requests, and matches the responses to them.
+
+    `features` are the finalized feature levels of the cluster. No response may take longer than `limit_s`, whatever the
+    limit of its request is. `failure` is why the channel was closed.
+    """
 
     def __init__(self, client_id: str) -> None:
         self.versions: dict[int, int] = {}  # the newest one of each API key
@@ -58,35 +63,35 @@ class Channel(asyncio.BufferedProtocol):
         self.in_flight: deque[InFlight] = deque()
         self._client_id = client_id.encode()
         self._loop = asyncio.get_running_loop()
-        self._number = 0
-        # it begins with the next response
-        self._buffer = memoryview(bytearray(BUFFER_BYTES))
-        self._filled = 0
-        self._silent_since_s = 0.0
+        self._correlation_id = 0
+        self._buffer = memoryview(bytearray(BUFFER_BYTES))  # it begins with the next response
+        self._filled_bytes = 0
+        self._silent_since_s = 0.0  # time limits count from here: the last bytes, or the end of a throttle
         self._timer: asyncio.TimerHandle | None = None
 
     @classmethod
     async def open(cls, host: str, port: int, tls: ssl.SSLContext | None = None, client_id: str = CLIENT_ID) -> Channel:
-        """Connect."""
+        """Connect to a broker, with TLS if `tls` is set, and return the channel. Call `greet` next."""
         channel = cls(client_id)
-        await channel._loop.create_connection(lambda: Copying(channel) if tls else channel, host, port, ssl=tls)
+        await channel._loop.create_connection(lambda: CopyingProtocol(channel) if tls else channel, host, port, ssl=tls)
         return channel
 
     async def greet(self, version: str) -> None:
-        """Ask which APIs the server has. `version` is that of RedBroker."""
+        """Send ApiVersions, and store the API versions and features of the server. `version` is that of RedBroker."""
         fields = {"client_software_name": CLIENT_ID, "client_software_version": version}
-        response = await self._send(table("api_versions"), API_VERSIONS, fields, math.inf)
-        self.versions = {each.api_key: each.max_version for each in response.api_keys}
-        self.features = {each.name: each.max_version_level for each in response.finalized_features}
+        response = await self._send(load_api("api_versions"), API_VERSIONS, fields, limit_s=math.inf)
+        self.versions = {api.api_key: api.max_version for api in response.api_keys}
+        self.features = {feature.name: feature.max_version_level for feature in response.finalized_features}
 
     def ask(self, name: str, limit_s: float = math.inf, /, **fields: Any) -> asyncio.Future[Any]:
         """Send a request of the API in the module `broker/api/NAME.py` now. Structs in `fields` are dicts.
 
-        The future has the response, or an error in `BROKEN`. The time limit begins after the earlier responses.
+        The future has the response, or an error in `BROKEN`. The time limit begins after the earlier responses. The
+        request has the newest version that both sides know; without one, this raises UNSUPPORTED_VERSION.
         """
-        api = table(name)
+        api = load_api(name)
         version = min(api.high, self.versions.get(api.key, -1))
-        if version >= OLDEST.get(name, api.low):
+        if version >= OLDEST_VERSIONS.get(name, api.low):
             return self._send(api, version, fields, limit_s)
         reason = "it is older than Apache Kafka 4. fix: update it"
         if api.key >= OWN_KEYS:
@@ -97,39 +102,54 @@ class Channel(asyncio.BufferedProtocol):
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"The server does not have the API {api.name}, so {reason}")
 
     def _send(self, api: Api, version: int, fields: Mapping[str, Any], limit_s: float) -> asyncio.Future[Any]:
+        """Encode and write one request, and return the future of its response.
+
+        Raises `failure` if the channel is closed.
+        """
         if self.failure is not None:
             raise self.failure
         flexible = version >= api.flexible
-        name = self._client_id
-        self._number = (self._number + 1) % (1 << 31)
-        parts = [REQUEST_HEAD.pack(api.key, version, self._number, len(name)), name, bytes(flexible)]
-        schema.encoder(api.request, version, flexible)(_message(api.request, fields), parts.append)
+        self._correlation_id = (self._correlation_id + 1) % (1 << 31)
+        head = REQUEST_HEAD.pack(api.key, version, self._correlation_id, len(self._client_id))
+        no_tagged_fields = b"\0" if flexible else b""
+        parts = [head, self._client_id, no_tagged_fields]
+        encode = schema.encoder(api.request, version, flexible)
+        encode(_build_message(api.request, fields), parts.append)
         if not self._transport.is_closing():  # otherwise `connection_lost` follows
-            self._transport.write(b"".join([SIZE.pack(sum(map(len, parts))), *parts]))
+            size = SIZE.pack(sum(map(len, parts)))
+            self._transport.write(b"".join([size, *parts]))
         if not self.in_flight:
             self._silent_since_s = max(self._silent_since_s, time.monotonic())
-        self.in_flight.append(InFlight(self._number, api, version, limit_s, self._loop.create_future()))
-        self._timer = self._timer or self._loop.call_later(CHECK_S, self._check_time, False)
-        return self.in_flight[-1].response
+        response = self._loop.create_future()
+        self.in_flight.append(InFlight(self._correlation_id, api, version, limit_s, response))
+        if self._timer is None:
+            was_late = False
+            self._timer = self._loop.call_later(TIMEOUT_CHECK_S, self._check_timeout, was_late)
+        return response
 
-    def _check_time(self, was_late: bool) -> None:
-        """A response must be late twice: if the event loop was blocked, it may wait in the socket."""
+    def _check_timeout(self, was_late: bool) -> None:
+        """Close the channel if the oldest response is late, and `was_late` at the last check. Else check again.
+
+        A response must be late twice: if the event loop was blocked, it may be waiting in the socket.
+        """
         self._timer = None
         if self.in_flight:
-            is_late = time.monotonic() - self._silent_since_s > min(self.limit_s, self.in_flight[0].limit_s)
+            limit_s = min(self.limit_s, self.in_flight[0].limit_s)
+            is_late = time.monotonic() - self._silent_since_s > limit_s
             if is_late and was_late:
                 self.close(TimeoutError())
             else:
-                self._timer = self._loop.call_later(CHECK_S, self._check_time, is_late)
+                self._timer = self._loop.call_later(TIMEOUT_CHECK_S, self._check_timeout, is_late)
 
     def close(self, reason: Exception | None = None) -> None:
         """Close the socket at once. Requests in flight fail."""
         self.failure = self.failure or reason or EOFError()
         self._transport.abort()
         while self.in_flight:
-            if not (response := self.in_flight.popleft().response).done():
+            response = self.in_flight.popleft().response
+            if not response.done():
                 response.set_exception(self.failure)
-                response.exception()  # its caller may be cancelled first
+                response.exception()  # marks it as retrieved: its caller may be cancelled first
 
     # --- asyncio.BufferedProtocol ----------------------------------------------------------------------------------
 
@@ -140,46 +160,59 @@ class Channel(asyncio.BufferedProtocol):
         self.close(exc if isinstance(exc, BROKEN) else None)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer[self._filled :]
+        return self._buffer[self._filled_bytes :]
 
     def buffer_updated(self, nbytes: int) -> None:
+        """Handle all complete responses in the buffer, and make space for the next one.
+
+        A malformed one closes the channel.
+        """
         self._silent_since_s = time.monotonic()
-        self._filled += nbytes
+        self._filled_bytes += nbytes
         try:
-            while self._filled >= (end := self._frame_end(self._buffer[: self._filled])):
-                self._respond(self._buffer[SIZE.size : end].toreadonly())
-                self._buffer = self._buffer[end:]
-                self._filled = self._filled - end
+            while self._filled_bytes >= (frame_end := self._measure_frame(self._buffer[: self._filled_bytes])):
+                self._handle_response(self._buffer[SIZE.size : frame_end].toreadonly())
+                self._buffer = self._buffer[frame_end:]
+                self._filled_bytes -= frame_end
         except BROKEN as error:
             self.close(error)
-        else:
-            if len(self._buffer) < end:  # responses have views into the old buffer, so it is not used again
-                begun = self._buffer[: self._filled]
-                self._buffer = memoryview(new_buffer(None, max(end, BUFFER_BYTES)))
-                self._buffer[: self._filled] = begun
+            return
+        if len(self._buffer) < frame_end:  # responses have views into the old buffer, so it is not used again
+            partial_frame = self._buffer[: self._filled_bytes]
+            self._buffer = memoryview(new_buffer(None, max(frame_end, BUFFER_BYTES)))
+            self._buffer[: self._filled_bytes] = partial_frame
 
-    def _frame_end(self, received: memoryview) -> int:
+    def _measure_frame(self, received: memoryview) -> int:
+        """Return how many bytes the next frame needs, with its size field; while that is incomplete, only its length.
+
+        Raises MalformedMessage for an impossible size.
+        """
         if len(received) < SIZE.size:
             return SIZE.size
         size: int = SIZE.unpack_from(received)[0]
-        if not RESPONSE_HEAD.size < size <= (RESPONSE_BYTES_MAX if self.versions else FIRST_BYTES_MAX):
+        size_max = RESPONSE_BYTES_MAX if self.versions else FIRST_RESPONSE_BYTES_MAX
+        if not RESPONSE_HEAD.size < size <= size_max:
             raise MalformedMessage(f"a response of {size} bytes")
         return SIZE.size + size
 
-    def _respond(self, frame: memoryview) -> None:
-        number, api, version, _, future = self.in_flight[0]
-        if RESPONSE_HEAD.unpack_from(frame) != (number,):
+    def _handle_response(self, frame: memoryview) -> None:
+        """Decode a frame as the response to the oldest request in flight, and set the result of its future."""
+        correlation_id, api, version, _, future = self.in_flight[0]
+        if RESPONSE_HEAD.unpack_from(frame) != (correlation_id,):
             raise MalformedMessage("the response to another request")
         flexible = version >= api.flexible
-        start = skip_tags(frame, RESPONSE_HEAD.size) if flexible and not api.plain_header else RESPONSE_HEAD.size
-        response = schema.decoder(api.response, version, flexible)(frame, start)[0]
+        body_start = RESPONSE_HEAD.size
+        if flexible and not api.plain_header:
+            body_start = skip_tags(frame, body_start)
+        decode = schema.decoder(api.response, version, flexible)
+        response, _ = decode(frame, body_start)
         self._silent_since_s += getattr(response, "throttle_time_ms", 0) / 1_000  # so long, the server does not read
         self.in_flight.popleft()
         if not future.done():
             future.set_result(response)
 
 
-class Copying(asyncio.Protocol):
+class CopyingProtocol(asyncio.Protocol):
     """Passes all bytes to a channel at once. With TLS, the end of a connection could otherwise overtake responses."""
 
     def __init__(self, channel: Channel) -> None:
@@ -194,23 +227,26 @@ class Copying(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest and self._channel.failure is None:
-            buffer = self._channel.get_buffer(-1)[: len(rest)]
-            buffer[:], rest = rest[: len(buffer)], rest[len(buffer) :]
+            buffer = self._channel.get_buffer(sizehint=-1)[: len(rest)]
+            buffer[:] = rest[: len(buffer)]
+            rest = rest[len(buffer) :]
             self._channel.buffer_updated(len(buffer))
 
 
 @cache
-def table(name: str) -> Api:
-    """The fields of an API, which stand beside its handler. This can import: call it before a time limit begins."""
+def load_api(name: str) -> Api:
+    """Return the field table of an API from `broker/api/NAME.py`.
+
+    This can import: call it before a time limit begins.
+    """
     api: Api = import_module(f"redbroker.broker.api.{name}").API
     return api
 
 
-def _message(struct: schema.Struct, fields: Mapping[str, Any]) -> Any:
+def _build_message(struct: schema.Struct, fields: Mapping[str, Any]) -> Any:
     """Convert dicts, also those in lists, to the classes of a field table."""
-    inner = {
-        field.name: [_message(field.struct, each) for each in fields[field.name]]
-        for field in struct.fields
-        if field.struct and fields.get(field.name)
-    }
-    return struct.cls(**{**fields, **inner})
+    nested_messages = {}
+    for field in struct.fields:
+        if field.struct and fields.get(field.name):
+            nested_messages[field.name] = [_build_message(field.struct, item) for item in fields[field.name]]
+    return struct.cls(**{**fields, **nested_messages})

@@ -15,7 +15,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine.lifetime import Lifetime
 from redbroker.remote.appends import RemoteProducerIds
 from redbroker.remote.brokers import SERVER, Brokers
-from redbroker.remote.channel import table
+from redbroker.remote.channel import load_api
 from redbroker.remote.groups import RemoteGroups
 from redbroker.remote.leaders import Leaders
 from redbroker.remote.log import RemoteLog
@@ -31,16 +31,38 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 APIS = (
-    "api_versions", "sasl_handshake", "sasl_authenticate", "metadata", "describe_configs", "create_topics",
-    "incremental_alter_configs", "produce", "init_producer_id", "fetch", "list_offsets", "offset_for_leader_epoch",
-    "delete_records", "find_coordinator", "consumer_group_heartbeat", "offset_commit", "offset_fetch",
-    "txn_offset_commit", "end_txn", "list_groups", "report", "call_queues", "lock_jobs", "share_group_heartbeat",
-    "share_fetch", "share_acknowledge", "describe_share_group_offsets",
-)  # fmt: skip
+    "api_versions",
+    "sasl_handshake",
+    "sasl_authenticate",
+    "metadata",
+    "describe_configs",
+    "create_topics",
+    "incremental_alter_configs",
+    "produce",
+    "init_producer_id",
+    "fetch",
+    "list_offsets",
+    "offset_for_leader_epoch",
+    "delete_records",
+    "find_coordinator",
+    "consumer_group_heartbeat",
+    "offset_commit",
+    "offset_fetch",
+    "txn_offset_commit",
+    "end_txn",
+    "list_groups",
+    "report",
+    "call_queues",
+    "lock_jobs",
+    "share_group_heartbeat",
+    "share_fetch",
+    "share_acknowledge",
+    "describe_share_group_offsets",
+)
 
 
 class RemoteEngine:
-    """See `ClientEngine`. `tasks` are stopped when it closes."""
+    """Implements `ClientEngine`, what the SDK needs of an engine, with Kafka's protocol. Closing it stops `tasks`."""
 
     is_remote = True
     server = SERVER
@@ -56,7 +78,8 @@ class RemoteEngine:
         self.producer_ids = RemoteProducerIds(brokers)
         self.groups = RemoteGroups(brokers, self.topics, settings)
         self.offsets = RemoteOffsets(brokers, self.topics)
-        self.transactions = self.transactional_writes = RemoteTransactions(brokers, self.log.appends, self.offsets)
+        self.transactions = RemoteTransactions(brokers, self.log.appends, self.offsets)
+        self.transactional_writes = self.transactions
         self.queue_store = partial(RemoteStore, QueueCalls(brokers, self.topics, self.tasks), self.log)
 
     @classmethod
@@ -76,11 +99,11 @@ class RemoteEngine:
 
     @classmethod
     def of_url(cls, settings: Settings, client_id: str) -> contextlib.AbstractAsyncContextManager[RemoteEngine]:
-        """The same for the brokers in `storage_url`."""
+        """Return a context manager that opens an engine for the brokers in `settings.storage_url`."""
         return cls.open(settings, Brokers(Target.of_url(settings, client_id)))
 
     async def is_reachable(self) -> bool:
-        """Whether a broker responds, and can reach its storage."""
+        """Return whether a broker responds, and can reach its storage. Sends no request if one has just succeeded."""
         if self.leaders.is_working:
             return True
         try:
@@ -90,19 +113,25 @@ class RemoteEngine:
         return not self.leaders.is_failing
 
     async def hidden_retries(self, topic: str, group: str) -> list[str]:
-        """Processes on Redis may have left retries under the prefix of another team. Only workers can report that."""
+        """Return a warning for each topic with retries of this group that this login may not read.
+
+        Processes on Redis may have left retries under the prefix of another team. Only workers can report that.
+        """
         if not self.brokers.are_workers:
             return []
         options = [{"name": "topic", "value": topic}]
         response = await self.brokers.ask("report", report="group.hidden_retries", name=group, options=options)
+        if response.error_code:
+            return []
+        counts_by_topic = orjson.loads(response.json)
         return [
-            f"{count} records wait for a retry in {name}, and only processes on Redis handle them."
-            f" {self.brokers.refusal(Permission.READ_TOPIC, name).message}"
-            for name, count in ({} if response.error_code else orjson.loads(response.json)).items()
+            f"{count} records wait for a retry in {retry_topic}, and only processes on Redis handle them."
+            f" {self.brokers.refusal(Permission.READ_TOPIC, retry_topic).message}"
+            for retry_topic, count in counts_by_topic.items()
         ]
 
 
 def preload_apis() -> None:
     """Import the fields of the APIs. Later, a slow disk would use up a timeout."""
     for name in APIS:
-        table(name)
+        load_api(name)

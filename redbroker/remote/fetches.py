@@ -28,15 +28,16 @@ if TYPE_CHECKING:
 FETCH = Shape(
     "fetch",
     Permission.READ_TOPIC,
-    "topic",
+    name="topic",
     has_ids=True,
     topics=("topics", "responses"),
     number=("partition", "partition_index"),
 )
 WAIT_S = 0.5
+"""How long a request asks the broker to wait for records."""
 WAITING_MAX = 2
-"""For each leader. Further requests wait only for `SHORT_S`."""
-SHORT_S = 0.02
+"""So many requests can wait at each leader. One further request waits only for `SHORT_WAIT_S`."""
+SHORT_WAIT_S = 0.02
 BYTES_MAX = 1 << 29
 RETRY_S = 0.05
 WRONG_EPOCH = frozenset({ErrorCode.FENCED_LEADER_EPOCH, ErrorCode.UNKNOWN_LEADER_EPOCH})
@@ -54,116 +55,160 @@ class InFlight(NamedTuple):
 
 
 class RemoteFetches:
-    """See `Fetches`."""
+    """Fetches for one consumer in the background, and keeps the results until `read`. It implements `Fetches`."""
 
     def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
         self._leaders = leaders
         self._tasks = tasks
         self._in_flight: list[InFlight] = []
         self._results: dict[Position, ReadResult | KafkaError] = {}
-        self._next: dict[tuple[bytes, int], int] = {}  # the offset after the last result of each partition
+        self._next_offsets: dict[tuple[bytes, int], int] = {}  # the offset after the last result of each partition
         self._max_bytes = BYTES_MAX
         self._arrived = asyncio.Event()
 
     async def read(self, reads: Sequence[Read], max_bytes: int) -> list[ReadResult | KafkaError | None]:
+        """Return the results that have arrived for these reads, or None for each without one. Sends no request.
+
+        Results for other positions are discarded. `max_bytes` limits the requests that `wait` sends next.
+        """
         results = self._results
         self._results = {}
         self._max_bytes = min(max_bytes, BYTES_MAX)
         self._arrived.clear()
-        return [results.get(_position(each)) for each in reads]
+        return [results.get(_get_position(read)) for read in reads]
 
     async def wait(self, reads: Sequence[tuple[Read, ReadResult | None]], timeout_s: float) -> None:
-        asked = set(self._results).union(*(each.positions for each in self._in_flight))
-        due: dict[Address | KafkaError, list[Read]] = {}
-        for read, _ in reads:
-            if _position(read) not in asked:
-                due.setdefault(self._leaders.topics.leader(read.topic, read.partition), []).append(read)
-        for leader, some in due.items():
-            others = [each.until_s for each in self._in_flight if each.leader == leader]
-            now_s = time.monotonic()
-            if len(others) > WAITING_MAX:
-                continue
-            wait_s = max(others, default=now_s + WAIT_S) - now_s if len(others) < WAITING_MAX else 0
-            # After a seek, the consumer wants to know at once where the log ends.
-            continues = all(self._next.get((each.topic.hex, each.partition)) == each.offset for each in some)
-            wait_s = max(wait_s, SHORT_S) * continues
-            self._in_flight.append(request := InFlight(frozenset(map(_position, some)), leader, now_s + wait_s))
-            self._tasks.start(self._fetch(request, leader, some, wait_s, self._max_bytes // len(due) + 1))
-        if len(self._next) > 2 * len(reads) + 1_000:
-            self._next.clear()
+        """Start requests for the reads that have neither a request nor a result, then wait until any request ends.
+
+        After `timeout_s`, it returns without an error.
+        """
+        reads_by_leader = self._group_unrequested(reads)
+        for leader, leader_reads in reads_by_leader.items():
+            self._start_fetch(leader, leader_reads, max_bytes=self._max_bytes // len(reads_by_leader) + 1)
+        if len(self._next_offsets) > 2 * len(reads) + 1_000:  # most entries are of partitions that are no longer read
+            self._next_offsets.clear()
         with contextlib.suppress(TimeoutError):
             async with timeout(timeout_s):
                 await self._arrived.wait()
 
+    def _group_unrequested(
+        self, reads: Sequence[tuple[Read, ReadResult | None]]
+    ) -> dict[Address | KafkaError, list[Read]]:
+        """Return the reads that have neither a result nor a request in flight, by leader."""
+        requested_positions = set(self._results)
+        for request in self._in_flight:
+            requested_positions.update(request.positions)
+        reads_by_leader: dict[Address | KafkaError, list[Read]] = {}
+        for read, _ in reads:
+            if _get_position(read) not in requested_positions:
+                leader = self._leaders.topics.leader(read.topic, read.partition)
+                reads_by_leader.setdefault(leader, []).append(read)
+        return reads_by_leader
+
+    def _start_fetch(self, leader: Address | KafkaError, reads: list[Read], max_bytes: int) -> None:
+        """Choose how long a request waits for records, and send it in a task, unless its leader has too many."""
+        other_wait_ends_s = [request.until_s for request in self._in_flight if request.leader == leader]
+        if len(other_wait_ends_s) > WAITING_MAX:
+            return
+        now_s = time.monotonic()
+        follows_seek = any(self._next_offsets.get((read.topic.hex, read.partition)) != read.offset for read in reads)
+        if follows_seek:  # the consumer wants to know at once where the log ends
+            wait_s = 0.0
+        elif len(other_wait_ends_s) == WAITING_MAX:
+            wait_s = SHORT_WAIT_S
+        else:  # it ends with the others, so that the next request has all partitions again
+            wait_end_s = max(other_wait_ends_s, default=now_s + WAIT_S)
+            wait_s = max(wait_end_s - now_s, SHORT_WAIT_S)
+        request = InFlight(frozenset(map(_get_position, reads)), leader, now_s + wait_s)
+        self._in_flight.append(request)
+        self._tasks.start(self._fetch(request, leader, reads, wait_s, max_bytes))
+
+    def _with_leader_epoch(self, read: Read) -> Read:
+        """Return the read with the current leader epoch of its partition, if it names none."""
+        if read.leader_epoch >= 0:
+            return read
+        return read._replace(leader_epoch=self._leaders.topics.leader_epoch(read.topic, read.partition))
+
     async def _fetch(
         self, request: InFlight, leader: Address | KafkaError, reads: list[Read], wait_s: float, max_bytes: int
     ) -> None:
-        topics = self._leaders.topics
-        sent = [
-            each if each.leader_epoch >= 0 else each._replace(leader_epoch=topics.leader_epoch(*each[:2]))
-            for each in reads
-        ]
+        """Send one Fetch request, keep its results for `read`, and end the current `wait`.
+
+        If all partitions fail, or one has a wrong leader epoch, the results are held back for a short delay.
+        """
+        sent_reads = [self._with_leader_epoch(read) for read in reads]
         try:
-            found, throttle_s = await self._leaders.ask_one(
+            responses, throttle_s = await self._leaders.ask_leader(
                 leader,
                 FETCH,
-                [part_of(each) for each in sent],
+                [part_of(read) for read in sent_reads],
                 wait_s=WAIT_S,
                 max_wait_ms=int(1000 * wait_s),
                 min_bytes=1,
                 max_bytes=max_bytes,
                 isolation_level=int(reads[0].committed),
             )
-            results = list(map(result_of, sent, found))
-            codes = [each.code for each in results if isinstance(each, KafkaError)]
-            if len(codes) == len(results) or WRONG_EPOCH.intersection(codes):
+            results = list(map(result_of, sent_reads, responses))
+            error_codes = [result.code for result in results if isinstance(result, KafkaError)]
+            if len(error_codes) == len(results) or WRONG_EPOCH.intersection(error_codes):
                 await asyncio.sleep(max(RETRY_S, throttle_s))  # meanwhile, the leaders are read again
             for read, result in zip(reads, results, strict=True):
-                self._results[_position(read)] = result
+                self._results[_get_position(read)] = result
                 if isinstance(result, ReadResult):
-                    after = result.batches[-1].next_offset if result.batches else read.offset
-                    self._next[read.topic.hex, read.partition] = after
+                    next_offset = result.batches[-1].next_offset if result.batches else read.offset
+                    self._next_offsets[read.topic.hex, read.partition] = next_offset
         finally:
             self._in_flight.remove(request)
             self._arrived.set()
 
 
-def _position(read: Read) -> Position:
+def _get_position(read: Read) -> Position:
     return read.topic.hex, read.partition, read.offset, read.leader_epoch
 
 
 def part_of(read: Read) -> Part:
-    """A partition in a request."""
-    fields = {"fetch_offset": read.offset, "current_leader_epoch": read.leader_epoch}
-    return read.topic, read.partition, fields | {"partition_max_bytes": min(read.max_bytes, BYTES_MAX)}
+    """Return the partition of a read with its fields for a Fetch request."""
+    fields = {
+        "fetch_offset": read.offset,
+        "current_leader_epoch": read.leader_epoch,
+        "partition_max_bytes": min(read.max_bytes, BYTES_MAX),
+    }
+    return read.topic, read.partition, fields
 
 
-def result_of(read: Read, found: Any) -> ReadResult | KafkaError:
-    """The result in a response. The leader has the epoch of the read, or it would have returned an error."""
+def result_of(read: Read, response: Any) -> ReadResult | KafkaError:
+    """Convert one partition of a Fetch response to a `ReadResult`. An error is returned, not raised.
+
+    The result has the leader epoch of the read: a leader with another epoch would have returned an error.
+    """
     try:
-        batches = list(batches_in(raised(found).records or b""))
+        batches = list(batches_in(raised(response).records or b""))
     except KafkaError as error:
         return error
-    aborted = [
-        AbortedTransaction(each.producer_id, each.first_offset, -1, -1) for each in found.aborted_transactions or ()
+    aborted = [  # Kafka's protocol does not say where they end
+        AbortedTransaction(transaction.producer_id, transaction.first_offset, marker=-1, last_stable_offset=-1)
+        for transaction in response.aborted_transactions or ()
     ]
     return ReadResult(
-        found.log_start_offset,
-        found.high_watermark,
-        read.leader_epoch,
-        0,
-        batches,
-        sum(len(each.batch) for each in batches),
-        last_stable_offset=found.last_stable_offset,
-        aborted=sorted(aborted, key=lambda each: each.first_offset),
+        log_start_offset=response.log_start_offset,
+        high_watermark=response.high_watermark,
+        leader_epoch=read.leader_epoch,
+        written=0,
+        batches=batches,
+        nbytes=sum(len(stored.batch) for stored in batches),
+        last_stable_offset=response.last_stable_offset,
+        aborted=sorted(aborted, key=lambda transaction: transaction.first_offset),
     )
 
 
 def batches_in(records: bytes | memoryview) -> Iterator[StoredBatch]:
-    """The whole batches. Apache Kafka cuts the last one at the limit of the request."""
+    """Yield the complete batches in the records of a response. Apache Kafka cuts the last one at the size limit."""
     rest = memoryview(records)
-    while len(rest) >= HEADER_BYTES and len(rest) >= LENGTH_END + int.from_bytes(rest[LENGTH_END - 4 : LENGTH_END]):
+    while len(rest) >= HEADER_BYTES:
+        batch_length = int.from_bytes(rest[LENGTH_END - 4 : LENGTH_END])  # it counts the bytes after this field
+        if len(rest) < LENGTH_END + batch_length:
+            return
         header = read_header(rest)
-        end = header.base_offset + header.last_offset_delta + 1
-        yield StoredBatch(bytes(rest[: header.nbytes]), header.base_offset, end, header.partition_leader_epoch)
+        next_offset = header.base_offset + header.last_offset_delta + 1
+        yield StoredBatch(bytes(rest[: header.nbytes]), header.base_offset, next_offset, header.partition_leader_epoch)
         rest = rest[header.nbytes :]

@@ -14,7 +14,7 @@ from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.remote.brokers import GROUP, SERVER
+from redbroker.remote.brokers import GROUP, INT32_MAX, SERVER
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -26,47 +26,58 @@ if TYPE_CHECKING:
 
 GROUP_CONFIGS = 32
 """The type of resource in DescribeConfigs."""
-SESSION = "consumer.session.timeout.ms"
-SOON_S = 0.1
+SESSION_TIMEOUT_CONFIG = "consumer.session.timeout.ms"
+HEARTBEAT_GAP_S_MIN = 0.1
+"""The shortest time between two heartbeats, right after a change of the group."""
 GROUPS_MAX = 10_000
 
 
 @dataclass
-class Seen:
-    """What the members in this process know of their group."""
+class CachedGroup:
+    """What the members in this process know of their group: its timeouts, and when a heartbeat last showed a change."""
 
     settings: Settings
     changed_s: float
 
 
 class RemoteGroups:
-    """See `ClientGroups`."""
+    """Sends heartbeats to the coordinators of groups, and lists groups. It implements `ClientGroups`."""
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics, settings: Settings) -> None:
         self._brokers = brokers
         self._topics = topics
         self._settings = settings
-        self._seen: dict[str, Seen] = {}
+        self._cached_groups: dict[str, CachedGroup] = {}
         self.pauses = Pauses(SERVER)
 
     def settings_of(self, name: str) -> Settings:
-        """The settings with the heartbeat interval and the session timeout that the brokers have for a group."""
-        return self._seen[name].settings if name in self._seen else self._settings
+        """Return the settings with the heartbeat interval and the session timeout that the brokers have for a group."""
+        return self._cached_groups[name].settings if name in self._cached_groups else self._settings
 
     def version(self, name: str) -> int:
+        """Return 0: Kafka's protocol has no version of a group that `wait_for_change` could watch."""
         return 0
 
     async def wait_for_change(self, name: str, version: int, timeout_s: float) -> bool:
-        """Only a heartbeat shows a change. One often follows another, so the pauses after a change are short."""
-        quiet_s = time.monotonic() - self._seen[name].changed_s if name in self._seen else 0
-        await asyncio.sleep(min(timeout_s, max(SOON_S, quiet_s / 4)))
+        """Sleep until the next heartbeat should be sent, at most for `timeout_s`, and return False.
+
+        Only a heartbeat shows a change. One change often follows another, so the sleep is short after a change, and
+        grows while the group stays the same.
+        """
+        unchanged_s = time.monotonic() - self._cached_groups[name].changed_s if name in self._cached_groups else 0
+        await asyncio.sleep(min(timeout_s, max(HEARTBEAT_GAP_S_MIN, unchanged_s / 4)))
         return False
 
     async def consumer_heartbeat(self, name: str, heartbeat: ConsumerHeartbeat) -> HeartbeatResponse:
+        """Send a heartbeat to the coordinator of the group `name`, and return the member's epoch and assignment.
+
+        It also notes the group's heartbeat interval and, when the member joins, its session timeout. Raises the error
+        in the response; for a deleted group that is UNKNOWN_MEMBER_ID, so the member joins again.
+        """
         check_group_id(name)
-        if heartbeat.member_epoch == 0 or name not in self._seen:
+        if heartbeat.member_epoch == 0 or name not in self._cached_groups:
             await self._read_configs(name)
-        seen = self._seen[name]
+        group = self._cached_groups[name]
         async with self._brokers.coordinator(GROUP, name) as coordinator:
             response = await self._brokers.ask(
                 "consumer_group_heartbeat",
@@ -77,11 +88,11 @@ class RemoteGroups:
                 member_epoch=heartbeat.member_epoch,
                 instance_id=heartbeat.instance_id,
                 rack_id=heartbeat.rack_id,
-                rebalance_timeout_ms=min(heartbeat.rebalance_timeout_ms, 2**31 - 1),
+                rebalance_timeout_ms=min(heartbeat.rebalance_timeout_ms, INT32_MAX),
                 subscribed_topic_names=heartbeat.topics,
                 subscribed_topic_regex=heartbeat.pattern,
                 server_assignor=heartbeat.assignor,
-                topic_partitions=None if heartbeat.owned is None else _by_topic(heartbeat.owned),
+                topic_partitions=None if heartbeat.owned is None else _group_by_topic(heartbeat.owned),
             )
             if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")
@@ -89,42 +100,63 @@ class RemoteGroups:
                 await self._topics.catch_up(heartbeat.topics or ())  # its error names the topic
             self._brokers.check(response, (Permission.READ_GROUP, name))
         if response.member_epoch != heartbeat.member_epoch or response.assignment is not None:
-            seen.changed_s = time.monotonic()
-        if response.heartbeat_interval_ms not in (0, seen.settings.group_consumer_heartbeat_interval_ms):
+            group.changed_s = time.monotonic()
+        if response.heartbeat_interval_ms not in (0, group.settings.group_consumer_heartbeat_interval_ms):
             interval = {"group_consumer_heartbeat_interval_ms": response.heartbeat_interval_ms}
-            seen.settings = seen.settings.model_copy(update=interval)
-        return HeartbeatResponse(heartbeat.member_id, response.member_epoch, assigned_in(response))
+            group.settings = group.settings.model_copy(update=interval)
+        return HeartbeatResponse(heartbeat.member_id, response.member_epoch, parse_assignment(response))
 
     async def _read_configs(self, name: str) -> None:
-        """Without the right to read the session timeout, that of this process's settings is assumed."""
-        resource = {"resource_type": GROUP_CONFIGS, "resource_name": name, "configuration_keys": [SESSION]}
-        [result] = (await self._brokers.ask("describe_configs", resources=[resource])).results
-        values = {each.name: each.value for each in result.configs}
-        found = {"group_consumer_session_timeout_ms": int(values[SESSION])} if values.get(SESSION) else {}
-        if len(self._seen) >= GROUPS_MAX:
-            self._seen.clear()
-        self._seen[name] = Seen(self._settings.model_copy(update=found), time.monotonic())
+        """Read the session timeout of a group from the brokers, and begin a new entry for the group with it.
+
+        Without the permission to read it, the timeout in this process's settings is assumed.
+        """
+        resource = {
+            "resource_type": GROUP_CONFIGS,
+            "resource_name": name,
+            "configuration_keys": [SESSION_TIMEOUT_CONFIG],
+        }
+        response = await self._brokers.ask("describe_configs", resources=[resource])
+        [result] = response.results
+        values = {config.name: config.value for config in result.configs}
+        overrides = (
+            {"group_consumer_session_timeout_ms": int(values[SESSION_TIMEOUT_CONFIG])}
+            if values.get(SESSION_TIMEOUT_CONFIG)
+            else {}
+        )
+        if len(self._cached_groups) >= GROUPS_MAX:
+            self._cached_groups.clear()
+        self._cached_groups[name] = CachedGroup(self._settings.model_copy(update=overrides), time.monotonic())
 
     async def list(self, types: Collection[str] = (), states: Collection[str] = ()) -> Sequence[ListedGroup]:
-        found = {}
+        """Return the groups of all brokers, sorted by name. Empty `types` or `states` mean all."""
+        groups = {}
         await self._brokers.metadata(topics=[])
-        for node in [None] if self._brokers.only_one else [*self._brokers.nodes.values()]:
-            response = await self._brokers.ask("list_groups", to=node, types_filter=[*types], states_filter=[*states])
-            for each in self._brokers.check(response).groups:
-                found[each.group_id] = ListedGroup(each.group_id, each.group_type, each.protocol_type, each.group_state)
-        return [found[name] for name in sorted(found)]
+        addresses = [None] if self._brokers.only_one else [*self._brokers.nodes.values()]  # None: any broker
+        for address in addresses:
+            response = await self._brokers.ask(
+                "list_groups", to=address, types_filter=[*types], states_filter=[*states]
+            )
+            for group in self._brokers.check(response).groups:
+                groups[group.group_id] = ListedGroup(
+                    group.group_id, group.group_type, group.protocol_type, group.group_state
+                )
+        return [groups[name] for name in sorted(groups)]
 
 
-def assigned_in(response: Any) -> Partitions | None:
-    """The partitions in the response to a heartbeat. None if they have not changed."""
+def parse_assignment(response: Any) -> Partitions | None:
+    """Return the assigned partitions in the response to a heartbeat; None if they have not changed."""
     if response.assignment is None:
         return None
-    topics = response.assignment.topic_partitions
-    return frozenset((each.topic_id.hex, number) for each in topics for number in each.partitions)
+    assigned: list[tuple[str, int]] = []
+    for topic in response.assignment.topic_partitions:
+        assigned.extend((topic.topic_id.hex, partition) for partition in topic.partitions)
+    return frozenset(assigned)
 
 
-def _by_topic(partitions: Partitions) -> list[dict[str, Any]]:
-    numbers: dict[str, list[int]] = {}
-    for topic, number in partitions:
-        numbers.setdefault(topic, []).append(number)
-    return [{"topic_id": UUID(topic), "partitions": each} for topic, each in numbers.items()]
+def _group_by_topic(partitions: Partitions) -> list[dict[str, Any]]:
+    """Group partitions by topic id, as the field `topic_partitions` of a heartbeat has them."""
+    indexes_by_topic: dict[str, list[int]] = {}
+    for topic_id, partition in partitions:
+        indexes_by_topic.setdefault(topic_id, []).append(partition)
+    return [{"topic_id": UUID(topic_id), "partitions": indexes} for topic_id, indexes in indexes_by_topic.items()]

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     Part = tuple[Topic, int, Mapping[str, Any]]
     """A partition, and its other fields in the request."""
 
-MOVED = frozenset(
+LEADER_ERRORS = frozenset(
     {
         ErrorCode.LEADER_NOT_AVAILABLE,
         ErrorCode.NOT_LEADER_OR_FOLLOWER,
@@ -30,19 +30,25 @@ MOVED = frozenset(
     }
 )
 """Errors that end when the partition has a leader again."""
-EXPLAINED = {
+DEFAULT_MESSAGES = {
     ErrorCode.CORRUPT_MESSAGE: "the records are damaged or lost. The log of the broker has the reason and the fix.",
     ErrorCode.KAFKA_STORAGE_ERROR: "the storage of the broker has failed. Its log has the reason.",
     ErrorCode.NOT_LEADER_OR_FOLLOWER: "the broker stops, cannot reach its storage, or is not the leader.",
 }
-"""Most APIs have no error messages."""
+"""Messages for these error codes. Most APIs have no error messages."""
 WORKING_S = 2.0
+"""For this long after a served request, the cluster counts as working."""
 FAILING_S = 15.0
-"""Longer than a worker waits for Redis."""
+"""For this long after a failed request, the cluster counts as failing. A worker waits less long for Redis."""
 
 
 class Shape(NamedTuple):
-    """An API with partitions in topics. Each pair has the name of a field in the request, and in the response."""
+    """The field names of an API whose requests list topics, each with its partitions.
+
+    `permission` is needed on each topic, `name` is the field with the topic's name, and `has_ids` adds the field
+    `topic_id`. Each pair has the name of a field in the request, and in the response: for the list of `topics`, their
+    lists of `partitions`, and the `number` of a partition.
+    """
 
     api: str
     permission: Permission
@@ -53,46 +59,72 @@ class Shape(NamedTuple):
     number: tuple[str, str] = ("partition_index", "partition_index")
 
     def fields(self, parts: Sequence[Part]) -> dict[str, Any]:
-        """The partitions in a request."""
-        topics: dict[bytes, dict[str, Any]] = {}
-        for topic, number, fields in parts:
-            if topic.hex not in topics:
-                topics[topic.hex] = {self.name: topic.name, self.partitions[0]: []}
-                topics[topic.hex] |= {"topic_id": topic.id} if self.has_ids else {}
-            topics[topic.hex][self.partitions[0]].append({self.number[0]: number, **fields})
-        return {self.topics[0]: list(topics.values())}
+        """Return the field of a request that lists these partitions, grouped by topic."""
+        topics_field, _ = self.topics
+        partitions_field, _ = self.partitions
+        index_field, _ = self.number
+        topic_entries: dict[bytes, dict[str, Any]] = {}
+        for topic, partition, fields in parts:
+            if topic.hex not in topic_entries:
+                topic_entries[topic.hex] = {self.name: topic.name, partitions_field: []}
+                if self.has_ids:
+                    topic_entries[topic.hex]["topic_id"] = topic.id
+            topic_entries[topic.hex][partitions_field].append({index_field: partition, **fields})
+        return {topics_field: list(topic_entries.values())}
 
     def results(
         self, brokers: Brokers, parts: Sequence[Part], response: Any, *needed: tuple[Permission, str]
     ) -> list[Any]:
-        """The struct or the error of each partition in a response. `needed`: permissions besides that on the topic."""
-        found = {
-            (getattr(topic, self.name) or topic.topic_id.int, getattr(each, self.number[1])): each
-            for topic in getattr(response, self.topics[1])
-            for each in getattr(topic, self.partitions[1])
-        }
+        """Return the struct in the response, or a KafkaError, for each of `parts`, in their order.
+
+        A partition that the response omits counts as throttled. `needed` has the permissions that the request needs
+        besides the one on the topic: an error names a missing one.
+        """
+        structs = self._index_response(response)
         results = []
-        for topic, number, _ in parts:
-            each = found.get((topic.id.int, number)) or found.get((topic.name, number))
-            if each is None:
-                each = KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED, "A quota of this client is used up.")
-            elif each.error_code in EXPLAINED and not getattr(each, "error_message", None):
-                each = KafkaError(ErrorCode(each.error_code), f"{topic.name}:{number}: {EXPLAINED[each.error_code]}")
-            elif each.error_code:
-                each = brokers.error(each, (self.permission, topic.name), *needed)
-            results.append(each)
+        for topic, partition, _ in parts:
+            struct = structs.get((topic.id.int, partition)) or structs.get((topic.name, partition))
+            result: Any
+            if struct is None:
+                result = KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED, "A quota of this client is used up.")
+            elif struct.error_code in DEFAULT_MESSAGES and not getattr(struct, "error_message", None):
+                result = KafkaError(
+                    ErrorCode(struct.error_code), f"{topic.name}:{partition}: {DEFAULT_MESSAGES[struct.error_code]}"
+                )
+            elif struct.error_code:
+                result = brokers.error(struct, (self.permission, topic.name), *needed)
+            else:
+                result = struct
+            results.append(result)
         return results
+
+    def _index_response(self, response: Any) -> dict[tuple[str | int, int], Any]:
+        """Return the partition structs of a response by topic and index.
+
+        A topic is its name if it has one, else its id.
+        """
+        _, topics_field = self.topics
+        _, partitions_field = self.partitions
+        _, index_field = self.number
+        structs = {}
+        for topic in getattr(response, topics_field):
+            for struct in getattr(topic, partitions_field):
+                name_or_id = getattr(topic, self.name) or topic.topic_id.int
+                structs[name_or_id, getattr(struct, index_field)] = struct
+        return structs
 
 
 class Leaders:
-    """After an error that another leader may not have, the topics are read again."""
+    """Sends requests to the leaders of partitions.
+
+    After an error that another leader may not have, the topics are read again.
+    """
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics) -> None:
         self.brokers = brokers
         self.topics = topics
-        # when a leader has served a request last, and when one could not
-        self._worked_s = -math.inf
-        self._failed_s = -math.inf
+        self._worked_s = -math.inf  # when a leader has served a request last
+        self._failed_s = -math.inf  # when one could not
         self._outage = Outage("No leader has served a request")
 
     @property
@@ -106,19 +138,26 @@ class Leaders:
         return self._failed_s > max(self._worked_s, time.monotonic() - FAILING_S)
 
     async def ask(self, shape: Shape, parts: Sequence[Part], **fields: Any) -> list[Any]:
-        """Ask all leaders at once. Returns the struct or the error of each partition."""
-        by_leader: dict[Address | KafkaError, dict[tuple[bytes, int], Part]] = {}
-        for part in parts:
-            by_leader.setdefault(self.topics.leader(*part[:2]), {})[part[0].hex, part[1]] = part
-        replies = await asyncio.gather(
-            *(self.ask_one(leader, shape, list(some.values()), **fields) for leader, some in by_leader.items())
-        )
-        found: dict[tuple[bytes, int], Any] = {}
-        for some, (results, _) in zip(by_leader.values(), replies, strict=True):
-            found |= dict(zip(some, results, strict=True))
-        return [found[topic.hex, number] for topic, number, _ in parts]
+        """Send one request to each leader of `parts`, all at once.
 
-    async def ask_one(
+        Return the struct or the error of each part, in order.
+        """
+        parts_by_leader: dict[Address | KafkaError, dict[tuple[bytes, int], Part]] = {}
+        for part in parts:
+            topic, partition, _ = part
+            leader = self.topics.leader(topic, partition)
+            parts_by_leader.setdefault(leader, {})[topic.hex, partition] = part
+        requests = [
+            self.ask_leader(leader, shape, list(leader_parts.values()), **fields)
+            for leader, leader_parts in parts_by_leader.items()
+        ]
+        responses = await asyncio.gather(*requests)
+        results_by_partition: dict[tuple[bytes, int], Any] = {}
+        for leader_parts, (results, _) in zip(parts_by_leader.values(), responses, strict=True):
+            results_by_partition.update(zip(leader_parts, results, strict=True))
+        return [results_by_partition[topic.hex, partition] for topic, partition, _ in parts]
+
+    async def ask_leader(
         self,
         leader: Address | KafkaError,
         shape: Shape,
@@ -126,7 +165,12 @@ class Leaders:
         *needed: tuple[Permission, str],
         **fields: Any,
     ) -> tuple[list[Any], float]:
-        """The same for one leader. Also returns for how many seconds it throttles this client."""
+        """Send one request to one leader.
+
+        Return the struct or the error of each part, and the throttle time in seconds. If the whole request fails, or
+        `leader` is an error, each part gets that error. `needed` has the permissions that the request needs besides the
+        one on the topic.
+        """
         try:
             response = await self.brokers.ask(shape.api, to=raised(leader), **shape.fields(parts), **fields)
             if hasattr(response, "error_code"):
@@ -136,15 +180,19 @@ class Leaders:
         except KafkaError as error:
             results = [error] * len(parts)
             throttle_s = 0
-        errors = {each.code: each for each in results if isinstance(each, KafkaError)}
+        self._track_errors(results)
+        return results, throttle_s
+
+    def _track_errors(self, results: list[Any]) -> None:
+        """Note whether a leader has served its request. After any error but throttling, have the topics read again."""
+        errors = {result.code: result for result in results if isinstance(result, KafkaError)}
         if errors.keys() - {ErrorCode.THROTTLING_QUOTA_EXCEEDED}:
             self.topics.changed()
-        if moved := errors.keys() & MOVED:
+        if leader_error_codes := errors.keys() & LEADER_ERRORS:
             self._failed_s = time.monotonic()
-            self._outage.note(errors[moved.pop()])
+            self._outage.note(errors[leader_error_codes.pop()])
         else:
             self._worked_s = time.monotonic()
             self._outage.end()
         if self.brokers.only_one and ErrorCode.NOT_LEADER_OR_FOLLOWER in errors:
             self.brokers.avoid()  # it may stop
-        return results, throttle_s

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import shielded
@@ -14,7 +13,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
 from redbroker.remote.appends import Appends
 from redbroker.remote.fetches import BYTES_MAX, FETCH, RemoteFetches, part_of, result_of
-from redbroker.remote.leaders import MOVED, Shape
+from redbroker.remote.leaders import LEADER_ERRORS, Shape
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -24,134 +23,191 @@ if TYPE_CHECKING:
     from redbroker.remote.leaders import Leaders, Part
 
 LIST_OFFSETS = Shape("list_offsets", Permission.DESCRIBE_TOPIC)
-EPOCH_END = Shape("offset_for_leader_epoch", Permission.DESCRIBE_TOPIC, "topic", number=("partition", "partition"))
+EPOCH_END = Shape("offset_for_leader_epoch", Permission.DESCRIBE_TOPIC, name="topic", number=("partition", "partition"))
 DELETE_RECORDS = Shape("delete_records", Permission.DELETE_TOPIC)
 EARLIEST = -2
 LATEST = -1
+"""`EARLIEST` and `LATEST` are Kafka's timestamps in ListOffsets for the start and the end of a log."""
+CLIENT_REPLICA_ID = -1
+"""Kafka's `replica_id` in a request of a client."""
 TIMEOUT_MS = 10_000
 ARRIVING_MS = 100
 """How long a read waits for records that are on their way from the bucket."""
-MOVE_S = 15.0
+FAILOVER_WAIT_S = 15.0
 """Without `fail_fast`, a request waits so long for a new leader."""
 
 
 class RemoteLog:
-    """See `ClientLog`. Kafka's protocol has neither the size nor the largest timestamp of a log: both are -1."""
+    """Appends to partitions, reads them and looks up their offsets, with Kafka's protocol. It implements `ClientLog`.
+
+    Methods return one result for each partition, in order; an error of a partition is a value.
+    """
 
     def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
         self._leaders = leaders
         self._tasks = tasks
-        self._open: dict[object, tuple[dict[object, Part], asyncio.Task[dict[object, Any]]]] = {}
+        self._unsent_requests: dict[object, tuple[dict[object, Part], asyncio.Task[dict[object, Any]]]] = {}
+        """Shared requests that are not sent yet, by their fields: their partitions, and the task that sends them."""
         self.appends = Appends(leaders, tasks)
         self.throttle_ms = self.appends.throttle_ms
 
     def submit(
         self, entries: Sequence[Append], *, acks: int, timeout_ms: int
     ) -> list[asyncio.Future[Appended | KafkaError]]:
-        return [self.appends.submit(each, acks, timeout_ms) for each in entries]
+        """Send batches to their leaders, and return a future for the result of each."""
+        return [self.appends.submit(entry, acks, timeout_ms) for entry in entries]
 
-    def master_of(self, topic: Topic, number: int) -> object:
-        leader = self._leaders.topics.leader(topic, number)
+    def master_of(self, topic: Topic, partition: int) -> object:
+        """Return the address of the partition's leader; None if it has none."""
+        leader = self._leaders.topics.leader(topic, partition)
         return None if isinstance(leader, KafkaError) else leader
 
     def fetches(self) -> RemoteFetches:
+        """Return a new object for the background fetches of one consumer."""
         return RemoteFetches(self._leaders, self._tasks)
 
     async def read(
         self, reads: Sequence[Read], *, max_bytes: int, wait_ms: int = ARRIVING_MS
     ) -> list[ReadResult | KafkaError]:
-        found = await self._ask(
+        """Fetch from these partitions once. A broker waits up to `wait_ms` if it has no records for them."""
+        responses = await self._ask(
             FETCH,
-            [part_of(each) for each in reads],
-            False,
+            [part_of(read) for read in reads],
+            fail_fast=False,
             wait_s=wait_ms / 1000,
             max_wait_ms=wait_ms,
             min_bytes=1,
             max_bytes=min(max_bytes, BYTES_MAX),
-            isolation_level=int(any(each.committed for each in reads)),
+            isolation_level=int(any(read.committed for read in reads)),
         )
-        return list(map(result_of, reads, found))
+        return list(map(result_of, reads, responses))
 
     async def bounds(
         self, partitions: Sequence[tuple[Topic, int]], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
-        found = await asyncio.gather(
-            *(
-                self._offsets([(*each, place) for each in partitions], fail_fast, committed)
-                for place, committed in ((EARLIEST, False), (LATEST, True), (LATEST, False))
-            )
+        """Return where each log starts and ends, from three concurrent ListOffsets requests to each leader.
+
+        Kafka's protocol has neither the size nor the largest timestamp of a log: both are -1.
+        """
+        starts = [(topic, partition, EARLIEST) for topic, partition in partitions]
+        ends = [(topic, partition, LATEST) for topic, partition in partitions]
+        start_results, stable_results, end_results = await asyncio.gather(
+            self._list_offsets(starts, fail_fast=fail_fast, committed=False),
+            self._list_offsets(ends, fail_fast=fail_fast, committed=True),
+            self._list_offsets(ends, fail_fast=fail_fast, committed=False),
         )
-        return list(map(_bounds, *found))
+        return list(map(_combine_bounds, start_results, stable_results, end_results))
 
     async def find_time(
         self, wants: Wants, *, fail_fast: bool = False
     ) -> list[tuple[int, int, int] | KafkaError | None]:
-        found = await self._offsets([(topic, number, max(0, at)) for topic, number, at in wants], fail_fast, False)
-        return [
-            each
-            if isinstance(each, KafkaError)
-            else None
-            if each.offset < 0
-            else (each.offset, each.timestamp, each.leader_epoch)
-            for each in found
-        ]
+        """Find the first record at or after each (topic, partition, time in ms).
+
+        Returns its offset, timestamp and leader epoch; None if there is no such record.
+        """
+        # In ListOffsets, negative times have other meanings.
+        queries = [(topic, partition, max(0, time_ms)) for topic, partition, time_ms in wants]
+        results: list[tuple[int, int, int] | KafkaError | None] = []
+        for response in await self._list_offsets(queries, fail_fast=fail_fast, committed=False):
+            if isinstance(response, KafkaError):
+                results.append(response)
+            elif response.offset < 0:
+                results.append(None)
+            else:
+                results.append((response.offset, response.timestamp, response.leader_epoch))
+        return results
 
     async def epoch_end(self, wants: Wants, *, fail_fast: bool = False) -> list[EpochEnd | KafkaError]:
-        current = self._leaders.topics.leader_epoch
-        parts = [
-            (topic, number, {"leader_epoch": epoch, "current_leader_epoch": current(topic, number)})
-            for topic, number, epoch in wants
-        ]
-        found = await self._ask(EPOCH_END, parts, fail_fast, replica_id=-1)
-        return [
-            each
-            if isinstance(each, KafkaError)
-            else EpochEnd(each.leader_epoch, each.end_offset, fields["current_leader_epoch"])
-            for (*_, fields), each in zip(parts, found, strict=True)
-        ]
+        """Return the offset at which each (topic, partition, leader epoch) ends, with the partition's current epoch."""
+        parts = []
+        for topic, partition, epoch in wants:
+            current_epoch = self._leaders.topics.leader_epoch(topic, partition)
+            parts.append((topic, partition, {"leader_epoch": epoch, "current_leader_epoch": current_epoch}))
+        responses = await self._ask(EPOCH_END, parts, fail_fast=fail_fast, replica_id=CLIENT_REPLICA_ID)
+        results: list[EpochEnd | KafkaError] = []
+        for (_, _, fields), response in zip(parts, responses, strict=True):
+            if isinstance(response, KafkaError):
+                results.append(response)
+            else:
+                results.append(EpochEnd(response.leader_epoch, response.end_offset, fields["current_leader_epoch"]))
+        return results
 
     async def trim(self, wants: Wants) -> list[int | KafkaError]:
-        parts = [(topic, number, {"offset": offset}) for topic, number, offset in wants]
-        found = await self._ask(DELETE_RECORDS, parts, False, timeout_ms=TIMEOUT_MS)
-        return [each if isinstance(each, KafkaError) else each.low_watermark for each in found]
+        """Delete the records before each (topic, partition, offset), and return the new log start offsets."""
+        parts = [(topic, partition, {"offset": offset}) for topic, partition, offset in wants]
+        responses = await self._ask(DELETE_RECORDS, parts, fail_fast=False, timeout_ms=TIMEOUT_MS)
+        return [response if isinstance(response, KafkaError) else response.low_watermark for response in responses]
 
-    async def _offsets(self, wants: Wants, fail_fast: bool, committed: bool) -> list[Any]:
-        parts = [(topic, number, {"timestamp": at}) for topic, number, at in wants]
+    async def _list_offsets(self, queries: Wants, *, fail_fast: bool, committed: bool) -> list[Any]:
+        """Send ListOffsets for each (topic, partition, timestamp).
+
+        With `committed`, a log ends at its stable offset.
+        """
+        parts = [(topic, partition, {"timestamp": timestamp}) for topic, partition, timestamp in queries]
         return await self._ask(
-            LIST_OFFSETS, parts, fail_fast, replica_id=-1, isolation_level=int(committed), timeout_ms=TIMEOUT_MS
+            LIST_OFFSETS,
+            parts,
+            fail_fast=fail_fast,
+            replica_id=CLIENT_REPLICA_ID,
+            isolation_level=int(committed),
+            timeout_ms=TIMEOUT_MS,
         )
 
-    async def _ask(self, shape: Shape, parts: Sequence[Part], fail_fast: bool, /, **fields: Any) -> list[Any]:
+    async def _ask(self, shape: Shape, parts: Sequence[Part], /, *, fail_fast: bool, **fields: Any) -> list[Any]:
+        """Send a request to the leaders of `parts`, and return the struct or the error of each part.
+
+        Without `fail_fast`, it is repeated for up to `FAILOVER_WAIT_S` while a partition has no reachable leader.
+        """
         if fail_fast and len(parts) == 1:
             return [await self._ask_together(shape, parts[0], fields)]
-        end_s = time.monotonic() + (0 if fail_fast else MOVE_S)
+        deadline_s = time.monotonic() + (0 if fail_fast else FAILOVER_WAIT_S)
         backoff = Backoff(0.05, 1.0)
         while True:
-            found = await self._leaders.ask(shape, parts, **fields)
-            if time.monotonic() >= end_s or not any(getattr(each, "code", None) in MOVED for each in found):
-                return found
+            results = await self._leaders.ask(shape, parts, **fields)
+            lacks_leader = any(getattr(result, "code", None) in LEADER_ERRORS for result in results)
+            if time.monotonic() >= deadline_s or not lacks_leader:
+                return results
             await backoff.pause()
 
     async def _ask_together(self, shape: Shape, part: Part, fields: dict[str, Any]) -> Any:
-        """A consumer asks for each partition. Equal questions of one iteration of the event loop share a request."""
-        key = (shape, *fields.values(), *part[2].values())
-        place = (part[0].hex, part[1])
+        """Return the result for one partition, from a request that concurrent callers share.
 
-        async def ask() -> dict[object, Any]:
-            parts, _ = self._open.pop(key)
-            return dict(zip(parts, await self._leaders.ask(shape, list(parts.values()), **fields), strict=True))
+        A consumer looks up each partition on its own. Calls with equal fields in one iteration of the event loop become
+        one request.
+        """
+        topic, partition, partition_fields = part
+        request_key = (shape, *fields.values(), *partition_fields.values())
+        partition_key = (topic.hex, partition)
 
-        if key not in self._open:
-            self._open[key] = {}, self._tasks.start(ask())
-        parts, asking = self._open[key]
-        parts[place] = part
-        return (await shielded(asking))[place]
+        async def send_collected() -> dict[object, Any]:
+            parts, _ = self._unsent_requests.pop(request_key)
+            results = await self._leaders.ask(shape, list(parts.values()), **fields)
+            return dict(zip(parts, results, strict=True))
+
+        if request_key not in self._unsent_requests:
+            self._unsent_requests[request_key] = ({}, self._tasks.start(send_collected()))
+        parts, request_task = self._unsent_requests[request_key]
+        parts[partition_key] = part
+        results_by_partition = await shielded(request_task)
+        return results_by_partition[partition_key]
 
 
-def _bounds(*found: Any) -> Bounds | KafkaError:
-    """The three offsets were read at different times, and each of them only grows."""
-    for each in found:
-        if isinstance(each, KafkaError):
-            return each
-    start, stable, end = accumulate((each.offset for each in found), max)
-    return Bounds(start, end, found[-1].leader_epoch, -1, -1, end, stable)
+def _combine_bounds(start: Any, stable: Any, end: Any) -> Bounds | KafkaError:
+    """Return the bounds of a log from its three ListOffsets results, or the first error among them.
+
+    The offsets were read at different times, and each of them only grows. So each is raised to the one before it.
+    """
+    for result in (start, stable, end):
+        if isinstance(result, KafkaError):
+            return result
+    stable_offset = max(start.offset, stable.offset)
+    end_offset = max(stable_offset, end.offset)
+    return Bounds(
+        log_start_offset=start.offset,
+        high_watermark=end_offset,
+        leader_epoch=end.leader_epoch,
+        nbytes=-1,
+        max_timestamp=-1,
+        log_end_offset=end_offset,
+        last_stable_offset=stable_offset,
+    )

@@ -13,10 +13,10 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, Committed
-from redbroker.remote.appends import as_of_engine
+from redbroker.remote.appends import with_engine_code
 from redbroker.remote.brokers import GROUP
 from redbroker.remote.leaders import Shape
-from redbroker.remote.log import MOVE_S
+from redbroker.remote.log import FAILOVER_WAIT_S
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -25,13 +25,14 @@ if TYPE_CHECKING:
     from redbroker.remote.topics import RemoteTopics
 
 APPLIED_S = 1.0
+"""Apache Kafka applies the offsets of a transaction within this time after it has confirmed the commit."""
 STRING_BYTES_MAX = 32_767
 """Apache Kafka closes the connection at a longer string."""
 DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION})
 
 
 class RemoteOffsets:
-    """See `ClientOffsets`."""
+    """Commits and fetches the offsets of groups at their coordinators. It implements `ClientOffsets`."""
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics) -> None:
         self._brokers = brokers
@@ -47,14 +48,21 @@ class RemoteOffsets:
         instance_id: str | None = None,
         **transaction: Any,
     ) -> list[KafkaError | None]:
-        """`transaction`: the other fields of TxnOffsetCommit. A topic that was just deleted is no error."""
+        """Commit offsets of the group `name`. Return None for each commit, or its OFFSET_METADATA_TOO_LARGE error.
+
+        Other errors are raised, but a topic that was just deleted is no error. With `transaction`, which has the other
+        fields of TxnOffsetCommit, the offsets become part of that transaction.
+        """
         check_group_id(name)
         shape = Shape("txn_offset_commit" if transaction else "offset_commit", Permission.READ_TOPIC, has_ids=True)
         needed = (
             (Permission.READ_GROUP, name),
             (Permission.WRITE_TRANSACTIONAL_ID, transaction.get("transactional_id", "")),
         )
-        parts = [await self._part(each) for each in commits]
+        parts = []
+        for commit in commits:
+            part = await self._build_part(commit)
+            parts.append(part)
         errors: list[KafkaError | None] = []
         async with self._brokers.coordinator(GROUP, name) as coordinator:
             response = await self._brokers.ask(
@@ -69,67 +77,103 @@ class RemoteOffsets:
                 **transaction,
             )
             results = shape.results(self._brokers, parts, response, *needed)
-            if any(getattr(each, "code", None) in DELETED for each in results):
+            if any(getattr(result, "code", None) in DELETED for result in results):
                 await self._topics.refresh()
-            for (topic, *_), each in zip(parts, results, strict=True):
-                if not isinstance(each, KafkaError) or (each.code in DELETED and not self._topics.by_id(topic.id)):
+            for (topic, _, _), result in zip(parts, results, strict=True):
+                if not isinstance(result, KafkaError) or (result.code in DELETED and not self._topics.by_id(topic.id)):
                     errors.append(None)
-                elif each.code is ErrorCode.OFFSET_METADATA_TOO_LARGE:
-                    errors.append(each)
+                elif result.code is ErrorCode.OFFSET_METADATA_TOO_LARGE:
+                    errors.append(result)
                 else:
-                    raise as_of_engine(each)
+                    raise with_engine_code(result)
         return errors
 
-    async def _part(self, commit: Commit) -> Part:
-        if (topic := await self._topics.find(commit.topic)) is None:
+    async def _build_part(self, commit: Commit) -> Part:
+        """Return the partition of a commit with its request fields.
+
+        Raises for an unknown topic or too long metadata.
+        """
+        topic = await self._topics.find(commit.topic)
+        if topic is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"There is no topic {commit.topic}.")
         if len(commit.metadata.encode()) > STRING_BYTES_MAX:
             raise KafkaError(ErrorCode.OFFSET_METADATA_TOO_LARGE, "The metadata exceeds offset.metadata.max.bytes.")
-        fields = {"committed_offset": commit.offset, "committed_leader_epoch": commit.leader_epoch}
-        return topic, commit.partition, {**fields, "committed_metadata": commit.metadata}
+        fields = {
+            "committed_offset": commit.offset,
+            "committed_leader_epoch": commit.leader_epoch,
+            "committed_metadata": commit.metadata,
+        }
+        return topic, commit.partition, fields
 
     async def fetch(
         self, name: str, partitions: Sequence[TopicPartition] | None = None, *, stable: bool = False
     ) -> dict[TopicPartition, Committed]:
+        """Return the committed offsets of the group `name` in these partitions, or in all that have one.
+
+        A listed partition without an offset gets `NO_COMMIT`. With `stable`, one that an open transaction may change
+        gets `UNSTABLE`. Retriable errors are retried for `FAILOVER_WAIT_S`.
+        """
         check_group_id(name)
         # Apache Kafka applies the offsets of a transaction a moment after it has confirmed the commit.
-        end_s = time.monotonic() + (0 if stable or self._brokers.are_workers else APPLIED_S)
+        wait_end_s = time.monotonic() + (0 if stable or self._brokers.are_workers else APPLIED_S)
         while True:
-            waits = time.monotonic() < end_s
-            found = await Backoff(0.05, 1.0).retry(
-                partial(self._fetch, name, partitions, stable or waits), within_s=MOVE_S
-            )
-            if not (waits and any(each is UNSTABLE for each in found.values())):
+            waits_for_transactions = time.monotonic() < wait_end_s
+            fetch_once = partial(self._fetch_once, name, partitions, stable=stable or waits_for_transactions)
+            offsets = await Backoff(0.05, 1.0).retry(fetch_once, within_s=FAILOVER_WAIT_S)
+            has_unstable = any(committed is UNSTABLE for committed in offsets.values())
+            if not (waits_for_transactions and has_unstable):
                 break
             await asyncio.sleep(APPLIED_S / 50)
-        return (
-            dict(sorted(found.items())) if partitions is None else {at: found.get(at, NO_COMMIT) for at in partitions}
-        )
+        if partitions is None:
+            return dict(sorted(offsets.items()))
+        return {partition: offsets.get(partition, NO_COMMIT) for partition in partitions}
 
-    async def _fetch(
+    async def _fetch_once(
         self, name: str, partitions: Sequence[TopicPartition] | None, stable: bool
     ) -> dict[TopicPartition, Committed]:
-        numbers: dict[str, list[int]] = {}
-        for at in partitions or ():
-            numbers.setdefault(at.topic, []).append(at.partition)
+        """Send one OffsetFetch request, and return the offsets that exist. Without `partitions`, it asks for all."""
         if partitions is None:
-            await self._topics.reload()
-        topics = filter(None, [await self._topics.find(each) for each in numbers])
-        wanted = [{"name": each.name, "topic_id": each.id, "partition_indexes": numbers[each.name]} for each in topics]
-        groups = [{"group_id": name, "topics": None if partitions is None else wanted}]
-        found = {}
-        async with self._brokers.coordinator(GROUP, name) as to:
-            [group] = (await self._brokers.ask("offset_fetch", to=to, groups=groups, require_stable=stable)).groups
-            for result in self._brokers.check(group, (Permission.DESCRIBE_GROUP, name)).topics:
-                if (topic := self._topics.by_id(result.topic_id) or self._topics.get(result.name)) is None:
-                    continue
-                for each in result.partitions:
-                    at = TopicPartition(topic.name, each.partition_index)
-                    if each.error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT:
-                        found[at] = UNSTABLE
-                    elif error := self._brokers.error(each, (Permission.DESCRIBE_TOPIC, topic.name)):
-                        self._topics.changed()
-                        raise error
-                    elif each.committed_offset >= 0:
-                        found[at] = Committed(each.committed_offset, each.committed_leader_epoch, each.metadata or "")
-        return found
+            await self._topics.reload()  # the response may name any topic, and only by its id
+            topic_entries = None
+        else:
+            topic_entries = await self._build_topic_entries(partitions)
+        groups = [{"group_id": name, "topics": topic_entries}]
+        async with self._brokers.coordinator(GROUP, name) as coordinator:
+            response = await self._brokers.ask("offset_fetch", to=coordinator, groups=groups, require_stable=stable)
+            [group] = response.groups
+            self._brokers.check(group, (Permission.DESCRIBE_GROUP, name))
+            return self._parse_offsets(group.topics)
+
+    async def _build_topic_entries(self, partitions: Sequence[TopicPartition]) -> list[dict[str, Any]]:
+        """Group partitions by topic for an OffsetFetch request. Topics that do not exist are left out."""
+        indexes_by_topic: dict[str, list[int]] = {}
+        for partition in partitions:
+            indexes_by_topic.setdefault(partition.topic, []).append(partition.partition)
+        entries = []
+        for name, indexes in indexes_by_topic.items():
+            if topic := await self._topics.find(name):
+                entries.append({"name": topic.name, "topic_id": topic.id, "partition_indexes": indexes})
+        return entries
+
+    def _parse_offsets(self, topic_results: Sequence[Any]) -> dict[TopicPartition, Committed]:
+        """Return the offsets in an OffsetFetch response, without those of unknown topics.
+
+        Raises a partition's error.
+        """
+        offsets = {}
+        for topic_result in topic_results:
+            topic = self._topics.by_id(topic_result.topic_id) or self._topics.get(topic_result.name)
+            if topic is None:
+                continue
+            for result in topic_result.partitions:
+                partition = TopicPartition(topic.name, result.partition_index)
+                if result.error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT:
+                    offsets[partition] = UNSTABLE
+                elif error := self._brokers.error(result, (Permission.DESCRIBE_TOPIC, topic.name)):
+                    self._topics.changed()
+                    raise error
+                elif result.committed_offset >= 0:
+                    offsets[partition] = Committed(
+                        result.committed_offset, result.committed_leader_epoch, result.metadata or ""
+                    )
+        return offsets

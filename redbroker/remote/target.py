@@ -17,11 +17,13 @@ if TYPE_CHECKING:
     import ssl
 
 PROTOCOLS = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
-ADDRESS = re.compile(r"(?:(\w+)://)?(?:\[([0-9A-Fa-f:.]+)\]|([\w.-]+))(?::([0-9]{1,5}))?", re.ASCII)
+ADDRESS = re.compile(
+    r"(?:(?P<protocol>\w+)://)?(?:\[(?P<ipv6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w.-]+))(?::(?P<port>[0-9]{1,5}))?", re.ASCII
+)
 PORT = 9092
 PASSWORD_BYTES_MAX = 65_536
 """A token can be long."""
-FOR_PROGRAMS = {
+SDK_WORDING = {
     "add --user NAME before the command": "set kafka_username and kafka_password_file",
     "(add )?--cert-file( FILE)?": "set kafka_tls_cert_file",
     "--ca-file": "kafka_tls_ca_file",
@@ -45,9 +47,10 @@ class Address(NamedTuple):
 
 
 class Target(NamedTuple):
-    """Without `tls`, nothing is encrypted. Without a `mechanism`, there is no login.
+    """Where to connect, and how to log in.
 
-    `password` is called for each login, because a token may have been replaced. `worded` changes error messages.
+    Without `tls`, nothing is encrypted. Without a `mechanism`, there is no login. `password` is called for each login,
+    because a token may have been replaced. `worded` adapts error messages to their reader.
     """
 
     addresses: list[Address]
@@ -61,31 +64,51 @@ class Target(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings, password: Callable[[], str]) -> Target:
-        """Raises `UsageError` if the settings do not fit together. A login has TLS, unless the address says no."""
-        addresses, protocol = _parse(settings.bootstrap_server or "")
+        """Return the target of a command, from `bootstrap_server` and the settings `kafka_…`.
+
+        A login has TLS, unless the address names a protocol without it. Raises `UsageError` if the settings do not fit
+        together.
+        """
+        addresses, protocol = _parse_addresses(settings.bootstrap_server or "")
         user = settings.kafka_username or ""
-        token = settings.kafka_mechanism == "OAUTHBEARER"
-        login = bool(user or token or settings.kafka_password_file)
-        files = bool(settings.kafka_tls_ca_file or settings.kafka_tls_cert_file or settings.kafka_tls_key_file)
-        protocol = protocol or ("sasl_ssl" if login else "ssl" if files else "plaintext")
-        sasl = protocol.startswith("sasl_")
-        tls = protocol.endswith("ssl")
-        if sasl and not (user or token):
+        uses_token = settings.kafka_mechanism == "OAUTHBEARER"
+        has_login = bool(user or uses_token or settings.kafka_password_file)
+        has_tls_files = bool(settings.kafka_tls_ca_file or settings.kafka_tls_cert_file or settings.kafka_tls_key_file)
+        if not protocol:
+            if has_login:
+                protocol = "sasl_ssl"
+            elif has_tls_files:
+                protocol = "ssl"
+            else:
+                protocol = "plaintext"
+        uses_sasl = protocol.startswith("sasl_")
+        uses_tls = protocol.endswith("ssl")
+        if uses_sasl and not (user or uses_token):
             raise UsageError("a login needs a name; fix: add --user NAME before the command")
-        if login and not sasl:
+        if has_login and not uses_sasl:
             raise UsageError(f"{protocol}:// has no login; fix: write sasl_{protocol}://, or remove the user")
-        if files and not tls:
+        if has_tls_files and not uses_tls:
             raise UsageError(f"{protocol}:// has no TLS; fix: remove it from the address, or remove the certificates")
-        context = _context(settings) if tls else None
-        mechanism = settings.kafka_mechanism if sasl else ""
-        return cls(addresses, context, mechanism, user, password, settings.storage_timeout_ms / 1_000)
+        context = _create_tls_context(settings) if uses_tls else None
+        mechanism = settings.kafka_mechanism if uses_sasl else ""
+        return cls(
+            addresses=addresses,
+            tls=context,
+            mechanism=mechanism,
+            user=user,
+            password=password,
+            connect_s=settings.storage_timeout_ms / 1_000,
+        )
 
     @classmethod
     def of_url(cls, settings: Settings, client_id: str) -> Target:
-        """The same for the SDK, whose `storage_url` is `kafka[+PROTOCOL]://HOST:PORT,…`. Raises `SettingsError`."""
+        """Return the target of the SDK, whose `storage_url` is `kafka[+PROTOCOL]://HOST:PORT,…`.
+
+        Raises `SettingsError`.
+        """
         scheme, _, hosts = settings.storage_url.partition("://")
         protocol = scheme.partition("+")[2]
-        file = settings.kafka_password_file
+        password_file = settings.kafka_password_file
         hosts = hosts.replace(f"{scheme}://", "").strip().removesuffix("/")
         if "@" in hosts or "?" in hosts:
             fix = "set kafka_username, kafka_password_file and kafka_tls_ca_file"
@@ -93,54 +116,59 @@ class Target(NamedTuple):
         if scheme != "kafka" and protocol not in PROTOCOLS:
             raise SettingsError(f"The URL must begin with kafka://, kafka+{'://, kafka+'.join(PROTOCOLS)}://.")
 
-        last = ""
+        last_password = ""
 
-        def password() -> str:
-            nonlocal last
-            assert file is not None
+        def load_password() -> str:
+            """Read the password file. If that fails, return the password that was read last, or raise without one."""
+            nonlocal last_password
+            assert password_file is not None
             try:
-                return (last := read_password(file))
+                last_password = read_password(password_file)
+                return last_password
             except UsageError as error:
-                if last:  # the file is being replaced
-                    return last
-                message = f"kafka_password_file: {_for_programs(str(error))}."
+                if last_password:  # the file is being replaced
+                    return last_password
+                message = f"kafka_password_file: {_reword_for_sdk(str(error))}."
                 raise KafkaError(ErrorCode.SASL_AUTHENTICATION_FAILED, message) from None
 
         address = f"{protocol}://{hosts}" if protocol else hosts
         try:
-            target = cls.of(settings.model_copy(update={"bootstrap_server": address}), password)
+            target = cls.of(settings.model_copy(update={"bootstrap_server": address}), load_password)
         except UsageError as error:
-            raise SettingsError(f"{_for_programs(str(error))}.") from None
-        if target.mechanism and file is None:
+            raise SettingsError(f"{_reword_for_sdk(str(error))}.") from None
+        if target.mechanism and password_file is None:
             raise SettingsError("A login needs a password or a token; fix: set kafka_password_file.")
-        return target._replace(client_id=client_id, worded=_for_programs)
+        return target._replace(client_id=client_id, worded=_reword_for_sdk)
 
 
-def _for_programs(message: str) -> str:
-    for option, setting in FOR_PROGRAMS.items():
+def _reword_for_sdk(message: str) -> str:
+    """Replace the options of commands in an error message by the settings of the SDK."""
+    for option, setting in SDK_WORDING.items():
         message = re.sub(option, setting, message)
     return message
 
 
-def _parse(text: str) -> tuple[list[Address], str]:
-    """The addresses, and their protocol if they name one. An error does not repeat them: one may have a password."""
-    found = [ADDRESS.fullmatch(each) for each in text.replace(",", " ").split()]
-    addresses = [Address(each[2] or each[3], int(each[4] or PORT)) for each in found if each]
-    if (
-        not found
-        or len(addresses) < len(found)
-        or not all(0 < each.port < 65_536 for each in addresses)
-        or ".." in text
-    ):
+def _parse_addresses(servers: str) -> tuple[list[Address], str]:
+    """Return the addresses in a list with commas or spaces, and their protocol; "" if they name none.
+
+    Raises `UsageError`. Its message does not repeat the addresses: one may have a password.
+    """
+    words = servers.replace(",", " ").split()
+    matches = [match for match in map(ADDRESS.fullmatch, words) if match]
+    addresses = [Address(match["ipv6"] or match["host"], int(match["port"] or PORT)) for match in matches]
+    has_valid_ports = all(0 < address.port < 65_536 for address in addresses)
+    if not words or len(matches) < len(words) or not has_valid_ports or ".." in servers:
         raise UsageError("--bootstrap-server takes HOST:PORT, or several with commas, such as kafka.example.com:9094")
-    protocols = {each[1].lower() for each in found if each and each[1]}
+    protocols = {match["protocol"].lower() for match in matches if match["protocol"]}
     if len(protocols) > 1 or not protocols.issubset(PROTOCOLS):
-        redis = "; for Redis, use --storage" if any(each.startswith("redis") for each in protocols) else ""
-        raise UsageError(f"--bootstrap-server can have one of the protocols {', '.join(PROTOCOLS)}{redis}")
+        names_redis = any(protocol.startswith("redis") for protocol in protocols)
+        hint = "; for Redis, use --storage" if names_redis else ""
+        raise UsageError(f"--bootstrap-server can have one of the protocols {', '.join(PROTOCOLS)}{hint}")
     return addresses, next(iter(protocols), "")
 
 
-def _context(settings: Settings) -> ssl.SSLContext:
+def _create_tls_context(settings: Settings) -> ssl.SSLContext:
+    """Return the TLS context for the Kafka port, with the client certificate if the settings name one."""
     from redbroker.settings.pem import client_context, load_own
 
     context = client_context("kafka_tls_ca_file", settings.kafka_tls_ca_file)
@@ -152,7 +180,7 @@ def _context(settings: Settings) -> ssl.SSLContext:
 
 
 def read_password(file: Path) -> str:
-    """The password or the token in a file. Raises `UsageError`."""
+    """Return the password or the token in a file with one line. Raises `UsageError`."""
     if str(file) == "-":
         raise UsageError("--password-file takes a file; fix: for standard input, write /dev/stdin")
     name = shown("password_file", file) or "the password file"

@@ -19,6 +19,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
+from redbroker.remote.brokers import INT32_MAX
 from redbroker.remote.outage import Outage
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
@@ -34,30 +35,54 @@ log = logging.getLogger(__name__)
 
 TOPIC = 2
 """The type of resource in the APIs for configs."""
-LIST_S = 60.0
-REFUSED_S = 10.0
+LIST_INTERVAL_S = 60.0
+"""The list of all topics is read again after this time."""
+REFUSED_RETRY_S = 10.0
+"""Topics that this login may not see are requested again after this time."""
 GAP_S = 0.12
+"""The least time between two reads in the background."""
 GAP_S_MAX = 0.5
-"""The least time between two reads in the background. It grows while errors continue."""
+"""While errors continue, the time between two reads grows up to this."""
 SPREAD_S = 2.0
 """Within this time, all brokers know of a new topic."""
-QUOTA_S = 300.0
+QUOTA_RETRY_S = 300.0
+"""For this long, the creation of a topic is retried while a quota rejects it."""
 DESCRIBED_AT_ONCE = 200
+BROKER_DEFAULT = -1
+"""In CreateTopics, Kafka's value for the default number of partitions or of replicas."""
 MISSING_MAX = 1_000
 """For so many topics that do not exist, the process keeps asking."""
 MISSING = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_TOPIC_EXCEPTION})
 
 
-class Known(NamedTuple):
-    """A topic, the node id and epoch of each leader, and when the process saw the topic first."""
+class Leader(NamedTuple):
+    """The leader of a partition."""
+
+    node_id: int
+    epoch: int
+
+
+class TopicConfigs(NamedTuple):
+    """The configs that are set on a topic, and the values of the others."""
+
+    overrides: Mapping[str, str]
+    defaults: Mapping[str, str] | None
+
+
+class CachedTopic(NamedTuple):
+    """A topic, the leader of each partition, and when the process saw the topic first."""
 
     topic: Topic
-    leaders: Mapping[int, tuple[int, int]]
+    leaders: Mapping[int, Leader]
     since_s: float
 
 
 class RemoteTopics:
-    """See `ClientTopics`."""
+    """Caches the topics of the brokers, and creates and configures topics. It implements `ClientTopics`.
+
+    A topic is "in use" after the process has asked for it by name or id. `refused` has the error of each one that this
+    login may not see.
+    """
 
     losses = 0
 
@@ -67,254 +92,345 @@ class RemoteTopics:
         self.refused: dict[str, KafkaError] = {}
         self.forbids_creation = "" if settings.auto_create_topics else "auto_create_topics"
         self._topics: dict[str, Topic] = {}
-        self._known: dict[UUID, Known] = {}
-        self._used: set[str] = set()
+        self._cached_by_id: dict[UUID, CachedTopic] = {}
+        self._names_in_use: set[str] = set()
         self._refused_s = 0.0  # when the refused topics were asked for
         self._watchers: set[Callable[[], None]] = set()
         self._changed = asyncio.Event()
-        self._turn = asyncio.Lock()
-        self._listed_s = self._read_s = -LIST_S  # when the last read of all topics began, and of the used ones
+        self._read_lock = asyncio.Lock()
+        self._listed_s = -LIST_INTERVAL_S  # when the last read of all topics began
+        self._refreshed_s = -LIST_INTERVAL_S  # when the last read of the topics in use began
 
     def get(self, name: str) -> Topic | None:
-        if name not in self._used and (name in self._topics or len(self._used) < len(self._topics) + MISSING_MAX):
+        """Return a topic from the cache, or None. The first call for a valid name has it followed in the background."""
+        may_follow = name in self._topics or len(self._names_in_use) < len(self._topics) + MISSING_MAX
+        if name not in self._names_in_use and may_follow:
             with contextlib.suppress(KafkaError, TypeError):
                 check_name(name)
-                self._used.add(name)
+                self._names_in_use.add(name)
                 self.changed()
         return self._topics.get(name)
 
     def by_id(self, topic_id: UUID) -> Topic | None:
-        known = self._known.get(topic_id)
-        return None if known is None else self.get(known.topic.name)
+        """Return the topic with this id from the cache, or None. It is then followed in the background."""
+        cached = self._cached_by_id.get(topic_id)
+        return None if cached is None else self.get(cached.topic.name)
 
     def all(self) -> Mapping[str, Topic]:
         return self._topics
 
     def watch(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` whenever a topic is added, changed or removed. Return the function that ends this."""
         self._watchers.add(callback)
         return lambda: self._watchers.discard(callback)
 
     def changed(self) -> None:
+        """Have the topics read again soon, in the background."""
         self._changed.set()
 
     def leader(self, topic: Topic, partition: int) -> Address | KafkaError:
-        """The broker for a partition."""
-        if (known := self._known.get(topic.id)) is None:
+        """Return the address of the partition's leader from the cache, or the error that says why there is none."""
+        cached = self._cached_by_id.get(topic.id)
+        if cached is None:
             return KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, f"The topic {topic.name} was deleted.")
-        if partition not in known.leaders:
-            return KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, known.topic.partition_error(partition))
-        address = self._brokers.nodes.get(known.leaders[partition][0])
+        if partition not in cached.leaders:
+            return KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, cached.topic.partition_error(partition))
+        address = self._brokers.nodes.get(cached.leaders[partition].node_id)
         return address or KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, f"{topic.name}:{partition} has no leader now.")
 
     def leader_epoch(self, topic: Topic, partition: int) -> int:
-        """The epoch of that broker, or -1."""
-        known = self._known.get(topic.id)
-        return known.leaders[partition][1] if known and partition in known.leaders else -1
+        """Return the leader epoch of a partition from the cache; -1 if it is unknown."""
+        cached = self._cached_by_id.get(topic.id)
+        return cached.leaders[partition].epoch if cached and partition in cached.leaders else -1
 
     # --- reading ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Follow changes until cancelled."""
+        """Read the topics every `metadata_refresh_ms` and after `changed`, until cancelled. Logs an outage."""
         outage = Outage("No broker has responded")
-        gaps = Backoff(GAP_S, GAP_S_MAX)
+        backoff = Backoff(GAP_S, GAP_S_MAX)
         while True:
-            gaps.failures *= self._changed.is_set()
+            if not self._changed.is_set():  # no error has asked for another read meanwhile
+                backoff.failures = 0
             with contextlib.suppress(TimeoutError):
                 async with timeout(self._settings.metadata_refresh_ms / 1000):
                     await self._changed.wait()
             self._changed.clear()
             try:
-                await (self.reload() if time.monotonic() - self._listed_s > LIST_S else self.refresh())
+                if time.monotonic() - self._listed_s > LIST_INTERVAL_S:
+                    await self.reload()
+                else:
+                    await self.refresh()
             except KafkaError as error:
                 outage.note(error)
             else:
                 outage.end()
-            await gaps.pause()
+            await backoff.pause()
 
     async def reload(self) -> None:
+        """Read the list of all topics into the cache, unless another task began to do so after this call."""
         called_s = time.monotonic()
-        async with self._turn:
+        async with self._read_lock:
             if self._listed_s <= called_s:  # otherwise another task has just done it
                 began_s = time.monotonic()
-                found = await self._metadata(None)
-                names = {each.name for each in found}
-                for name in self._topics.keys() - names - self._used:
+                entries = await self._read_metadata(names=None)
+                listed_names = {entry.name for entry in entries}
+                for name in self._topics.keys() - listed_names - self._names_in_use:
                     self._remove(name)
-                found += await self._metadata(self._wanted() - names)  # a topic that the list omits may only be hidden
-                await self._update(found)
+                # A topic that the list omits may only be hidden.
+                entries += await self._read_metadata(self._choose_names_to_read() - listed_names)
+                await self._update(entries)
                 self._listed_s = began_s
-                self._read_s = began_s
+                self._refreshed_s = began_s
 
     async def refresh(self) -> None:
-        """Read the topics in use."""
+        """Read the topics in use into the cache, unless another task began to do so after this call."""
         called_s = time.monotonic()
-        async with self._turn:
-            if self._read_s <= called_s:
+        async with self._read_lock:
+            if self._refreshed_s <= called_s:
                 began_s = time.monotonic()
-                await self._update(await self._metadata(self._wanted()))
-                self._read_s = began_s
+                entries = await self._read_metadata(self._choose_names_to_read())
+                await self._update(entries)
+                self._refreshed_s = began_s
 
-    def _wanted(self) -> set[str]:
-        """A refused topic is asked for rarely: brokers log each refusal, and slow the client down."""
-        if time.monotonic() - self._refused_s < REFUSED_S:
-            return self._used - self.refused.keys()
+    def _choose_names_to_read(self) -> set[str]:
+        """Return the names of the topics in use. Refused ones are included only once in `REFUSED_RETRY_S`.
+
+        Brokers log each refusal, and slow the client down.
+        """
+        if time.monotonic() - self._refused_s < REFUSED_RETRY_S:
+            return self._names_in_use - self.refused.keys()
         self._refused_s = time.monotonic()
-        return self._used
+        return self._names_in_use
 
     async def catch_up(self, names: Collection[str]) -> None:
+        """Read these topics now and follow them; without names, read all. A failed read is ignored.
+
+        Raises TOPIC_AUTHORIZATION_FAILED if this login may not see one of them.
+        """
         for name in names:
             self.get(name)
             self.refused.pop(name, None)
         with contextlib.suppress(KafkaError):  # a consumer can also begin during an outage
-            await (self.refresh() if names else self.reload())
-        for name in self.refused.keys() & names:
-            raise self._brokers.refusal(Permission.READ_TOPIC, name)
+            if names:
+                await self.refresh()
+            else:
+                await self.reload()
+        if refused_names := self.refused.keys() & names:
+            raise self._brokers.refusal(Permission.READ_TOPIC, refused_names.pop())
 
     async def find(self, name: str) -> Topic | None:
+        """Return a topic from the cache, or else from a broker; None if it does not exist."""
         return self.get(name) or await self._look_up(name)
 
     async def _look_up(self, name: str, *, create: bool = False) -> Topic | None:
+        """Read one topic from a broker into the cache, and return it; None if it does not exist. Raises other errors.
+
+        With `create`, the broker creates it if the cluster allows that.
+        """
         check_name(name)
-        async with self._turn:
-            [found] = await self._metadata([name], create=create)
-            if found.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+        async with self._read_lock:
+            [entry] = await self._read_metadata([name], create=create)
+            if entry.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
                 raise self._brokers.refusal(Permission.CREATE_TOPIC if create else Permission.DESCRIBE_TOPIC, name)
-            await self._update([found])
-        if found.error_code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
-            self._brokers.check(found)
+            await self._update([entry])
+        if entry.error_code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+            self._brokers.check(entry)
         return self.get(name)
 
-    async def _metadata(self, names: Collection[str] | None, *, create: bool = False) -> list[Any]:
+    async def _read_metadata(self, names: Collection[str] | None, *, create: bool = False) -> list[Any]:
+        """Return the entries of these topics in a Metadata response.
+
+        With None, return all but Kafka's internal topics.
+        """
         topics = None if names is None else [{"name": name} for name in names]
         response = await self._brokers.metadata(topics=topics, allow_auto_topic_creation=create)
-        return [each for each in response.topics if names or not each.is_internal]
+        return [entry for entry in response.topics if names or not entry.is_internal]
 
-    async def _update(self, found: Sequence[Any]) -> None:
-        """Store what Metadata has returned. A topic whose error may pass stays as it is."""
-        due = [each for each in found if not each.error_code]
-        configs = await self._configs(
-            [each.name for each in due if each.name in self._used or each.topic_id not in self._known]
-        )
-        for each in found:
-            self.refused.pop(each.name, None)
-            if not each.error_code:
-                self._put(each, configs.get(each.name))
-            elif each.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                self.refused[each.name] = self._brokers.refusal(Permission.DESCRIBE_TOPIC, each.name)
-            elif each.error_code in MISSING:
-                self._remove(each.name)
+    async def _update(self, entries: Sequence[Any]) -> None:
+        """Store the topic entries of a Metadata response. A topic whose error may pass stays as it is.
 
-    async def _configs(self, names: Sequence[str]) -> dict[str, tuple[Mapping[str, str], Mapping[str, str]]]:
-        """The configs that are set on each topic, and the values of the others."""
-        found: dict[str, tuple[Mapping[str, str], Mapping[str, str]]] = {}
-        for some in split_into_chunks(names, DESCRIBED_AT_ONCE):
-            wanted = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None} for name in some]
-            for result in (await self._brokers.ask("describe_configs", resources=wanted)).results:
+        It also reads the configs of the topics that are new or in use.
+        """
+        existing = [entry for entry in entries if not entry.error_code]
+        names_to_describe = [
+            entry.name
+            for entry in existing
+            if entry.name in self._names_in_use or entry.topic_id not in self._cached_by_id
+        ]
+        configs = await self._read_configs(names_to_describe)
+        for entry in entries:
+            self.refused.pop(entry.name, None)
+            if not entry.error_code:
+                self._store_topic(entry, configs.get(entry.name))
+            elif entry.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+                self.refused[entry.name] = self._brokers.refusal(Permission.DESCRIBE_TOPIC, entry.name)
+            elif entry.error_code in MISSING:
+                self._remove(entry.name)
+
+    async def _read_configs(self, names: Sequence[str]) -> dict[str, TopicConfigs]:
+        """Return the configs of these topics.
+
+        One without permission gets `HIDDEN_CONFIGS`; other errors leave it out.
+        """
+        configs: dict[str, TopicConfigs] = {}
+        for chunk in split_into_chunks(names, DESCRIBED_AT_ONCE):
+            resources = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None} for name in chunk]
+            response = await self._brokers.ask("describe_configs", resources=resources)
+            for result in response.results:
                 if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                    found[result.resource_name] = {}, HIDDEN_CONFIGS
+                    configs[result.resource_name] = TopicConfigs(overrides={}, defaults=HIDDEN_CONFIGS)
                 elif not result.error_code:
-                    values = {each.name: each.value for each in result.configs if each.value is not None}
-                    names_of_own = [each.name for each in result.configs if each.config_source == ConfigSource.TOPIC]
-                    own = {name: values.pop(name) for name in names_of_own if name in values}
-                    found[result.resource_name] = own, {**topic_defaults({}, {}), **values}
-        return found
+                    configs[result.resource_name] = _split_configs(result.configs)
+        return configs
 
-    def _put(self, found: Any, configs: tuple[Mapping[str, str], Mapping[str, str]] | None) -> None:
-        before = self._topics.get(found.name)
-        known = self._known.get(found.topic_id)
-        own, defaults = configs or ((known.topic.configs, known.topic.defaults) if known else ({}, HIDDEN_CONFIGS))
-        leaders = {each.partition_index: (each.leader_id, each.leader_epoch) for each in found.partitions}
-        leaders = {**(known.leaders if known else {}), **leaders}  # a broker may not know of new partitions yet
-        topic = Topic(found.name, found.topic_id, len(leaders), own, defaults=defaults)
-        if before is not None:
-            if before.id != topic.id:
-                self._warn_of_loss(before.name)
-            topic = before if (before, before.defaults) == (topic, defaults) else topic
-            del self._known[before.id]
+    def _store_topic(self, entry: Any, configs: TopicConfigs | None) -> None:
+        """Store one topic of a Metadata response, and notify the watchers if more than its leaders has changed.
+
+        Without `configs`, it keeps those that it had.
+        """
+        previous = self._topics.get(entry.name)
+        cached = self._cached_by_id.get(entry.topic_id)
+        if configs is None:
+            if cached is None:
+                configs = TopicConfigs(overrides={}, defaults=HIDDEN_CONFIGS)
+            else:
+                configs = TopicConfigs(cached.topic.configs, cached.topic.defaults)
+        leaders = dict(cached.leaders) if cached else {}  # a broker may not know of new partitions yet
+        for partition in entry.partitions:
+            leaders[partition.partition_index] = Leader(partition.leader_id, partition.leader_epoch)
+        topic = Topic(entry.name, entry.topic_id, len(leaders), configs.overrides, defaults=configs.defaults)
+        if previous is not None:
+            if previous.id != topic.id:
+                self._warn_of_loss(previous.name)
+            if previous == topic and previous.defaults == configs.defaults:
+                topic = previous  # callers detect a change by the identity of the object
+            del self._cached_by_id[previous.id]
         self._topics[topic.name] = topic
-        self._known[topic.id] = Known(topic, leaders, known.since_s if known else time.monotonic())
-        if topic is not before:
-            self._notify()
+        self._cached_by_id[topic.id] = CachedTopic(topic, leaders, cached.since_s if cached else time.monotonic())
+        if topic is not previous:
+            self._notify_watchers()
 
     def _remove(self, name: str) -> None:
-        if (topic := self._topics.get(name)) is None:
+        """Remove a topic from the cache, and notify the watchers.
+
+        A new one stays: the broker may not know of it yet.
+        """
+        topic = self._topics.get(name)
+        if topic is None:
             return
-        if len(self._brokers.nodes) == 1 or time.monotonic() - self._known[topic.id].since_s > SPREAD_S:
-            del self._topics[name], self._known[topic.id]
+        if len(self._brokers.nodes) == 1 or time.monotonic() - self._cached_by_id[topic.id].since_s > SPREAD_S:
+            del self._topics[name], self._cached_by_id[topic.id]
             self._warn_of_loss(name)
-            self._notify()
+            self._notify_watchers()
 
     def _warn_of_loss(self, name: str) -> None:
-        if name in self._used and not self._brokers.only_one:
+        if name in self._names_in_use and not self._brokers.only_one:
             log.warning("Topic %s was deleted, or the cluster has lost it.", name)
 
-    def _notify(self) -> None:
+    def _notify_watchers(self) -> None:
         for callback in tuple(self._watchers):
             callback()
 
     # --- changing --------------------------------------------------------------------------------------------------
 
     async def may_write(self, name: str) -> bool:
-        fields = {"allow_auto_topic_creation": False, "include_topic_authorized_operations": True}
-        [found] = (await self._brokers.metadata(topics=[{"name": name}], **fields)).topics
-        if not found.error_code:
-            return bool(found.topic_authorized_operations >> Permission.WRITE_TOPIC.operation & 1)
-        if found.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
-            wanted = {"name": name, "num_partitions": 1, "replication_factor": -1}
-            [found] = (await self._brokers.ask("create_topics", topics=[wanted], validate_only=True)).topics
-        return bool(found.error_code != ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        """Return whether this login may write to a topic or, if it does not exist, create it. Nothing is created."""
+        response = await self._brokers.metadata(
+            topics=[{"name": name}], allow_auto_topic_creation=False, include_topic_authorized_operations=True
+        )
+        [result] = response.topics
+        if not result.error_code:
+            write_bit = 1 << Permission.WRITE_TOPIC.operation
+            return bool(result.topic_authorized_operations & write_bit)
+        if result.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+            new_topic = {"name": name, "num_partitions": 1, "replication_factor": BROKER_DEFAULT}
+            response = await self._brokers.ask("create_topics", topics=[new_topic], validate_only=True)
+            [result] = response.topics
+        return bool(result.error_code != ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
     async def auto_create(self, name: str) -> Topic | None:
+        """Return a topic for a producer.
+
+        A missing one is created if this client and the cluster allow it; else return None.
+        """
         try:
             topic = await self.find(name)
         except KafkaError as error:
-            hidden = error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED
-            raise self._brokers.refusal(Permission.WRITE_TOPIC, name) if hidden else error from None
+            if error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED:  # name the permission that a producer needs
+                raise self._brokers.refusal(Permission.WRITE_TOPIC, name) from None
+            raise error from None
         if topic is not None or self.forbids_creation:
             return topic
         topic = await self._look_up(name, create=True)
-        return topic if topic or self._brokers.are_workers else await self._arrival(name, {})
+        if topic or self._brokers.are_workers:
+            return topic
+        return await self._wait_for_topic(name)
 
     async def ensure(self, name: str, partitions: int | None = None, configs: Configs | None = None) -> Topic:
+        """Return a topic.
+
+        If it does not exist, create it with these partitions and configs, and wait until it is visible.
+        """
         if topic := await self.find(name):
             return topic
-        wanted = {
+        new_topic = {
             "name": name,
-            "num_partitions": -1 if partitions is None else min(partitions, 2**31 - 1),
-            "replication_factor": -1,
+            "num_partitions": BROKER_DEFAULT if partitions is None else min(partitions, INT32_MAX),
+            "replication_factor": BROKER_DEFAULT,
             "configs": [{"name": key, "value": value} for key, value in parse_configs(configs or {}).items()],
         }
 
         async def create() -> None:
-            [result] = (await self._brokers.ask("create_topics", topics=[wanted])).topics
+            response = await self._brokers.ask("create_topics", topics=[new_topic])
+            [result] = response.topics
             if result.error_code != ErrorCode.TOPIC_ALREADY_EXISTS:
                 self._brokers.check(result, (Permission.CREATE_TOPIC, name))
 
         await Backoff(0.25, 2.0).retry(
-            create, lambda error: error.code is ErrorCode.THROTTLING_QUOTA_EXCEEDED, within_s=QUOTA_S
+            create, lambda error: error.code is ErrorCode.THROTTLING_QUOTA_EXCEEDED, within_s=QUOTA_RETRY_S
         )
-        return _arrived(name, await self._arrival(name, {}))
+        return _require_topic(name, await self._wait_for_topic(name))
 
     async def configure(self, name: str, set: Configs) -> Topic:
+        """Set these configs of a topic, wait until a broker reports them, and return the topic."""
         parsed = parse_configs(set)
         configs = [{"name": key, "value": value} for key, value in parsed.items()]
         resources = [{"resource_type": TOPIC, "resource_name": name, "configs": configs}]
-        [result] = (await self._brokers.ask("incremental_alter_configs", resources=resources)).responses
+        response = await self._brokers.ask("incremental_alter_configs", resources=resources)
+        [result] = response.responses
         self._brokers.check(result, (Permission.ALTER_CONFIGS_TOPIC, name))
-        return _arrived(name, await self._arrival(name, parsed))
+        return _require_topic(name, await self._wait_for_topic(name, parsed))
 
-    async def _arrival(self, name: str, configs: Collection[str]) -> Topic | None:
-        """Wait until the topic is there, with these configs. Kafka's brokers learn of a change after its response."""
-        end_s = time.monotonic() + self._settings.storage_timeout_ms / 1000
+    async def _wait_for_topic(self, name: str, config_names: Collection[str] = ()) -> Topic | None:
+        """Wait until the topic exists and has configs with these names, and return it.
+
+        After `storage_timeout_ms`, return it as it is, or None. Kafka's brokers learn of a change only after its
+        response.
+        """
+        deadline_s = time.monotonic() + self._settings.storage_timeout_ms / 1000
         backoff = Backoff(0.02, 0.25)
         while True:
             topic = await self._look_up(name)
-            if time.monotonic() > end_s or (topic and all(each in topic.configs for each in configs)):
+            if time.monotonic() > deadline_s or (
+                topic and all(config_name in topic.configs for config_name in config_names)
+            ):
                 return topic
             await backoff.pause()
 
 
-def _arrived(name: str, topic: Topic | None) -> Topic:
+def _require_topic(name: str, topic: Topic | None) -> Topic:
+    """Return the topic. Raises UNKNOWN_TOPIC_OR_PARTITION if it is None."""
     if topic is None:
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The brokers do not know the topic {name} yet.")
     return topic
+
+
+def _split_configs(configs: Sequence[Any]) -> TopicConfigs:
+    """Split the configs in a DescribeConfigs result into those that are set on the topic, and the defaults."""
+    values = {config.name: config.value for config in configs if config.value is not None}
+    overrides = {}
+    for config in configs:
+        if config.config_source == ConfigSource.TOPIC and config.name in values:
+            overrides[config.name] = values.pop(config.name)
+    return TopicConfigs(overrides, defaults={**topic_defaults({}, {}), **values})

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import ENDED, ProducerEpoch
-from redbroker.remote.appends import as_of_engine
-from redbroker.remote.brokers import TRANSACTION
+from redbroker.remote.appends import with_engine_code
+from redbroker.remote.brokers import INT32_MAX, TRANSACTION
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -26,26 +26,45 @@ if TYPE_CHECKING:
     from redbroker.remote.offsets import RemoteOffsets
 
 EPOCHS = 1 << 16
-LANES = 3
+"""The number of a transaction is its producer id times this, plus its epoch."""
+CONNECTIONS = 3
+"""The connections to each coordinator. A transactional id always uses the same one."""
 MARKERS_S = 2.0
 """For so long, a request waits for the markers of the transaction before."""
 REMEMBERED_MAX = 10_000
+ACKS_ALL = -1
+NO_PRODUCER = ProducerEpoch(-1, -1)
+
+
+class Outcome(NamedTuple):
+    """How a transaction has ended, and the producer id and epoch for the next one."""
+
+    committed: bool
+    next_producer: ProducerEpoch
 
 
 class RemoteTransactions:
-    """See `ClientTransactions` and `ClientWrites`. The number of a transaction is made from its producer and epoch."""
+    """Runs transactions with Kafka's protocol. It implements `ClientTransactions` and `ClientWrites`.
+
+    `name` is always the transactional id. The number of a transaction is made from its producer id and epoch.
+    """
 
     def __init__(self, brokers: Brokers, appends: Appends, offsets: RemoteOffsets) -> None:
         self._brokers = brokers
         self._appends = appends
         self._offsets = offsets
-        self._unanswered: dict[ProducerEpoch, bool] = {}  # EndTxn without a result, and whether it commits
-        self._ended: dict[ProducerEpoch, tuple[bool, ProducerEpoch]] = {}  # of those: committed, and the next epoch
+        self._unanswered_ends: dict[ProducerEpoch, bool] = {}  # EndTxn without a result, and whether it commits
+        self._outcomes: dict[ProducerEpoch, Outcome] = {}  # what `_settle` has found out about those
         self._timeouts_ms: dict[str, int] = {}
 
     async def init_producer(
         self, name: str, timeout_ms: int, known: ProducerEpoch | None = None, *, outlives_restore: bool = False
     ) -> ProducerEpoch:
+        """Return a new producer id and epoch for a transactional id. `known` is the one that the caller had before.
+
+        If the last EndTxn of `known` got no result, it is repeated first. Raises UNSUPPORTED_VERSION if the brokers
+        lack the second protocol of transactions.
+        """
         if self._brokers.features.get("transaction.version", 0) < 2:
             raise KafkaError(
                 ErrorCode.UNSUPPORTED_VERSION,
@@ -53,17 +72,20 @@ class RemoteTransactions:
                 " --feature transaction.version=2",
             )
         _remember(self._timeouts_ms, name, timeout_ms)
-        if known is not None and known in self._unanswered:
+        if known is not None and known in self._unanswered_ends:
             await self._settle(name, known)
-        return await self._init(name, self._ended[known][1] if known in self._ended else known)
+        latest_producer = self._outcomes[known].next_producer if known in self._outcomes else known
+        return await self._request_epoch(name, latest_producer)
 
     async def add(
         self, name: str, producer: ProducerEpoch, partitions: Iterable[tuple[Topic, int]], groups: Iterable[str]
     ) -> int:
+        """Return the number of the producer's transaction. It sends nothing: each write adds its partition or group."""
         return producer.id * EPOCHS + producer.epoch
 
     async def append(self, name: str, number: int, entry: Append, timeout_ms: int) -> Appended | KafkaError:
-        return await self._appends.submit(entry, -1, timeout_ms, name)
+        """Send a batch of a transaction with acks=all, and return its result."""
+        return await self._appends.submit(entry, ACKS_ALL, timeout_ms, name)
 
     async def commit_offsets(
         self,
@@ -77,6 +99,10 @@ class RemoteTransactions:
         epoch: int = -1,
         instance_id: str | None = None,
     ) -> list[KafkaError | None]:
+        """Add offsets of a group to the transaction.
+
+        Retries for `MARKERS_S`, because the one before may still be ending.
+        """
         commit = partial(
             self._offsets.commit,
             group,
@@ -91,21 +117,30 @@ class RemoteTransactions:
         return await Backoff(0.005, 0.1).retry(commit, within_s=MARKERS_S)
 
     async def end(self, name: str, producer: ProducerEpoch, *, commit: bool) -> ProducerEpoch:
-        is_first = producer not in self._unanswered
-        _remember(self._unanswered, producer, commit)
+        """Commit or abort the transaction, and return the producer id and epoch for the next one.
+
+        After an error, the request is remembered as unanswered, so that it can be repeated. Only a definite rejection
+        of the first attempt proves that it had no effect.
+        """
+        is_first_attempt = producer not in self._unanswered_ends
+        _remember(self._unanswered_ends, producer, commit)
         try:
-            following = await self._ask("end_txn", name, producer, committed=commit)
+            next_producer = await self._ask_coordinator("end_txn", name, producer, committed=commit)
         except KafkaError as error:
-            if is_first and not error.retriable and error.code is not ErrorCode.UNKNOWN_SERVER_ERROR:
-                self._unanswered.pop(producer, None)
+            if is_first_attempt and not error.retriable and error.code is not ErrorCode.UNKNOWN_SERVER_ERROR:
+                self._unanswered_ends.pop(producer, None)
             raise
-        self._unanswered.pop(producer, None)
-        return following
+        self._unanswered_ends.pop(producer, None)
+        return next_producer
 
     async def is_committed(self, name: str, number: int) -> bool:
+        """Return whether a transaction whose EndTxn got no result was committed. That request is repeated to find out.
+
+        Raises UNKNOWN_SERVER_ERROR if another producer has the transactional id now, because the outcome is then lost.
+        """
         producer = ProducerEpoch(*divmod(number, EPOCHS))
         try:
-            if producer in self._unanswered:
+            if producer in self._unanswered_ends:
                 await self._settle(name, producer)
         except KafkaError as error:
             if error.code is not ErrorCode.PRODUCER_FENCED:
@@ -115,41 +150,57 @@ class RemoteTransactions:
                 f"The last transaction may be committed or not: its response was lost, and another producer has the"
                 f" transactional id {name!r} now. Fix: give each process its own.",
             ) from None
-        return producer in self._ended and self._ended[producer][0]
+        return producer in self._outcomes and self._outcomes[producer].committed
 
     async def forget(self, name: str) -> None:
-        """The brokers delete the id after transactional.id.expiration.ms."""
+        """Forget a transactional id in this process. The brokers delete it after transactional.id.expiration.ms."""
         self._timeouts_ms.pop(name, None)
 
     async def _settle(self, name: str, producer: ProducerEpoch) -> None:
-        """Repeat an EndTxn. If it is rejected although no other producer has the id, the transaction has timed out."""
-        commit = self._unanswered[producer]
+        """Repeat an EndTxn that got no result, and remember the outcome of its transaction.
+
+        If it is rejected although no other producer has the id, the transaction has timed out: it is aborted, and the
+        producer needs a new epoch.
+        """
+        commit = self._unanswered_ends[producer]
         try:
-            outcome = commit, await self.end(name, producer, commit=commit)
+            next_producer = await self.end(name, producer, commit=commit)
+            outcome = Outcome(committed=commit, next_producer=next_producer)
         except KafkaError as error:
             if error.code not in ENDED:
                 raise
-            outcome = False, await self._init(name, producer)
-        self._unanswered.pop(producer, None)
-        _remember(self._ended, producer, outcome)
+            next_producer = await self._request_epoch(name, producer)
+            outcome = Outcome(committed=False, next_producer=next_producer)
+        self._unanswered_ends.pop(producer, None)
+        _remember(self._outcomes, producer, outcome)
 
-    async def _init(self, name: str, known: ProducerEpoch | None) -> ProducerEpoch:
-        timeout_ms = min(self._timeouts_ms.get(name, 60_000), 2**31 - 1)
-        return await self._ask(
-            "init_producer_id", name, known or ProducerEpoch(-1, -1), transaction_timeout_ms=timeout_ms
+    async def _request_epoch(self, name: str, previous: ProducerEpoch | None) -> ProducerEpoch:
+        """Send InitProducerId with the transaction timeout of this id, and return the new producer id and epoch."""
+        timeout_ms = min(self._timeouts_ms.get(name, 60_000), INT32_MAX)
+        return await self._ask_coordinator(
+            "init_producer_id", name, previous or NO_PRODUCER, transaction_timeout_ms=timeout_ms
         )
 
-    async def _ask(self, api: str, name: str, producer: ProducerEpoch, **fields: Any) -> ProducerEpoch:
-        """The requests of an id stay in order: a cancelled InitProducerId that came late would fence its producer."""
-        fields |= {"lane": f"transactions {hash(name) % LANES}"}
+    async def _ask_coordinator(self, api: str, name: str, producer: ProducerEpoch, **fields: Any) -> ProducerEpoch:
+        """Send a request to the coordinator of a transactional id, and return the producer id and epoch it gives.
+
+        It is retried while the transaction before is still ending. The requests of an id use one connection, so they
+        stay in order: a cancelled InitProducerId that came late would fence its producer.
+        """
+        fields |= {"lane": f"transactions {hash(name) % CONNECTIONS}"}
 
         async def ask() -> ProducerEpoch:
-            async with self._brokers.coordinator(TRANSACTION, name) as to:
+            async with self._brokers.coordinator(TRANSACTION, name) as coordinator:
                 response = await self._brokers.ask(
-                    api, to=to, transactional_id=name, producer_id=producer.id, producer_epoch=producer.epoch, **fields
+                    api,
+                    to=coordinator,
+                    transactional_id=name,
+                    producer_id=producer.id,
+                    producer_epoch=producer.epoch,
+                    **fields,
                 )
                 if error := self._brokers.error(response, (Permission.WRITE_TRANSACTIONAL_ID, name)):
-                    raise as_of_engine(error)
+                    raise with_engine_code(error)
             return ProducerEpoch(response.producer_id, response.producer_epoch)
 
         return await Backoff(0.005, 0.1).retry(
@@ -158,6 +209,7 @@ class RemoteTransactions:
 
 
 def _remember(entries: dict[Any, Any], key: object, value: object) -> None:
+    """Store an entry, and drop the oldest one if there are more than `REMEMBERED_MAX`."""
     entries[key] = value
     if len(entries) > REMEMBERED_MAX:
         del entries[next(iter(entries))]

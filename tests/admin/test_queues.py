@@ -216,7 +216,7 @@ def test_each_right_opens_only_its_part(shop: Teams) -> None:
 
 def test_an_older_worker_is_named(shop: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
     async def ask(self: channel.Channel, name: str, /, *limit: float, **fields: Any) -> Any:
-        self.versions.pop(channel.table("change_queue").key, None)
+        self.versions.pop(channel.load_api("change_queue").key, None)
         return await real(self, name, *limit, **(fields | {"report": "later"} if name == "report" else fields))
 
     real = channel.Channel.ask

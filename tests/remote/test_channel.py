@@ -7,7 +7,7 @@ from unittest.mock import Mock
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.remote.channel import BUFFER_BYTES, Channel, Copying, table
+from redbroker.remote.channel import BUFFER_BYTES, Channel, CopyingProtocol, load_api
 
 SIZES = st.integers(0, 20) | st.integers(BUFFER_BYTES - 40, BUFFER_BYTES) | st.integers(0, 3 * BUFFER_BYTES)
 
@@ -19,11 +19,11 @@ def test_each_response_keeps_its_bytes(sizes: list[int], parts: list[int]) -> No
     async def receive() -> list[bytes]:
         channel = Channel("test")
         channel.connection_made(Mock())
-        channel.versions = {table("sasl_authenticate").key: 0}
+        channel.versions = {load_api("sasl_authenticate").key: 0}
         responses = [channel.ask("sasl_authenticate", auth_bytes=b"") for _ in values]
         data = b"".join(struct.pack(">iihhi", 12 + len(v), n, 0, -1, len(v)) + v for n, v in enumerate(values, 1))
         for size in [*parts, len(data)]:
-            Copying(channel).data_received(data[:size])
+            CopyingProtocol(channel).data_received(data[:size])
             data = data[size:]
         return [bytes(each.result().auth_bytes) for each in responses]
 

@@ -225,8 +225,8 @@ async def test_a_new_consumer_asks_for_all_partitions_together(teams: Teams, mon
 async def test_a_service_waits_while_its_password_is_replaced(
     teams: Teams, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
-    monkeypatch.setattr("redbroker.remote.outage.AFTER_S", 0)
-    monkeypatch.setattr("redbroker.remote.lane.LOGIN_AGAIN_S", 0.1)
+    monkeypatch.setattr("redbroker.remote.outage.WARN_AFTER_S", 0)
+    monkeypatch.setattr("redbroker.remote.connection.LOGIN_AGAIN_S", 0.1)
     async with Connection(**login(teams)) as connection, Producer(connection) as producer:
         await producer.send("a.rotated", b"before")
         teams.file("alice", "wrong")

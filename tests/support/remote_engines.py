@@ -23,7 +23,7 @@ from redbroker.client.connection import Connection
 from redbroker.engine import Engine
 from redbroker.engine.lifetime import Lifetime
 from redbroker.remote.brokers import Brokers
-from redbroker.remote.channel import Channel, Copying
+from redbroker.remote.channel import Channel, CopyingProtocol
 from redbroker.remote.engine import RemoteEngine
 from redbroker.remote.target import Target
 from redbroker.settings.config import DEFAULTS, Settings
@@ -91,7 +91,7 @@ class Loopback:
         try:
             while True:
                 request = read_request((await self._frames.get())[4:])
-                Copying(self.channel).data_received(
+                CopyingProtocol(self.channel).data_received(
                     b"".join(await respond(request, self._server.broker, session, state))
                 )
         finally:

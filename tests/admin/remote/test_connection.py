@@ -204,12 +204,12 @@ def test_quotas_slow_a_command_down(teams: Teams, monkeypatch: pytest.MonkeyPatc
 
     async def limited(self: channel.Channel, name: str, /, *limit: float, **fields: Any) -> Any:
         """Returns the worker's own responses to a client above its quota, which would need a minute to get."""
-        api = channel.table(name)
+        api = channel.load_api(name)
         if name not in ("produce", "create_topics") or name in rejected:
             return await ask(self, name, *limit, **fields)
         rejected.add(name)
         error = overdrawn() if name == "produce" else KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
-        return api.error_response(channel._message(api.request, fields), error, api.high)
+        return api.error_response(channel._build_message(api.request, fields), error, api.high)
 
     monkeypatch.setattr(channel.Channel, "ask", limited)
     monkeypatch.setattr("redbroker.admin.remote.producer.RETRY_S", 0)

@@ -120,9 +120,9 @@ async def test_after_a_lost_connection_the_member_continues(url: str) -> None:
     async with service.app:
         await service.queue.send("2")
         await until(lambda: service.began, 60)
-        for lanes in service.app.connection.engine.brokers._lanes.values():
-            for lane in lanes:
-                lane._disconnect()
+        for connections in service.app.connection.engine.brokers._connections.values():
+            for connection in connections:
+                connection._disconnect()
         await service.queue.send("next")
         await service.finishes(2)
     assert {text for text, _ in service.began} == {"2", "next"}
