@@ -284,9 +284,8 @@ class Fetcher:
         if not ready or free_bytes <= 0:
             await self.wakeup.wait(asyncio.sleep(self._choose_wait_s(now_s)))
             return
-        self._first_index = (self._first_index + 1) % len(
-            ready
-        )  # rotate, because the first ones may use up `free_bytes`
+        # Rotate, because the first partitions may use up `free_bytes`.
+        self._first_index = (self._first_index + 1) % len(ready)
         ready = ready[self._first_index :] + ready[: self._first_index]
         reads = self._build_reads(ready, partition_bytes)
         versions = [state.version for state in ready]

@@ -292,9 +292,8 @@ class Producer:
         if trace_headers:
             encoded_headers = merge_headers(encoded_headers, trace_headers)
             nbytes += measure_headers(trace_headers)
-        return EncodedRecord(
-            topic, value, key, encoded_headers, partition, timestamp_ms, nbytes
-        )  # per record: no keywords
+        # No keywords: they are slower, and this runs for each record.
+        return EncodedRecord(topic, value, key, encoded_headers, partition, timestamp_ms, nbytes)
 
     def _send_encoded(self, topics: KnownTopics, record: EncodedRecord) -> Delivery:
         """Accept a record of a transaction."""
