@@ -54,7 +54,7 @@ Note = tuple[tuple[bytes, ...], tuple[int | bytes, ...]]
 
 
 class Unlogged:
-    """A list of changes that workers write to their audit logs."""
+    """A list in Redis of changes that no worker has written to its audit log yet."""
 
     def __init__(self, storage: Storage, keys: MetaKeys | SecurityKeys) -> None:
         self._storage = storage
@@ -74,21 +74,27 @@ class Unlogged:
 
     async def waiting(self) -> list[bytes]:
         """Return the changes that wait, or that a worker is writing, the oldest first. Some may be there twice."""
-        unlogged, taken = self._keys
-        found: list[bytes] = []
-        for read in range(0, UNLOGGED_MAX, READ_MAX):  # from the end: workers remove the first ones meanwhile
-            more = await self._storage.call(unlogged, "LRANGE", unlogged, -read - READ_MAX, -read - 1)
-            found[:0] = more
-            if len(more) < READ_MAX:
+        unlogged_key, taken_key = self._keys
+        changes: list[bytes] = []
+        for read_count in range(0, UNLOGGED_MAX, READ_MAX):  # from the end: workers remove the first ones meanwhile
+            page = await self._storage.call(
+                unlogged_key, "LRANGE", unlogged_key, -read_count - READ_MAX, -read_count - 1
+            )
+            changes = [*page, *changes]
+            if len(page) < READ_MAX:
                 break
-        for value in await self._storage.call(taken, "HVALS", taken):
+        for stored in await self._storage.call(taken_key, "HVALS", taken_key):
             with contextlib.suppress(ValueError, TypeError, LookupError):  # apps can write anything here
-                found[:0] = [str(each).encode() for each in orjson.loads(value)["changes"]]
-        return found
+                taken_changes = [str(change).encode() for change in orjson.loads(stored)["changes"]]
+                changes = taken_changes + changes
+        return changes
 
 
 class Changes:
-    """`author` is who runs this process, `api` is sdk or command. In a worker, there are no notes, and no author."""
+    """Stores a note of each change by this process, and lets workers take the notes for their audit logs.
+
+    `author` is who runs this process, and `api` is `sdk` or `command`. A worker has no author, and stores no notes.
+    """
 
     def __init__(self, storage: Storage, keys: MetaKeys, settings: Settings) -> None:
         self._storage = storage
@@ -101,23 +107,23 @@ class Changes:
         self.stretch: Stretch = unstretched
 
     def note(self, change: str, **details: str | int) -> Note:
-        """Return a note for the script that makes the change.
+        """Return the keys and arguments with which the script that makes a change also stores its note.
 
-        For example `note("delete topic", topic="orders")`. Never pass a record.
+        For example `note("delete topic", topic="orders")`. Never pass a record. Without an author, both are empty.
         """
         if not self.author:
             return (), ()
-        texts = {
-            name: str(value)[:DETAIL_CHARACTERS_MAX].encode(errors="replace").decode()
-            for name, value in details.items()
-        }
-        note = orjson.dumps({"author": self.author, "api": self.api, "change": change} | texts)
+        fields = {"author": self.author, "api": self.api, "change": change}
+        for name, value in details.items():
+            shortened = str(value)[:DETAIL_CHARACTERS_MAX]
+            fields[name] = shortened.encode(errors="replace").decode()  # JSON needs valid UTF-8
+        note = orjson.dumps(fields)
         return (self._keys.unlogged,), (UNLOGGED_MAX - 1, note)
 
     async def record(self, change: str, **details: str | int) -> None:
-        """Note a change that was made, or may be made in spite of an `error`; see `note`.
+        """Store the note of a change that was made. With the detail `error`, it may have been made in spite of that.
 
-        If Redis does not respond, only a warning remains.
+        If Redis does not respond, only a warning is logged. Without an author, nothing happens.
         """
         keys, args = self.note(change, **details)
         if not keys:
@@ -127,11 +133,11 @@ class Changes:
                 script("log_change"), (*keys, self._keys.changes), args, fail_fast="error" in details
             )
         except KafkaError as error:
-            done = "may be done" if "error" in details else "is done"
-            log.warning("%s %s, but the audit log of the workers will not have it: %s", change, done, error.message)
+            outcome = "may be done" if "error" in details else "is done"
+            log.warning("%s %s, but the audit log of the workers will not have it: %s", change, outcome, error.message)
 
     async def take(self) -> list[bytes]:
-        """Return some notes, as JSON; see `Unlogged`."""
+        """Return some notes, as JSON. Write them to the audit log, and call this again: only then are they removed."""
         return await self._unlogged.take()
 
     async def waiting(self) -> list[bytes]:
@@ -143,14 +149,17 @@ class Changes:
         self._changed.set()
 
     async def wait(self) -> None:
-        """Wait for new notes, at most the stretched `metadata_refresh_ms`, because a notification can be lost."""
+        """Wait for new notes, but only for a limited time, because a notification can be lost.
+
+        The limit is `metadata_refresh_ms`, times the interval multiplier of a large cluster.
+        """
         with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self.stretch()):
             await self._changed.wait()
         self._changed = anyio.Event()
 
 
 async def record_alone(storage: Storage, settings: Settings, change: str, **details: str | int) -> None:
-    """Note a change by a command that opens no engine."""
+    """Store the note of a change by a command that opens no engine."""
     changes = Changes(storage, MetaKeys(settings.key_prefix), settings)
     changes.author = this_user()
     changes.api = "command"

@@ -28,7 +28,7 @@ from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import SecurityKeys
-    from redbroker.engine.storage import Storage
+    from redbroker.engine.storage import Argument, Storage
 
 
 log = logging.getLogger(logger_name(__name__))
@@ -61,7 +61,7 @@ BYTES_MAX = {
     Part.ALLOWED: 256 * KIB,
 }
 """With the list of writers, this is less than 5 MiB."""
-CHANGES = (Part.SECURITY, Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
+CHANGE_PARTS = (Part.SECURITY, Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
 """These are also stored when Redis is full, because that is when people delete something."""
 WRITERS_MAX = 500
 BATCH_BYTES = 64 * KIB
@@ -73,7 +73,7 @@ READ_LINES = 500
 GATHER_S = 0.1
 """The pause after a write, in which the next batch grows."""
 RETRY_S_MAX = 5.0
-LAST_S = 2.0
+FINISH_TIMEOUT_S = 2.0
 """How long a process that stops tries to store its last lines."""
 DROPPED = "dropped"
 """The event of a line that counts those for which the queue had no room."""
@@ -87,9 +87,10 @@ class Line(NamedTuple):
     fields: dict[str, str]
 
     def bounded(self) -> Line:
-        """Return the line as it is stored. An app can write a note of any size."""
-        first = islice(self.fields.items(), FIELDS_MAX)
-        return self._replace(fields={name[:NAME_CHARACTERS_MAX]: text[:VALUE_CHARACTERS_MAX] for name, text in first})
+        """Return the line as it is stored: with limited numbers of fields and characters. An app can write any size."""
+        kept_fields = islice(self.fields.items(), FIELDS_MAX)
+        shortened = {name[:NAME_CHARACTERS_MAX]: value[:VALUE_CHARACTERS_MAX] for name, value in kept_fields}
+        return self._replace(fields=shortened)
 
     def pack(self) -> bytes:
         """Return the line as JSON for Redis."""
@@ -102,7 +103,7 @@ class Line(NamedTuple):
         return cls(int(time_ms), int(repeats), {name: str(value) for name, value in fields.items()})
 
 
-def memory(packed: bytes) -> int:
+def estimate_memory(packed: bytes) -> int:
     """Return the most bytes that Redis needs for a line.
 
     Its allocator rounds sizes up by at most a quarter, and a line of 2 KiB needs as much again for the stream's index.
@@ -117,37 +118,45 @@ class _Queue:
         self.lines: deque[tuple[bytes, int]] = deque()  # with the number of lines that each stands for
         self.batch: list[bytes] = []
         """What is being sent. It stays the same until Redis has confirmed it."""
-        self.number = 0
+        self.batch_number = 0
+        """Grows with each batch, so that Redis recognises one that is sent again."""
         self.sending = asyncio.Lock()
         self.bytes_max = bytes_max
         self._bytes = 0
-        self._dropped = 0
+        self._dropped_count = 0
 
     def __len__(self) -> int:
         return len(self.lines) + len(self.batch)
 
     def add(self, packed: bytes) -> None:
-        self._append(packed, 1)
+        """Add a line. If the queue is too large then, drop the oldest lines and count them."""
+        self._append(packed, count=1)
         while self._bytes > self.bytes_max:
-            self._dropped += self._pop()[1]
+            _, count = self._pop()
+            self._dropped_count += count
 
     def begin_batch(self) -> None:
+        """Move about `BATCH_BYTES` of the oldest lines to `batch`. If lines were dropped, queue a line that says so."""
         now_ms = time.time_ns() // 1_000_000
-        if self._dropped:  # at the end, where the other lines do not replace it in Redis
-            self._append(Line(now_ms, self._dropped, {"event": DROPPED}).pack(), self._dropped)
-            self._dropped = 0
-        rest = self._bytes - BATCH_BYTES
-        while self.lines and self._bytes > rest:
-            self.batch.append(self._pop()[0])
-        self.number = max(self.number + 1, now_ms)  # a time, so that Redis forgets the writers that ended first
+        if self._dropped_count:  # at the end, where the other lines do not replace it in Redis
+            self._append(Line(now_ms, self._dropped_count, {"event": DROPPED}).pack(), count=self._dropped_count)
+            self._dropped_count = 0
+        bytes_after_batch = self._bytes - BATCH_BYTES
+        while self.lines and self._bytes > bytes_after_batch:
+            packed, _ = self._pop()
+            self.batch.append(packed)
+        # The number is a time, so that Redis forgets the writers that ended first.
+        self.batch_number = max(self.batch_number + 1, now_ms)
 
     def _append(self, packed: bytes, count: int) -> None:
         self.lines.append((packed, count))
-        self._bytes += memory(packed)
+        self._bytes += estimate_memory(packed)
 
     def _pop(self) -> tuple[bytes, int]:
-        self._bytes -= memory(self.lines[0][0])
-        return self.lines.popleft()
+        """Remove the oldest line. Return it, and the number of lines that it stands for."""
+        packed, count = self.lines.popleft()
+        self._bytes -= estimate_memory(packed)
+        return packed, count
 
 
 class StoredAudit:
@@ -156,11 +165,11 @@ class StoredAudit:
     def __init__(self, storage: Storage, keys: SecurityKeys) -> None:
         self._storage = storage
         self._keys = keys
-        self._name = secrets.token_hex(8)
+        self._writer_id = secrets.token_hex(8)
         self._queues = {part: _Queue(BYTES_MAX[part]) for part in Part}
         self._added = asyncio.Event()
         self.problem = ""
-        """Why lines wait in this process, or an empty text."""
+        """Why lines wait in this process, or an empty string."""
 
     @property
     def waiting(self) -> int:
@@ -186,7 +195,7 @@ class StoredAudit:
 
     async def finish(self) -> None:
         """Store the last lines, also if the task is cancelled."""
-        with anyio.move_on_after(LAST_S, shield=True):
+        with anyio.move_on_after(FINISH_TIMEOUT_S, shield=True):
             while self.waiting and await self.send():
                 pass
         if self.waiting:
@@ -197,7 +206,7 @@ class StoredAudit:
         problem = ""
         for part in Part:
             try:
-                await self._send(part)
+                await self._send_part(part)
             except KafkaError as error:
                 problem = error.message
         if problem and not self.problem:
@@ -205,7 +214,8 @@ class StoredAudit:
         self.problem = problem
         return not problem
 
-    async def _send(self, part: Part) -> None:
+    async def _send_part(self, part: Part) -> None:
+        """Store the waiting lines of one part, batch by batch. After a KafkaError, the next call repeats the batch."""
         queue = self._queues[part]
         keys = (getattr(self._keys, part), self._keys.audit_writers)
         async with queue.sending:
@@ -214,24 +224,32 @@ class StoredAudit:
                     return
                 if not queue.batch:
                     queue.begin_batch()
-                head = (f"{self._name} {part}", queue.number, WRITERS_MAX, queue.bytes_max, int(part in CHANGES))
-                lines = [word for packed in queue.batch for word in (memory(packed), packed)]
-                await self._storage.run(script("store_audit"), keys, [*head, *lines])
+                writer = f"{self._writer_id} {part}"
+                also_when_full = part in CHANGE_PARTS
+                args: list[Argument] = [writer, queue.batch_number, WRITERS_MAX, queue.bytes_max, int(also_when_full)]
+                for packed in queue.batch:
+                    args += (estimate_memory(packed), packed)
+                await self._storage.run(script("store_audit"), keys, args)
                 queue.batch = []
 
     async def read(self, part: Part) -> tuple[list[Line], bool]:
         """Return the lines of a part in the order of their arrival, and whether older ones were removed."""
         key = getattr(self._keys, part)
-        start = b"-"
+        start_id = b"-"
         lines: list[Line] = []
-        removed = False
-        for _ in range(BYTES_MAX[part] // memory(b"") // READ_LINES + 1):
-            entries = await self._storage.call(key, "XRANGE", key, start, "+", "COUNT", READ_LINES)
-            removed |= start == b"-" and bool(entries) and entries[0][0] != b"1-0"
-            for _, (_, _, _, packed, *_) in entries:
+        older_removed = False
+        lines_max = BYTES_MAX[part] // estimate_memory(b"")
+        for page_index in range(lines_max // READ_LINES + 1):
+            entries = await self._storage.call(key, "XRANGE", key, start_id, "+", "COUNT", READ_LINES)
+            if page_index == 0 and entries:
+                first_id, _ = entries[0]
+                older_removed = first_id != b"1-0"
+            for _, fields in entries:
+                _, _, _, packed, *_ = fields  # the value of the second field
                 with contextlib.suppress(ValueError, TypeError, AttributeError):  # not stored by RedBroker
                     lines.append(Line.unpack(bytes(packed)))
             if len(entries) < READ_LINES:
                 break
-            start = b"(" + entries[-1][0]
-        return lines, removed
+            last_id, _ = entries[-1]
+            start_id = b"(" + last_id
+        return lines, older_removed

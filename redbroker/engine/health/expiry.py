@@ -3,7 +3,7 @@
     a script, with `held` ─► the deadline is a field of the hash (lua/lib/expire.lua)
     Expiry.holds ──────────► the name is in `deadlines` ····► end_held.lua deletes the hash, or names its time
 
-The two are in different slots. So each change notes the name for a time soon after it, and only the hash decides.
+The two are in different slots. So each change schedules a check soon after it, and only the hash decides.
 """
 
 from __future__ import annotations
@@ -21,53 +21,82 @@ if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.storage import Argument, Storage
 
-LOOK_MS = 60_000
-"""When a changed hash is looked at: the change has arrived by then. Also the time until a failed look is repeated."""
+CHECK_DELAY_MS = 60_000
+"""How long after a change a hash is checked: the change has arrived by then. Also the delay after a failed check."""
 ROUND_S = 2.0
 IDLE_S = 60.0
 AT_ONCE = 200
-UNNOTED_MAX = 100_000
+UNSCHEDULED_MAX = 100_000
 
 
 class Expiry:
-    """Each process deletes what is due."""
+    """Deletes the hashes whose deadline has passed. Each process runs one."""
 
     def __init__(self, storage: Storage, pressure: Pressure, prefix: str) -> None:
         self._storage = storage
         self._pressure = pressure
-        self._key = MetaKeys(prefix).deadlines
-        self._unnoted: set[bytes] = set()
+        self._deadlines_key = MetaKeys(prefix).deadlines
+        # Hashes that could not be added to `deadlines`. The next round tries again.
+        self._unscheduled: set[bytes] = set()
 
     def holds(self, key: bytes, shortest_ms: int) -> int:
-        """The argument `held` of a script that is sent now, and keeps this hash for at least `shortest_ms`."""
+        """Return the argument `held` for a script that is sent now, and keeps the hash `key` for at least
+        `shortest_ms`.
+
+        It is 0 if the script can use Redis's own expiry. It is 1 if the master evicts keys with an expiry. The script
+        then stores a deadline in the hash, and this method schedules the check that deletes the hash.
+        """
         if not self._pressure.evictable or str(self._storage.master_of(key)) not in self._pressure.evictable:
             return 0
 
-        def noted(call: asyncio.Future[Any]) -> None:
-            if (call.cancelled() or call.exception()) and len(self._unnoted) < UNNOTED_MAX:
-                self._unnoted.add(key)
+        def remember_failure(call: asyncio.Future[Any]) -> None:
+            has_failed = call.cancelled() or call.exception()
+            if has_failed and len(self._unscheduled) < UNSCHEDULED_MAX:
+                self._unscheduled.add(key)
 
-        self._change(0, key, "", min(shortest_ms, LOOK_MS)).add_done_callback(noted)
+        check_in_ms = min(shortest_ms, CHECK_DELAY_MS)
+        no_claim = ""
+        self._change_deadlines(key, no_claim, check_in_ms).add_done_callback(remember_failure)
         return 1
 
     async def run(self) -> None:
-        """Never returns. The policy may have been another one before, so it looks also without a reason."""
+        """Delete expired hashes at intervals. Never returns.
+
+        Rare rounds run even if no master evicts keys, because the policy may have been another one before.
+        """
         while True:
-            await asyncio.sleep(ROUND_S * stretch_for(self._pressure.workers()) if self._pressure.evictable else IDLE_S)
+            if self._pressure.evictable:
+                await asyncio.sleep(ROUND_S * stretch_for(self._pressure.workers()))
+            else:
+                await asyncio.sleep(IDLE_S)
             with contextlib.suppress(KafkaError):
                 while await self.round() == AT_ONCE:
                     pass
 
     async def round(self) -> int:
-        """Look at some hashes that are due, and return how many they were."""
-        for _ in range(min(AT_ONCE, len(self._unnoted))):
-            self.holds(self._unnoted.pop(), LOOK_MS)
-        claim, *due = await self._change(AT_ONCE)
-        calls = (self._storage.run(script("end_held"), (key,), (), fail_fast=True) for key in due)
-        left = zip(due, await asyncio.gather(*calls, return_exceptions=True), strict=True)
-        if words := [word for key, ms in left if isinstance(ms, int) for word in (key, claim, ms)]:
-            await self._change(0, *words)
-        return len(due)
+        """Check up to `AT_ONCE` hashes that are due, and return their number.
 
-    def _change(self, most: int, *words: Argument) -> asyncio.Future[Any]:
-        return self._storage.run(script("change_deadlines"), (self._key,), (most, LOOK_MS, *words))
+        Expired hashes are deleted. The others are scheduled again, for the time that they have left.
+        """
+        for _ in range(min(AT_ONCE, len(self._unscheduled))):
+            self.holds(self._unscheduled.pop(), CHECK_DELAY_MS)
+        claim, *due_keys = await self._change_deadlines(claim_max=AT_ONCE)
+        calls = [self._storage.run(script("end_held"), (key,), (), fail_fast=True) for key in due_keys]
+        replies = await asyncio.gather(*calls, return_exceptions=True)
+        changes: list[Argument] = []
+        for key, left_ms in zip(due_keys, replies, strict=True):
+            if isinstance(left_ms, int):  # after an error, the hash is due again when the claim ends
+                changes += (key, claim, left_ms)
+        if changes:
+            await self._change_deadlines(*changes)
+        return len(due_keys)
+
+    def _change_deadlines(self, *changes: Argument, claim_max: int = 0) -> asyncio.Future[Any]:
+        """Change when hashes are checked, and claim up to `claim_max` due ones. The reply is the claim and their keys.
+
+        `changes` has three values for each hash: its key, the claim under which it was checked (or an empty string),
+        and the milliseconds until its next check (0 removes it).
+        """
+        return self._storage.run(
+            script("change_deadlines"), (self._deadlines_key,), (claim_max, CHECK_DELAY_MS, *changes)
+        )

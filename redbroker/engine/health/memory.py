@@ -18,17 +18,20 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 SAMPLES = 10_000
+"""How many elements of a key MEMORY USAGE measures: about as many as Redis can in a millisecond."""
 FEW_SAMPLES = 1_000
-"""Elements of a key that MEMORY USAGE measures: about as many as Redis can in a millisecond, and a tenth."""
 NODE_BYTES = 2_000
-"""Each node of a stream takes more."""
+"""Each node of a stream takes more than this."""
 AT_ONCE = 20
 RENEWED_MAX = 200
 REFUSED_S = 600.0
 
 
 class PartitionMemory(NamedTuple):
-    """The bytes of delayed records and schedules, and those of the log with all other keys. Each may be an estimate."""
+    """The bytes of a partition in Redis. Each value may be an estimate.
+
+    `delayed` counts delayed records and schedules. `records` counts the log and all other keys.
+    """
 
     records: int
     delayed: int
@@ -36,41 +39,61 @@ class PartitionMemory(NamedTuple):
     delayed_estimated: bool
 
 
-async def usage(storage: Storage, names: Sequence[bytes], samples: int = FEW_SAMPLES) -> list[int]:
-    """The bytes of each key; 0 for a missing one."""
-    calls = (storage.call(name, "MEMORY", "USAGE", name, "SAMPLES", samples) for name in names)
-    return [each or 0 for each in await asyncio.gather(*calls)]
+async def usage(storage: Storage, keys: Sequence[bytes], samples: int = FEW_SAMPLES) -> list[int]:
+    """Return the bytes that each key takes in Redis, by MEMORY USAGE; 0 for a missing one."""
+    calls = [storage.call(key, "MEMORY", "USAGE", key, "SAMPLES", samples) for key in keys]
+    sizes = await asyncio.gather(*calls)
+    return [size or 0 for size in sizes]
 
 
 async def partition_memory(
-    storage: Storage, prefix: str, topic: str, number: int, samples: int = SAMPLES
+    storage: Storage, prefix: str, topic: str, partition_index: int, samples: int = SAMPLES
 ) -> PartitionMemory:
     """Measure all keys of a partition.
 
     MEMORY USAGE extrapolates from the first nodes of a stream. If later records have another size, the result is wrong
     by far. So if a log may have more nodes than `samples` and the result is impossible, the size of its batches counts.
     """
-    keys = PartitionKeys(prefix, partition := TopicPartition(topic, number))
-    usual = [keys.log, keys.state, keys.epochs, keys.producers, keys.times]
-    rare = [name for slot in keys.__slots__ if (name := getattr(keys, slot)) not in usual]
-    (written, trimmed), has_rare = await asyncio.gather(
-        storage.call(keys.state, "HMGET", keys.state, "written", "trimmed"), storage.call(keys.log, "EXISTS", *rare)
+    partition = TopicPartition(topic, partition_index)
+    keys = PartitionKeys(prefix, partition)
+    usual_keys = [keys.log, keys.state, keys.epochs, keys.producers, keys.times]
+    rare_keys = [key for key in _list_keys(keys) if key not in usual_keys]
+    (written, trimmed), has_rare_keys = await asyncio.gather(
+        storage.call(keys.state, "HMGET", keys.state, "written", "trimmed"),
+        storage.call(keys.log, "EXISTS", *rare_keys),
     )
-    names = usual
-    waiting = 0
-    unique = 0
-    if has_rare:
-        questions = ("HKEYS", keys.shares), ("HLEN", keys.delayed_batches), ("HLEN", keys.unique)
-        readers, waiting, unique = await asyncio.gather(*(storage.call(keys.log, *each) for each in questions))
-        groups = [ShareKeys(prefix, partition, each.decode()) for each in readers]
-        names = [*usual, *rare, *(getattr(each, slot) for each in groups for slot in each.__slots__)]
-    sizes = dict(zip(names, await usage(storage, names, samples), strict=True))
-    nbytes = int(written or 0) - int(trimmed or 0)
-    is_long = nbytes > samples * NODE_BYTES
-    if is_long and not nbytes <= sizes[keys.log] <= nbytes * 5 // 4:
-        sizes[keys.log] = nbytes * 11 // 10
-    delayed = [sizes.pop(name, 0) for name in (keys.delayed, keys.delayed_batches, keys.schedules, keys.schedule_times)]
-    return PartitionMemory(sum(sizes.values()), sum(delayed), is_long or unique > samples, waiting > samples)
+    measured_keys = list(usual_keys)
+    share_groups: list[bytes]
+    delayed_count = 0
+    unique_count = 0
+    if has_rare_keys:
+        share_groups, delayed_count, unique_count = await asyncio.gather(
+            storage.call(keys.log, "HKEYS", keys.shares),
+            storage.call(keys.log, "HLEN", keys.delayed_batches),
+            storage.call(keys.log, "HLEN", keys.unique),
+        )
+        measured_keys += rare_keys
+        for group in share_groups:
+            measured_keys += _list_keys(ShareKeys(prefix, partition, group.decode()))
+    sizes = dict(zip(measured_keys, await usage(storage, measured_keys, samples), strict=True))
+    batch_bytes = int(written or 0) - int(trimmed or 0)
+    is_long = batch_bytes > samples * NODE_BYTES
+    is_plausible = batch_bytes <= sizes[keys.log] <= batch_bytes * 5 // 4
+    if is_long and not is_plausible:
+        sizes[keys.log] = batch_bytes * 11 // 10
+    delayed_keys = (keys.delayed, keys.delayed_batches, keys.schedules, keys.schedule_times)
+    delayed_bytes = sum(sizes.get(key, 0) for key in delayed_keys)
+    return PartitionMemory(
+        records=sum(sizes.values()) - delayed_bytes,
+        delayed=delayed_bytes,
+        records_estimated=is_long or unique_count > samples,
+        delayed_estimated=delayed_count > samples,
+    )
+
+
+def _list_keys(keys: PartitionKeys | ShareKeys) -> list[bytes]:
+    """Return all Redis keys that this object names."""
+    return [getattr(keys, attribute) for attribute in keys.__slots__]
 
 
 class RecentMemory:
@@ -79,35 +102,43 @@ class RecentMemory:
     def __init__(self, storage: Storage, prefix: str) -> None:
         self._storage = storage
         self._prefix = prefix
-        self._beside: dict[tuple[UUID, int], int] = {}  # what a partition needs beside its batches; the oldest first
-        self._next_s = 0.0
+        # The bytes that a partition needs beside its batches, by topic id and partition. The oldest value is first.
+        self._overheads: dict[tuple[UUID, int], int] = {}
+        self._refused_until_s = 0.0
 
     @property
     def is_allowed(self) -> bool:
-        """False for `REFUSED_S` after Redis has refused a command."""
-        return time.monotonic() >= self._next_s
+        """Whether partitions may be measured. False for `REFUSED_S` after Redis has refused a command."""
+        return time.monotonic() >= self._refused_until_s
 
     async def of(
-        self, wanted: Sequence[tuple[Topic, int]], states: Sequence[PartitionStatus | None]
+        self, partitions: Sequence[tuple[Topic, int]], states: Sequence[PartitionStatus | None]
     ) -> list[int | None]:
-        """The bytes of each partition; None if it was not measured yet, or if Redis refuses MEMORY USAGE."""
-        keys = [(topic.id, number) for topic, number in wanted]
-        live = {key: (each[0].name, state) for key, each, state in zip(keys, wanted, states, strict=True) if state}
-        beside = self._beside = {key: nbytes for key, nbytes in self._beside.items() if key in live}
-        due = [*(key for key in live if key not in beside), *beside][:RENEWED_MAX]
+        """Return the bytes of each partition: those of its batches in `states`, and its last measured overhead.
 
-        async def renew(key: tuple[UUID, int]) -> None:
-            topic, state = live[key]
-            beside.pop(key, None)
+        The result is None if a partition has no state or was not measured yet, or if Redis refuses MEMORY USAGE. Each
+        call measures up to `RENEWED_MAX` partitions: new ones first, then those with the oldest values.
+        """
+        partition_ids = [(topic.id, index) for topic, index in partitions]
+        topic_names = {topic.id: topic.name for topic, _ in partitions}
+        batch_bytes = {id_: state.nbytes for id_, state in zip(partition_ids, states, strict=True) if state}
+        overheads = {id_: nbytes for id_, nbytes in self._overheads.items() if id_ in batch_bytes}
+        self._overheads = overheads
+        unmeasured_ids = [id_ for id_ in batch_bytes if id_ not in overheads]
+        ids_to_measure = [*unmeasured_ids, *overheads][:RENEWED_MAX]
+
+        async def measure(partition_id: tuple[UUID, int]) -> None:
+            topic_id, index = partition_id
+            overheads.pop(partition_id, None)
             try:
-                found = await partition_memory(self._storage, self._prefix, topic, key[1], FEW_SAMPLES)
-                beside[key] = max(0, found.records + found.delayed - state.nbytes)
+                memory = await partition_memory(self._storage, self._prefix, topic_names[topic_id], index, FEW_SAMPLES)
+                overheads[partition_id] = max(0, memory.records + memory.delayed - batch_bytes[partition_id])
             except KafkaError as error:
-                self._next_s = time.monotonic() + (0 if error.retriable else REFUSED_S)
+                self._refused_until_s = time.monotonic() + (0 if error.retriable else REFUSED_S)
 
-        for some in split_into_chunks(due, AT_ONCE):
+        for chunk in split_into_chunks(ids_to_measure, AT_ONCE):
             if not self.is_allowed:
-                beside.clear()
+                overheads.clear()
                 break
-            await asyncio.gather(*map(renew, some))
-        return [live[key][1].nbytes + beside[key] if key in beside else None for key in keys]
+            await asyncio.gather(*map(measure, chunk))
+        return [batch_bytes[id_] + overheads[id_] if id_ in overheads else None for id_ in partition_ids]

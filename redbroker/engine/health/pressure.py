@@ -36,7 +36,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name(__name__))
 
-NORMAL, THROTTLING, REJECTING = range(3)
+NORMAL = 0
+THROTTLING = 1
+REJECTING = 2
+LEVEL_EFFECTS = {NORMAL: "accepts all records again", THROTTLING: "slows down producers", REJECTING: "rejects records"}
 MARGIN = 0.01
 RELIEF_SHARE = 0.1
 RELIEF_BYTES_MIN = 2 * 1024 * 1024
@@ -61,8 +64,8 @@ class Pressure:
         """Set while a master is above `memory_throttle_share`."""
         self.filling = asyncio.Event()
         """Set while a master is above the share from which records in the bucket leave Redis."""
-        self._excess: dict[str, int] = {}  # the bytes above this share, by address
-        self._room = 0.0  # the fewest bytes that a master has below this share
+        self._excess_bytes: dict[str, int] = {}  # the bytes above this share, by address
+        self._free_bytes_min = 0.0  # the fewest bytes that a master has below this share
         self.workers: Callable[[], int] = lambda: 0
         """The number of live workers."""
         self.evictable: dict[str, int] = {}
@@ -76,7 +79,7 @@ class Pressure:
         return self.short.is_set()
 
     def rejection(self, key: bytes) -> KafkaError | None:
-        """The error for appends to the master of this key, if it is too full."""
+        """Return the error for appends to the master of this key if it is too full; otherwise None."""
         if not self.active:
             return None
         address = str(self._storage.master_of(key))
@@ -90,37 +93,54 @@ class Pressure:
         )
 
     def share(self, key: bytes) -> float:
-        """How much of its `maxmemory` the master of this key has used."""
+        """Return the share of its `maxmemory` that the master of this key has used; 0.0 without a limit."""
         return self.shares.get(str(self._storage.master_of(key)), 0.0)
 
     def throttle_ms(self, key: bytes) -> int:
-        """How long a producer that writes to the master of this key must pause."""
+        """Return how long a producer that writes to the master of this key must wait.
+
+        The time grows with the used memory, from `memory_throttle_share` on, up to `throttle_ms_max` at
+        `memory_refuse_share`.
+        """
         if not self.active:
             return 0
         settings = self._settings
         address = str(self._storage.master_of(key))
         if self.levels.get(address, NORMAL) == NORMAL:
             return 0
-        low = settings.memory_throttle_share
-        high = settings.memory_refuse_share
-        part = (self.shares[address] - low) / (high - low) if high > low else 1.0
-        return int(settings.throttle_ms_max * min(1.0, max(0.01, part)))
+        throttle_share = settings.memory_throttle_share
+        refuse_share = settings.memory_refuse_share
+        fraction = 1.0
+        if refuse_share > throttle_share:
+            fraction = (self.shares[address] - throttle_share) / (refuse_share - throttle_share)
+        return int(settings.throttle_ms_max * min(1.0, max(0.01, fraction)))
 
     def excess(self, key: bytes) -> int:
-        """How many bytes of copied records should leave the master of this key now: none, or `RELIEF_BYTES_MIN`."""
-        excess = self._excess.get(str(self._storage.master_of(key)), 0) if self.filling.is_set() else 0
-        return max(excess, RELIEF_BYTES_MIN) if excess else 0
+        """Return how many bytes of records that the bucket has should leave the master of this key now.
+
+        This is 0, or at least `RELIEF_BYTES_MIN`.
+        """
+        if not self.filling.is_set():
+            return 0
+        address = str(self._storage.master_of(key))
+        excess_bytes = self._excess_bytes.get(address, 0)
+        return max(excess_bytes, RELIEF_BYTES_MIN) if excess_bytes else 0
 
     def freed(self, key: bytes, nbytes: int) -> None:
-        """Records have left the master of this key. The next check measures it."""
+        """Subtract bytes that have left the master of this key from its excess, until the next check measures it."""
         address = str(self._storage.master_of(key))
-        self._excess[address] = max(0, self._excess.get(address, 0) - nbytes)
+        self._excess_bytes[address] = max(0, self._excess_bytes.get(address, 0) - nbytes)
 
     @property
     def pause_s(self) -> float:
-        """The time until the next check: `memory_check_ms`, or more in a large cluster."""
-        allowed_s = min(self.workers() / CHECKS_PER_S * stretch_for(self.workers()), self._room / FILL_BYTES_PER_S)
-        return max(self._settings.memory_check_ms / 1000, allowed_s if self.workers() > WORKERS_FEW else 0)
+        """The time until the next check: `memory_check_ms`, or more in a large cluster while no master can fill up."""
+        usual_s = self._settings.memory_check_ms / 1000
+        worker_count = self.workers()
+        if worker_count <= WORKERS_FEW:
+            return usual_s
+        shared_interval_s = worker_count / CHECKS_PER_S * stretch_for(worker_count)
+        time_to_fill_s = self._free_bytes_min / FILL_BYTES_PER_S
+        return max(usual_s, min(shared_interval_s, time_to_fill_s))
 
     async def run(self) -> None:
         """Check the memory again and again. Never returns."""
@@ -133,41 +153,62 @@ class Pressure:
         calls = self._storage.each_master("INFO", "memory", fail_fast=True)
         await asyncio.gather(*calls.values(), return_exceptions=True)
         replies = {address: call.result() for address, call in calls.items() if not call.exception()}
-        await asyncio.gather(*map(self._check_policy, replies, replies.values()))
+        await asyncio.gather(*(self._update_evictable(address, reply) for address, reply in replies.items()))
         shares = {}
         limits = {}
         for address, call in calls.items():
-            failed = isinstance(call.exception(), KafkaError)
-            share = self.shares.get(address) if failed else memory_share(call.result(), self.evictable.get(address, 0))
-            limits[address] = 0 if failed else int(parse_info(call.result()).get("maxmemory", 0))
+            if isinstance(call.exception(), KafkaError):
+                share = self.shares.get(address)
+                limits[address] = 0
+            else:
+                share = memory_share(call.result(), self.evictable.get(address, 0))
+                limits[address] = int(parse_info(call.result()).get("maxmemory", 0))
             if share is not None:
                 shares[address] = share
-        levels = {address: self._level(address, share) for address, share in shares.items()}
+        self._update_levels(shares)
+        self._update_excess(shares, limits)
+
+    def _update_levels(self, shares: dict[str, float]) -> None:
+        """Store the used share and the level of each master, log changes of level, and set or clear `short`."""
+        levels = {address: self._compute_level(address, share) for address, share in shares.items()}
         for address, level in levels.items():
             if level != self.levels.get(address, NORMAL):
                 log.warning(
                     "Redis at %s has used %.0f%% of its maxmemory: RedBroker %s.",
                     address,
                     100 * shares[address],
-                    ("accepts all records again", "slows down producers", "rejects records")[level],
+                    LEVEL_EFFECTS[level],
                 )
         self.shares = shares
         self.levels = levels
-        relief = self._settings.memory_throttle_share - RELIEF_SHARE
-        rooms = ((relief - share) * limits.get(address, 0) for address, share in shares.items())
-        self._room = min(rooms, default=math.inf)
-        self._excess = {
-            address: round((share - relief) * limits.get(address, 0))
-            for address, share in shares.items()
-            if share > relief
-        }
-        for event, on in ((self.short, any(levels.values())), (self.filling, bool(self._excess))):
-            if on:
-                event.set()
-            else:
-                event.clear()
+        if any(level != NORMAL for level in levels.values()):
+            self.short.set()
+        else:
+            self.short.clear()
 
-    async def _check_policy(self, address: str, reply: bytes) -> None:
+    def _update_excess(self, shares: dict[str, float], limits: dict[str, int]) -> None:
+        """Store how far each master is from the share at which copied records leave Redis, and set or clear `filling`.
+
+        `limits` has the `maxmemory` of each master.
+        """
+        relief_share = self._settings.memory_throttle_share - RELIEF_SHARE
+        self._free_bytes_min = math.inf
+        self._excess_bytes = {}
+        for address, share in shares.items():
+            bytes_above = (share - relief_share) * limits[address]
+            self._free_bytes_min = min(self._free_bytes_min, -bytes_above)
+            if share > relief_share:
+                self._excess_bytes[address] = round(bytes_above)
+        if self._excess_bytes:
+            self.filling.set()
+        else:
+            self.filling.clear()
+
+    async def _update_evictable(self, address: str, reply: bytes) -> None:
+        """Update `evictable` for one master, from its reply to INFO.
+
+        Only a master with a `volatile-…` policy is listed. What it can evict is measured only while it fills up.
+        """
         info = parse_info(reply)
         share = memory_share(reply) or 0
         if not info.get("maxmemory_policy", "").startswith("volatile"):
@@ -176,20 +217,35 @@ class Pressure:
             self.evictable[address] = 0
         else:
             self.evictable.setdefault(address, 0)
-            used = round(share * int(info["maxmemory"]))
+            used_bytes = round(share * int(info["maxmemory"]))
+            dataset_bytes = int(info.get("used_memory_dataset", used_bytes))
             with contextlib.suppress(KafkaError, OSError):  # the last value stays
-                self.evictable[address] = await self.measure(address, used, int(info.get("used_memory_dataset", used)))
+                self.evictable[address] = await self.measure(address, used_bytes, dataset_bytes)
 
-    def _level(self, address: str, share: float) -> int:
-        before = self.levels.get(address, NORMAL)
-        marks = (self._settings.memory_throttle_share, self._settings.memory_refuse_share)
-        return sum(share >= (mark - MARGIN if before > level else mark) for level, mark in enumerate(marks))
+    def _compute_level(self, address: str, share: float) -> int:
+        """Return NORMAL, THROTTLING or REJECTING for a master that has used this share of its memory.
+
+        A level that the master has reached ends only `MARGIN` below its threshold.
+        """
+        previous_level = self.levels.get(address, NORMAL)
+        throttle_share = self._settings.memory_throttle_share
+        refuse_share = self._settings.memory_refuse_share
+        if previous_level >= THROTTLING:
+            throttle_share -= MARGIN
+        if previous_level >= REJECTING:
+            refuse_share -= MARGIN
+        level = NORMAL
+        for threshold in (throttle_share, refuse_share):
+            if share >= threshold:
+                level += 1
+        return level
 
 
 def memory_share(reply: bytes, evictable: int = 0) -> float | None:
-    """The used share of maxmemory, from an INFO reply. None without a limit."""
+    """Return the used share of maxmemory from an INFO reply, not counting `evictable` bytes. None without a limit."""
     info = parse_info(reply)
     limit = int(info.get("maxmemory", 0))
     if not limit:
         return None
-    return max(0, int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0)) - evictable) / limit
+    used_bytes = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
+    return max(0, used_bytes - evictable) / limit

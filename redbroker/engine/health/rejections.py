@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 REJECTS_ALL = "it rejects all writes: no record, commit or topic can be stored"
-"""What it costs."""
+"""The consequence of each rejection, for messages."""
 
 
 class Rejection(NamedTuple):
@@ -50,12 +50,13 @@ REJECTIONS = {
 
 
 def reason_of(reply: str) -> str | None:
-    """The name of the reason by an error of Redis or a reply to CLUSTER INFO. None if this is none."""
-    word = reply.partition(" ")[0]
-    if word == "MISCONF":
+    """Return the key in `REJECTIONS` for an error of Redis or a reply to CLUSTER INFO; None if it shows none."""
+    error_code = reply.partition(" ")[0]
+    if error_code == "MISCONF":
         return "snapshot" if " RDB " in reply else "append-only-file"
     if "cluster_state:fail" in reply:
         return "cluster"
-    if word == "MASTERDOWN" or reply.startswith("is a replica"):  # the latter is from `master_ids`
+    if error_code == "MASTERDOWN" or reply.startswith("is a replica"):  # the latter is from `master_ids`
         return "replica"
-    return {"OOM": "memory", "NOREPLICAS": "replicas", "READONLY": "replica", "LOADING": "loading"}.get(word)
+    reasons = {"OOM": "memory", "NOREPLICAS": "replicas", "READONLY": "replica", "LOADING": "loading"}
+    return reasons.get(error_code)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from redbroker.base.errors import KafkaError
@@ -69,6 +70,18 @@ class Counted(NamedTuple):
     first_ms: int | None
 
 
+NOTHING_COUNTED = Counted(records=0, first_ms=None)
+
+
+class CountedRange(NamedTuple):
+    """The offsets of a partition whose records are counted. `end` is exclusive."""
+
+    topic: Topic
+    partition: int
+    start: int
+    end: int
+
+
 class MasterStatus(NamedTuple):
     """A Redis master: its response time, including the time in the queue, and its INFO."""
 
@@ -83,87 +96,95 @@ class ClusterStatus:
         self._storage = storage
         self._prefix = settings.key_prefix
 
-    async def partitions(self, wanted: Sequence[tuple[Topic, int]]) -> list[PartitionStatus | None]:
-        """The status of each partition."""
+    async def partitions(self, partitions: Sequence[tuple[Topic, int]]) -> list[PartitionStatus | None]:
+        """Return the status of each partition, or None if it cannot be read."""
 
-        def read(each: tuple[Topic, int]) -> asyncio.Future[Any]:
-            state = self._keys(each).state
-            return self._storage.call(state, "HMGET", state, *FIELDS)
+        def request_state(partition: tuple[Topic, int]) -> asyncio.Future[Any]:
+            key = self._build_keys(*partition).state
+            return self._storage.call(key, "HMGET", key, *FIELDS)
 
-        replies = await _in_portions(wanted, read)
-        return [_partition_status(topic, reply) for (topic, _), reply in zip(wanted, replies, strict=True)]
+        replies = await _request_in_chunks(partitions, request_state)
+        return [_parse_partition_status(topic, reply) for (topic, _), reply in zip(partitions, replies, strict=True)]
 
     async def count(
-        self, wanted: Sequence[tuple[Topic, int, int, int]], calls_max: int = COUNT_CALLS_MAX
+        self, ranges: Sequence[tuple[Topic, int, int, int]], calls_max: int = COUNT_CALLS_MAX
     ) -> list[Counted | None]:
-        """The records from one offset to another, as consumers receive them: without those that transactions hide.
+        """Count the records in each (topic, partition, start offset, end offset), without those that transactions hide.
 
-        After `calls_max` calls for a partition, each of the other offsets counts as a record.
+        After `calls_max` calls for a partition, each of the other offsets counts as a record. The result is None for a
+        partition that cannot be read.
         """
-
-        def read(each: tuple[Topic, int, int, int]) -> asyncio.Future[Any]:
-            keys = self._keys(each[:2])
-            names = keys.log, keys.epochs, keys.state, keys.objects, keys.transactions, keys.aborted, keys.producers
-            return self._storage.run(script("count_records"), names, (*each[2:], int(not each[0].compacted)))
-
-        found = dict[int, Counted | None]()
-        left = {place: each for place, each in enumerate(wanted) if each[2] < each[3]}
+        counts: list[Counted | None] = [NOTHING_COUNTED] * len(ranges)
+        uncounted: dict[int, CountedRange] = {}  # by the index in `ranges`
+        for index, (topic, partition, start, end) in enumerate(ranges):
+            if start < end:
+                uncounted[index] = CountedRange(topic, partition, start, end)
         for _ in range(calls_max):
-            replies = await _in_portions(list(left.values()), read)
-            for (place, (topic, number, _, end)), reply in zip(list(left.items()), replies, strict=True):
-                before = found.get(place) or Counted(0, None)
-                if reply is None:
-                    found[place] = None
-                    del left[place]
-                    continue
-                records, offset, header = reply
-                first_ms = _timestamp(header) if before.first_ms is None else before.first_ms
-                found[place] = Counted(before.records + records, first_ms)
-                left[place] = topic, number, offset, end
-                if offset >= end:
-                    del left[place]
-            if not left:
+            if not uncounted:
                 break
-        for place, (*_, offset, end) in left.items():
-            counted = found.get(place) or Counted(0, None)
-            found[place] = counted._replace(records=counted.records + end - offset)
-        return [found.get(place, Counted(0, None)) for place in range(len(wanted))]
+            requested = uncounted
+            uncounted = {}
+            replies = await _request_in_chunks(list(requested.values()), self._request_count)
+            for (index, offsets), reply in zip(requested.items(), replies, strict=True):
+                if reply is None:
+                    counts[index] = None
+                    continue
+                records, next_offset, header = reply
+                so_far = counts[index] or NOTHING_COUNTED
+                first_ms = _parse_first_timestamp(header) if so_far.first_ms is None else so_far.first_ms
+                counts[index] = Counted(so_far.records + records, first_ms)
+                if next_offset < offsets.end:
+                    uncounted[index] = offsets._replace(start=next_offset)
+        for index, offsets in uncounted.items():
+            so_far = counts[index] or NOTHING_COUNTED
+            counts[index] = so_far._replace(records=so_far.records + offsets.end - offsets.start)
+        return counts
 
     async def masters(self, timeout_s: float | None = None) -> dict[str, MasterStatus | None]:
-        """The status of each Redis master, by address; None for those that do not reply within `timeout_s`."""
+        """Return the status of each Redis master by address; None for one that fails or exceeds `timeout_s`."""
         began_s = time.perf_counter()
-        took_s: dict[str, float] = {}
+        response_times_s: dict[str, float] = {}
         calls = self._storage.each_master("INFO")
 
-        def timed(address: str) -> Callable[[object], None]:
-            return lambda _: took_s.update({address: time.perf_counter() - began_s})
+        def note_response_time(address: str, _call: object) -> None:
+            response_times_s[address] = time.perf_counter() - began_s
 
         for address, call in calls.items():
-            call.add_done_callback(timed(address))
-        replied, late = await asyncio.wait(calls.values(), timeout=timeout_s)
-        for call in late:
+            call.add_done_callback(partial(note_response_time, address))
+        ended_calls, late_calls = await asyncio.wait(calls.values(), timeout=timeout_s)
+        for call in late_calls:
             call.cancel()
-        infos = dict(zip(replied, await _replies(list(replied)), strict=True))
-        return {
-            address: MasterStatus(took_s[address], self._info(address, info)) if (info := infos.get(call)) else None
-            for address, call in calls.items()
-        }
+        replies = dict(zip(ended_calls, await _gather_replies(list(ended_calls)), strict=True))
+        statuses: dict[str, MasterStatus | None] = {}
+        for address, call in calls.items():
+            if reply := replies.get(call):
+                statuses[address] = MasterStatus(response_times_s[address], self._parse_master_info(address, reply))
+            else:
+                statuses[address] = None
+        return statuses
 
     # --- private -----------------------------------------------------------------------------------------------
 
-    def _info(self, address: str, reply: bytes) -> dict[str, str]:
-        """The fields of INFO, without clients that replicate and are not replicas, such as migration tools."""
-        replicas, others = self._storage.replication_clients(address, reply)
-        hidden = tuple(f"ip={host},port={port}," for host, port in others)
-        fields = {name: value for name, value in parse_info(reply).items() if not value.startswith(hidden)}
+    def _parse_master_info(self, address: str, reply: bytes) -> dict[str, str]:
+        """Return the fields of INFO, without clients that replicate and are not replicas, such as migration tools."""
+        replicas, non_replicas = self._storage.replication_clients(address, reply)
+        hidden_prefixes = tuple(f"ip={host},port={port}," for host, port in non_replicas)
+        fields = {name: value for name, value in parse_info(reply).items() if not value.startswith(hidden_prefixes)}
         return fields | {"connected_slaves": str(len(replicas))}
 
-    def _keys(self, partition: tuple[Topic, int]) -> PartitionKeys:
-        return PartitionKeys(self._prefix, TopicPartition(partition[0].name, partition[1]))
+    def _request_count(self, offsets: CountedRange) -> asyncio.Future[Any]:
+        """Send one call of count_records.lua, which counts the records at the beginning of a range."""
+        keys = self._build_keys(offsets.topic, offsets.partition)
+        script_keys = keys.log, keys.epochs, keys.state, keys.objects, keys.transactions, keys.aborted, keys.producers
+        reads_gaps = not offsets.topic.compacted
+        return self._storage.run(script("count_records"), script_keys, (offsets.start, offsets.end, int(reads_gaps)))
+
+    def _build_keys(self, topic: Topic, partition: int) -> PartitionKeys:
+        return PartitionKeys(self._prefix, TopicPartition(topic.name, partition))
 
 
-def _partition_status(topic: Topic, fields: Sequence[bytes | None] | None) -> PartitionStatus | None:
-    """The status from the values of FIELDS. None if they belong to a deleted topic of the same name, or are damaged."""
+def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None] | None) -> PartitionStatus | None:
+    """Parse the values of `FIELDS`. Return None if they are missing, damaged, or of another topic with this name."""
     if fields is None or fields[0] != topic.hex:
         return None
     try:
@@ -173,28 +194,38 @@ def _partition_status(topic: Topic, fields: Sequence[bytes | None] | None) -> Pa
         return None
     if first is not None:  # older records are in the bucket
         start = first
-    in_bucket = 0 if first_written is None else (copied_written or 0) - first_written
-    return PartitionStatus(start, end, epoch, max(0, written - trimmed), batches, newest_ms, in_bucket)
+    bucket_bytes = 0 if first_written is None else (copied_written or 0) - first_written
+    return PartitionStatus(
+        log_start_offset=start,
+        log_end_offset=end,
+        epoch=epoch,
+        nbytes=max(0, written - trimmed),
+        batches=batches,
+        newest_ms=newest_ms,
+        bucket_bytes=bucket_bytes,
+    )
 
 
-def _timestamp(header: bytes | None) -> int | None:
+def _parse_first_timestamp(header: bytes | None) -> int | None:
+    """Return the time of the first record from the batch header that count_records.lua returns, or None."""
     if not header:
         return None
     if len(header) < HEADER_BYTES:  # a time, because the record is only in the bucket
         return int(header)
-    read = read_header(header)
-    return read.max_timestamp if read.log_append_time else read.first_timestamp
+    parsed = read_header(header)
+    return parsed.max_timestamp if parsed.log_append_time else parsed.first_timestamp
 
 
-async def _in_portions(wanted: Sequence[T], read: Callable[[T], asyncio.Future[Any]]) -> list[Any]:
+async def _request_in_chunks(items: Sequence[T], request: Callable[[T], asyncio.Future[Any]]) -> list[Any]:
+    """Send a request for each item, `AT_ONCE` at a time. Return the replies, with None for each KafkaError."""
     replies: list[Any] = []
-    for portion in split_into_chunks(wanted, AT_ONCE):
-        replies += await _replies([read(each) for each in portion])
+    for chunk in split_into_chunks(items, AT_ONCE):
+        replies += await _gather_replies([request(item) for item in chunk])
     return replies
 
 
-async def _replies(calls: Sequence[asyncio.Future[Any]]) -> list[Any]:
-    """The replies; None for calls that failed."""
+async def _gather_replies(calls: Sequence[asyncio.Future[Any]]) -> list[Any]:
+    """Wait for all calls and return their replies, with None for each KafkaError. Other errors are raised."""
     replies = await asyncio.gather(*calls, return_exceptions=True)
     for reply in replies:
         if isinstance(reply, BaseException) and not isinstance(reply, KafkaError):

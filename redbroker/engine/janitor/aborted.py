@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 PAGE = 1_000
 LOADED_MAX = 1_000_000
-"""At 16 bytes each."""
+"""How many transactions one compaction loads. Each needs 16 bytes."""
 
 
 class AbortedTransactions:
@@ -24,30 +24,33 @@ class AbortedTransactions:
     def __init__(self) -> None:
         self._by_producer: dict[int, tuple[array[int], array[int]]] = {}  # first offsets, offsets of the markers
 
-    async def load(self, partitions: Partitions, partition: Partition, first: int, dirty: int, limit: int) -> int:
-        """Load those with a marker from offset `first` on. Returns the offset below which they are complete.
+    async def load(
+        self, partitions: Partitions, partition: Partition, first_offset: int, first_dirty_offset: int, end_offset: int
+    ) -> int:
+        """Load the transactions with a marker from `first_offset` on. Return the offset below which all are known.
 
-        This is `limit`, or less if there are too many, but more than `dirty`.
+        This is `end_offset`, or less if there are too many. It is after `first_dirty_offset` then, so that the
+        compaction makes progress.
         """
-        loaded = 0
-        while page := parse_aborted(await partitions.aborted(partition, first, PAGE)):
-            for each in page:
-                firsts, markers = self._by_producer.setdefault(each.producer_id, (array("q"), array("q")))
-                firsts.append(each.first_offset)
-                markers.append(each.marker)
-            loaded = loaded + len(page)
-            first = page[-1].marker + 1
-            complete = page[-1].last_stable_offset
-            if complete >= limit:
+        loaded_count = 0
+        while page := parse_aborted(await partitions.aborted(partition, first_offset, PAGE)):
+            for transaction in page:
+                first_offsets, markers = self._by_producer.setdefault(transaction.producer_id, (array("q"), array("q")))
+                first_offsets.append(transaction.first_offset)
+                markers.append(transaction.marker)
+            loaded_count += len(page)
+            first_offset = page[-1].marker + 1
+            complete_before = page[-1].last_stable_offset
+            if complete_before >= end_offset:
                 break
-            if loaded >= LOADED_MAX and complete > dirty:
-                return complete
-        return limit
+            if loaded_count >= LOADED_MAX and complete_before > first_dirty_offset:
+                return complete_before
+        return end_offset
 
     def has(self, header: BatchHeader, base_offset: int) -> bool:
-        """Whether a batch belongs to an aborted transaction."""
+        """Return whether the batch with this header and first offset belongs to an aborted transaction."""
         if not header.transactional or header.producer_id not in self._by_producer:
             return False
-        firsts, markers = self._by_producer[header.producer_id]
-        place = bisect_right(markers, base_offset)
-        return place < len(markers) and firsts[place] <= base_offset
+        first_offsets, markers = self._by_producer[header.producer_id]
+        index = bisect_right(markers, base_offset)
+        return index < len(markers) and first_offsets[index] <= base_offset

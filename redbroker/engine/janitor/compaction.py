@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.janitor.aborted import AbortedTransactions
-from redbroker.engine.log.partitions import stored
+from redbroker.engine.log.partitions import parse_entry, parse_last_offset
 from redbroker.engine.scripts import script
 from redbroker.wire.compression import NONE, decompress
 from redbroker.wire.records import HEADER_BYTES, RECORDS_BYTES_MAX, BatchHeader, read_header
@@ -86,34 +86,57 @@ class Lease(NamedTuple):
     written: int
     trimmed: int
     cleaned: int
+    """The first offset after the part that earlier compactions have cleaned."""
     cleaned_written: int
     horizons: bytes
     max_timestamp_offset: int
+
+
+class Horizon(NamedTuple):
+    """Where an earlier compaction ended, and when. The tombstones before `offset` age from that time on."""
+
+    offset: int
+    time_ms: int
+
+
+class IndexEntry(NamedTuple):
+    """An entry of the new time index: the largest timestamp and the kept bytes, up to the batch at `last_offset`."""
+
+    max_timestamp: int
+    last_offset: int
+    kept_bytes: int
 
 
 class Pacer:
     """Limits a long computation to a share of the event loop's time, in slices of a millisecond."""
 
     def __init__(self, share: float) -> None:
-        self._rest = (1 - share) / share
+        self._sleep_ratio = (1 - share) / share
         self._started_s = time.perf_counter()
 
     async def pause(self) -> None:
-        """Let other tasks run if the slice is over."""
+        """Sleep if the caller has worked for more than `SLICE_S`, long enough to keep it within its share."""
         worked_s = time.perf_counter() - self._started_s
         if worked_s > SLICE_S:
-            await asyncio.sleep(worked_s * self._rest)
+            await asyncio.sleep(worked_s * self._sleep_ratio)
             self._started_s = time.perf_counter()
 
 
-def digest(key: bytes) -> bytes:
-    """A short key itself, or a hash of 128 bits. They cannot be equal, because their lengths differ."""
+def digest_key(key: bytes) -> bytes:
+    """Return what stands for a record key in the dictionary: a short key itself, or a hash of 128 bits.
+
+    A short key cannot be equal to a hash, because their lengths differ.
+    """
     return key if len(key) < DIGEST_BYTES else blake2b(key, digest_size=DIGEST_BYTES).digest()
 
 
-def parse_horizons(horizons: bytes) -> list[tuple[int, int]]:
-    """`horizons` as (first offset after the compacted part, time in ms), oldest first."""
-    return [(int(offset), int(ms)) for offset, _, ms in (word.partition(b":") for word in horizons.split())]
+def parse_horizons(stored_horizons: bytes) -> list[Horizon]:
+    """Parse the ends of earlier compactions, `<offset>:<time in ms> …`. The oldest is first."""
+    horizons = []
+    for word in stored_horizons.split():
+        offset, _, time_ms = word.partition(b":")
+        horizons.append(Horizon(int(offset), int(time_ms)))
+    return horizons
 
 
 class Compaction:
@@ -131,31 +154,36 @@ class Compaction:
         self._holder = secrets.token_hex(16)
         self._pacer = Pacer(settings.compaction_cpu_share)
         self._aborted = AbortedTransactions()
-        self._newest: dict[bytes, int] = {}  # key -> its newest offset times two, plus one for a tombstone
-        self._last_written = b""  # the last ID of the second stream
-        self._last_read = b""  # the last ID of the log that was processed
+        # For each key: its newest offset times two, plus one for a tombstone. One integer needs the least memory.
+        self._newest_by_key: dict[bytes, int] = {}
+        self._last_written_id = b""  # the last ID of the second stream
+        self._last_read_id = b""  # the last ID of the log that was processed
         self._unwritten: list[Any] = []  # ID, batch, ID, batch …
         self._unwritten_bytes = 0
         self._kept_bytes = 0
         self._kept_batches = 0
-        self._index: list[tuple[int, int, int]] = []  # (largest timestamp, last offset, kept bytes) up to a batch
+        self._index: list[IndexEntry] = []
         self._max_timestamp = -1
-        self._tombstones = 0
+        self._clean_tombstones = 0
         self._max_timestamp_kept = False
         self._renewed_s = 0.0
 
     async def run(self) -> bool:
-        """Compact once. Returns True if not all keys fitted, so that another compaction must follow."""
+        """Take the lease and compact once. Return True if not all keys fitted, so that another compaction must follow.
+
+        Return False also if another process has the lease, or if it is lost. Raises KafkaError.
+        """
         keys = self._keys
         topic = self._partition.topic
         await self._partitions.confirm(self._partition)  # without readers, records with acks=1 may be unconfirmed
         args = (topic.hex, self._holder, self._lease_ms, *self._partitions.watermark(self._partition))
-        reply = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
-        if not reply[0]:
+        taken, *lease = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
+        if not taken:
             return False
         self._stats.leases_taken += 1
-        started_s = self._renewed_s = time.monotonic()
-        self._lease = Lease._make(reply[1:])
+        started_s = time.monotonic()
+        self._renewed_s = started_s
+        self._lease = Lease._make(lease)
         try:
             return await self._compact()
         except LeaseLost:
@@ -164,66 +192,80 @@ class Compaction:
             return False
         finally:
             self._stats.compaction_seconds += time.monotonic() - started_s
-            await self._release()
+            await self._release_lease()
 
     async def _compact(self) -> bool:
+        """Read the dirty keys, write the kept batches to a second stream, and replace the log with it.
+
+        Return whether dirty keys are left for another compaction. Raises LeaseLost.
+        """
         lease = self._lease
         first_dirty = max(lease.log_start_offset, lease.cleaned)
-        limit = await self._aborted.load(
+        end_offset_max = await self._aborted.load(
             self._partitions, self._partition, lease.log_start_offset, first_dirty, lease.last_stable_offset
         )
-        end, more = await self._read_keys(first_dirty, limit)
-        self._expired_before = self._tombstones_expired_before()
-        if end <= first_dirty and not self._expired_before:
+        end_offset, has_more_keys = await self._read_keys(first_dirty, end_offset_max)
+        self._expired_tombstones_end = self._find_expired_tombstones_end()
+        if end_offset <= first_dirty and not self._expired_tombstones_end:
             return False
-        end = max(end, first_dirty)
-        newest = array("q", sorted(value >> 1 for value in self._newest.values()))
-        async for id_, last, batch in self._entries(lease.log_start_offset, end):
-            self._last_read = id_
-            kept = await self._filter(batch, last, newest if last >= first_dirty else None)
-            if kept is not None:
-                if last == lease.max_timestamp_offset:
-                    self._max_timestamp_kept = read_header(kept).max_timestamp == read_header(batch).max_timestamp
-                await self._keep(id_, last, kept)
+        end_offset = max(end_offset, first_dirty)
+        newest_offsets = array("q", sorted(packed >> 1 for packed in self._newest_by_key.values()))
+        async for entry_id, last_offset, batch in self._read_entries(lease.log_start_offset, end_offset):
+            self._last_read_id = entry_id
+            kept_batch = await self._filter_batch(
+                batch, last_offset, newest_offsets if last_offset >= first_dirty else None
+            )
+            if kept_batch is not None:
+                if last_offset == lease.max_timestamp_offset:
+                    self._max_timestamp_kept = read_header(kept_batch).max_timestamp == read_header(batch).max_timestamp
+                await self._keep_batch(entry_id, last_offset, kept_batch)
         await self._flush()
-        await self._swap(end)
+        await self._swap(end_offset)
         self._stats.compactions += 1
-        return more
+        return has_more_keys
 
     # --- 1: the dirty keys -----------------------------------------------------------------------------------------
 
-    async def _read_keys(self, first: int, limit: int) -> tuple[int, bool]:
-        """Read the newest offset of each dirty key before `limit`.
+    async def _read_keys(self, first_offset: int, end_offset_max: int) -> tuple[int, bool]:
+        """Remember the newest offset of each key, from `first_offset` up to at most `end_offset_max`.
 
-        Returns where to stop, and whether there are more keys.
+        Return the offset at which this compaction must end, and whether another one must follow because not all keys or
+        aborted transactions fitted into memory.
         """
         lag_ms = self._partition.topic.min_compaction_lag_ms
-        newest = self._newest
+        newest_by_key = self._newest_by_key
         keys_max = self._settings.compaction_keys_bytes_max // KEY_BYTES
-        end = first
-        async for _, last, batch in self._entries(first, limit):
+        end_offset = first_offset
+        async for _, last_offset, batch in self._read_entries(first_offset, end_offset_max):
             header = read_header(batch)
-            young = lag_ms and header.max_timestamp > self._lease.now_ms - lag_ms
-            if last >= self._lease.last_stable_offset - 1 or young:
-                return end, False
-            base = last - header.last_offset_delta
-            if header.control or self._aborted.has(header, base):
-                end = last + 1
+            is_last_stable_batch = last_offset >= self._lease.last_stable_offset - 1
+            is_too_young = lag_ms and header.max_timestamp > self._lease.now_ms - lag_ms
+            if is_last_stable_batch or is_too_young:
+                return end_offset, False
+            base_offset = last_offset - header.last_offset_delta
+            if header.control or self._aborted.has(header, base_offset):
+                end_offset = last_offset + 1
                 continue
-            if len(newest) + header.count > keys_max and end > first:
-                return end, True
-            for number, record in enumerate(await self._records(header, batch)):
+            if len(newest_by_key) + header.count > keys_max and end_offset > first_offset:
+                return end_offset, True
+            for index, record in enumerate(await self._decode_records(header, batch)):
                 if record.key is not None:
-                    newest[digest(record.key)] = (base + record.delta) << 1 | record.tombstone
-                if number % SLICE_RECORDS == 0:
+                    offset = base_offset + record.delta
+                    newest_by_key[digest_key(record.key)] = offset << 1 | record.tombstone
+                if index % SLICE_RECORDS == 0:
                     await self._pacer.pause()
-            end = last + 1
-        return (end, False) if limit == self._lease.last_stable_offset else (limit, True)
+            end_offset = last_offset + 1
+        if end_offset_max == self._lease.last_stable_offset:
+            return end_offset, False
+        return end_offset_max, True
 
-    async def _records(self, header: BatchHeader, batch: bytes) -> list[Slice]:
-        """The records of a batch; none if it cannot be decoded."""
+    async def _decode_records(self, header: BatchHeader, batch: bytes) -> list[Slice]:
+        """Return the records of a batch, or none if it cannot be decoded, which is logged.
+
+        The records refer to positions in the decompressed bytes, which stay in `_payload` until the next call.
+        """
         try:
-            self._payload = await decompressed(header, batch)
+            self._payload = await decompress_records(header, batch)
             records = []
             for record in slices(self._payload, header.count):
                 records.append(record)
@@ -236,157 +278,187 @@ class Compaction:
 
     # --- 2: the kept records ---------------------------------------------------------------------------------------
 
-    async def _filter(self, batch: bytes, last: int, newest: array[int] | None) -> bytes | None:
-        """The batch with its kept records, or None without any. `newest`: for a dirty batch, all newest offsets."""
+    async def _filter_batch(self, batch: bytes, last_offset: int, newest_offsets: array[int] | None) -> bytes | None:
+        """Return the batch with only the records that stay, or None if none does. An undecodable batch stays whole.
+
+        For a dirty batch, `newest_offsets` has the newest offset of each key, sorted. It is None for a batch that was
+        compacted before.
+        """
         header = read_header(batch)
-        base = last - header.last_offset_delta
+        base_offset = last_offset - header.last_offset_delta
         if header.control:
             return None
-        if self._aborted.has(header, base):
+        if self._aborted.has(header, base_offset):
             self._stats.compacted_records += header.count
             return None
-        if newest is not None:  # if all records stay, the batch need not be decoded again
-            count = bisect_left(newest, last + 1) - bisect_left(newest, base)
-            if count == header.count:
-                self._stats.compacted_records += count
-                self._stats.kept_records += count
+        if newest_offsets is not None:  # if all records stay, the batch need not be decoded again
+            newest_count = bisect_left(newest_offsets, last_offset + 1) - bisect_left(newest_offsets, base_offset)
+            if newest_count == header.count:
+                self._stats.compacted_records += newest_count
+                self._stats.kept_records += newest_count
                 return batch
-        records = await self._records(header, batch)
+        records = await self._decode_records(header, batch)
         if not records:
             return batch
         self._stats.compacted_records += len(records)
-        kept = []
-        for number, record in enumerate(records):
-            if record.key is not None and self._is_kept(base + record.delta, record, newest is None):
-                kept.append(record)
-            if number % SLICE_RECORDS == 0:
+        is_clean = newest_offsets is None
+        kept_records = []
+        for index, record in enumerate(records):
+            if record.key is not None and self._should_keep(base_offset + record.delta, record, is_clean):
+                kept_records.append(record)
+            if index % SLICE_RECORDS == 0:
                 await self._pacer.pause()
-        self._stats.kept_records += len(kept)
-        if not kept or len(kept) == len(records):
-            return batch if kept else None
-        return keep_slices(header, self._payload, kept)
+        self._stats.kept_records += len(kept_records)
+        if not kept_records:
+            return None
+        if len(kept_records) == len(records):
+            return batch
+        return keep_slices(header, self._payload, kept_records)
 
-    def _is_kept(self, offset: int, record: Slice, clean: bool) -> bool:
+    def _should_keep(self, offset: int, record: Slice, is_clean: bool) -> bool:
+        """Return whether a record stays: its key has no newer record, and it is not an expired tombstone.
+
+        Only tombstones in the part that was compacted before (`is_clean`) can expire. Those that stay there are
+        counted.
+        """
         assert record.key is not None
-        if self._newest.get(digest(record.key), 0) >> 1 > offset:
+        newest_offset = self._newest_by_key.get(digest_key(record.key), 0) >> 1
+        if newest_offset > offset:
             return False
-        if clean and record.tombstone:
-            if offset < self._expired_before:
+        if is_clean and record.tombstone:
+            if offset < self._expired_tombstones_end:
                 return False
-            self._tombstones += 1
+            self._clean_tombstones += 1
         return True
 
-    def _tombstones_expired_before(self) -> int:
-        """Tombstones before this offset have existed for longer than `delete.retention.ms`."""
-        old_ms = self._lease.now_ms - self._partition.topic.delete_retention_ms
-        return max((offset for offset, ms in parse_horizons(self._lease.horizons) if ms <= old_ms), default=0)
+    def _find_expired_tombstones_end(self) -> int:
+        """Return the offset before which tombstones have existed for longer than `delete.retention.ms`, or 0."""
+        cutoff_ms = self._lease.now_ms - self._partition.topic.delete_retention_ms
+        horizons = parse_horizons(self._lease.horizons)
+        return max((horizon.offset for horizon in horizons if horizon.time_ms <= cutoff_ms), default=0)
 
-    async def _keep(self, id_: bytes, last: int, batch: bytes) -> None:
+    async def _keep_batch(self, entry_id: bytes, last_offset: int, batch: bytes) -> None:
+        """Add a batch to the second stream, and now and then to its time index. Writes are buffered until `_flush`."""
         nbytes = len(batch)
         self._max_timestamp = max(self._max_timestamp, read_header(batch).max_timestamp)
-        indexed = self._index[-1][2] if self._index else 0
+        indexed_bytes = self._index[-1].kept_bytes if self._index else 0
         self._kept_bytes += nbytes
         self._kept_batches += 1
-        if self._kept_batches % INDEX_BATCHES == 0 or self._kept_bytes - indexed >= INDEX_BYTES:
-            self._index.append((self._max_timestamp, last, self._kept_bytes))
-        self._unwritten += (id_, batch)
+        if self._kept_batches % INDEX_BATCHES == 0 or self._kept_bytes - indexed_bytes >= INDEX_BYTES:
+            self._index.append(IndexEntry(self._max_timestamp, last_offset, self._kept_bytes))
+        self._unwritten += (entry_id, batch)
         self._unwritten_bytes += nbytes
         if self._unwritten_bytes >= WRITE_BYTES or len(self._unwritten) >= 2 * WRITE_BATCHES:
             await self._flush()
 
     async def _flush(self) -> None:
+        """Write the buffered batches to the second stream. Raises LeaseLost."""
         if self._unwritten:
-            await self._step("compact_write", (self._keys.compacted,), (self._last_written, *self._unwritten))
-            self._last_written = self._unwritten[-2]
+            await self._run_step("compact_write", (self._keys.compacted,), (self._last_written_id, *self._unwritten))
+            self._last_written_id = self._unwritten[-2]
             self._unwritten = []
             self._unwritten_bytes = 0
 
     # --- 3 and 4: the newest batches, and the swap -------------------------------------------------------------------
 
-    async def _swap(self, end: int) -> None:
-        """Copy the batches from `end` on, and replace the log."""
+    async def _swap(self, end_offset: int) -> None:
+        """Copy the batches from `end_offset` on to the second stream, and replace the log with it. Raises LeaseLost."""
         lease = self._lease
         keys = self._keys
-        copied_bytes = 0
-        written = -1
-        for _ in range(COPIES_MAX):
-            limits: tuple[Any, ...] = (self._last_written, self._last_read or "0-0", COPY_ENTRIES, COPY_BYTES)
-            reply = await self._step("compact_copy", (keys.compacted,), limits, log=True)
-            self._last_written = self._last_read = reply[1]
-            copied_bytes += reply[2]
-            await self._pacer.pause()
-            if reply[3] >= 0:  # the end of the log is reached
-                written = reply[3]
-                break
-        cleaned_written = written - copied_bytes
-        base = cleaned_written - self._kept_bytes
-        indexed = await self._copy_index(end, base)
-        max_timestamp_lost = lease.max_timestamp_offset < end and not self._max_timestamp_kept
-        tombstones = self._tombstones + sum(value & 1 for value in self._newest.values())
-        args = (
-            end,
+        # Both values are positions in the counter `written`: where the compacted part ends, and where it begins.
+        cleaned_written = await self._copy_newest_batches()
+        first_written = cleaned_written - self._kept_bytes
+        indexed_offset = await self._copy_index(end_offset, first_written)
+        max_timestamp_lost = lease.max_timestamp_offset < end_offset and not self._max_timestamp_kept
+        dirty_tombstones = sum(packed & 1 for packed in self._newest_by_key.values())
+        new_state = (
+            end_offset,
             cleaned_written,
-            base,
+            first_written,
             lease.max_timestamp_offset,
             int(max_timestamp_lost),
-            tombstones,
-            self._horizons(),
+            self._clean_tombstones + dirty_tombstones,
+            self._format_needed_horizons(),
         )
-        names = (keys.log, keys.state, keys.times, keys.aborted, *keys.compaction)
+        script_keys = (keys.log, keys.state, keys.times, keys.aborted, *keys.compaction)
         for _ in range(COPIES_MAX):
-            limits = (self._last_written, indexed, COPY_ENTRIES, COPY_BYTES)
-            outcome, self._last_written = await self._storage.run(
-                script("compact_swap"), names, (*self._fence, *limits, *args)
-            )
-            if outcome == b"behind":
-                indexed = await self._copy_index(indexed + 1, None)
+            args = (*self._lease_arguments, self._last_written_id, indexed_offset, COPY_ENTRIES, COPY_BYTES, *new_state)
+            outcome, self._last_written_id = await self._storage.run(script("compact_swap"), script_keys, args)
+            if outcome == b"behind":  # producers have appended more than one call copies
+                indexed_offset = await self._copy_index(indexed_offset + 1, first_written=None)
             elif outcome != b"more":
                 break
         if outcome != b"done":
             raise LeaseLost
-        saved = max(0, base - lease.trimmed)
-        self._stats.saved_bytes += saved
+        saved_bytes = max(0, first_written - lease.trimmed)
+        self._stats.saved_bytes += saved_bytes
         log.info(
             "%s is compacted up to offset %d: %d bytes saved, %d bytes kept.",
             self._partition.name,
-            end,
-            saved,
+            end_offset,
+            saved_bytes,
             self._kept_bytes,
         )
 
-    async def _copy_index(self, first: int, base: int | None) -> int:
-        """Write the index of the kept batches (if `base` is given), and copy the entries from offset `first` on.
+    async def _copy_newest_batches(self) -> int:
+        """Copy the batches after the compacted part to the second stream, inside Redis, up to the end of the log.
 
-        Returns the last offset in the index.
+        Return how many bytes were ever appended to the log before these batches.
         """
-        args: list[Any] = []
-        indexed = first - 1
-        if base is not None:
-            for max_timestamp, last, kept in self._index:
-                args += (max_timestamp, f"{last:016d}:{base + kept}")
-        at = 0
-        times = self._keys.times
-        while page := await self._storage.call(times, "ZRANGE", times, at, at + INDEX_PAGE - 1, "WITHSCORES"):
-            for entry, score in zip(page[::2], page[1::2], strict=True):
-                last = int(entry.partition(b":")[0])
-                if last >= first:
-                    args += (score, entry)
-                    indexed = max(indexed, last)
-            at += INDEX_PAGE
+        copied_bytes = 0
+        written = -1
+        for _ in range(COPIES_MAX):
+            args = (self._last_written_id, self._last_read_id or "0-0", COPY_ENTRIES, COPY_BYTES)
+            reply = await self._run_step("compact_copy", (self._keys.compacted,), args, reads_log=True)
+            _, last_id, nbytes, written_at_end = reply
+            self._last_written_id = last_id
+            self._last_read_id = last_id
+            copied_bytes += nbytes
             await self._pacer.pause()
-        for start in range(0, len(args), 2 * INDEX_PAGE):
-            await self._step("compact_index", (self._keys.compacted_times,), args[start : start + 2 * INDEX_PAGE])
-        return indexed
+            if written_at_end >= 0:  # the end of the log is reached
+                written = written_at_end
+                break
+        return written - copied_bytes
 
-    def _horizons(self) -> str:
-        """The horizons that are still needed. The swap adds a new one."""
-        old_ms = self._lease.now_ms - self._partition.topic.delete_retention_ms
+    async def _copy_index(self, first_offset: int, first_written: int | None) -> int:
+        """Copy the time index of the log from `first_offset` on to the new index. Return the last offset that it
+        covers.
+
+        With `first_written`, the counter `written` at the first kept byte, also add the entries of the kept batches.
+        """
+        scores_and_members: list[Any] = []
+        indexed_offset = first_offset - 1
+        if first_written is not None:
+            for max_timestamp, last_offset, kept_bytes in self._index:
+                scores_and_members += (max_timestamp, f"{last_offset:016d}:{first_written + kept_bytes}")
+        rank = 0
+        key = self._keys.times
+        while page := await self._storage.call(key, "ZRANGE", key, rank, rank + INDEX_PAGE - 1, "WITHSCORES"):
+            for member, score in zip(page[::2], page[1::2], strict=True):
+                last_offset = int(member.partition(b":")[0])
+                if last_offset >= first_offset:
+                    scores_and_members += (score, member)
+                    indexed_offset = max(indexed_offset, last_offset)
+            rank += INDEX_PAGE
+            await self._pacer.pause()
+        for start in range(0, len(scores_and_members), 2 * INDEX_PAGE):
+            chunk = scores_and_members[start : start + 2 * INDEX_PAGE]
+            await self._run_step("compact_index", (self._keys.compacted_times,), chunk)
+        return indexed_offset
+
+    def _format_needed_horizons(self) -> str:
+        """Format the horizons (the ends of earlier compactions) that are still needed. The swap adds a new one.
+
+        These are the newest one whose tombstones have expired, and all later ones.
+        """
+        cutoff_ms = self._lease.now_ms - self._partition.topic.delete_retention_ms
         horizons = parse_horizons(self._lease.horizons)
-        expired = [each for each in horizons if each[1] <= old_ms]
-        kept = expired[-1:] + [each for each in horizons if each[1] > old_ms]
-        while len(kept) > HORIZONS_MAX:  # a missing one only means that some tombstones stay longer
-            del kept[1::2]
-        return "".join(f"{offset}:{ms} " for offset, ms in kept)
+        expired = [horizon for horizon in horizons if horizon.time_ms <= cutoff_ms]
+        unexpired = [horizon for horizon in horizons if horizon.time_ms > cutoff_ms]
+        needed = expired[-1:] + unexpired
+        while len(needed) > HORIZONS_MAX:  # a missing one only means that some tombstones stay longer
+            del needed[1::2]
+        return "".join(f"{offset}:{time_ms} " for offset, time_ms in needed)
 
     # --- Redis -----------------------------------------------------------------------------------------------------
 
@@ -395,42 +467,52 @@ class Compaction:
         return self._settings.janitor_lease_ms
 
     @property
-    def _fence(self) -> tuple[Any, ...]:
+    def _lease_arguments(self) -> tuple[Any, ...]:
         """The first arguments of each step, by which the script checks the lease."""
         return self._partition.topic.hex, self._holder, self._lease_ms, self._lease.replication_id
 
-    async def _step(self, name: str, target: tuple[bytes, ...], args: Any, *, log: bool = False) -> Any:
-        """Run a script that checks and renews the lease."""
-        keys = self._keys
-        names = (*((keys.log,) if log else ()), keys.state, keys.janitor, *target)
-        reply = await self._storage.run(script(name), names, (*self._fence, *args))
-        if not (reply[0] if isinstance(reply, list) else reply):
+    async def _run_step(self, name: str, target_keys: tuple[bytes, ...], args: Any, *, reads_log: bool = False) -> Any:
+        """Run a script that checks and renews the lease, and writes to `target_keys`. Return its reply.
+
+        Raises LeaseLost if this compaction does not have the lease any more.
+        """
+        keys = (self._keys.state, self._keys.janitor, *target_keys)
+        if reads_log:
+            keys = (self._keys.log, *keys)
+        reply = await self._storage.run(script(name), keys, (*self._lease_arguments, *args))
+        has_lease = reply[0] if isinstance(reply, list) else reply
+        if not has_lease:
             raise LeaseLost
         self._renewed_s = time.monotonic()
         return reply
 
-    async def _entries(self, first: int, end: int) -> AsyncIterator[tuple[bytes, int, bytes]]:
-        """(ID, last offset, batch) of the log, from the batch with offset `first` to the last one before `end`."""
+    async def _read_entries(self, first_offset: int, end_offset: int) -> AsyncIterator[tuple[bytes, int, bytes]]:
+        """Yield (ID, last offset, batch) from the batch with `first_offset` to the last one before `end_offset`.
+
+        The lease is renewed on the way, whenever a third of its time has passed.
+        """
         partition = self._partition
         log_key = self._keys.log
-        await self._partitions.load_epochs(partition, first)
-        at: bytes | str = partition.first_id(first)
+        await self._partitions.load_epochs(partition, first_offset)
+        start_id: bytes | str = partition.format_start_id(first_offset)
         while True:
-            count = partition.entry_count(READ_BYTES, self._settings.read_overshoot_bytes, time.monotonic())
-            entries = await self._storage.call(log_key, "XRANGE", log_key, at, "+", "COUNT", count)
-            for id_, fields in entries:
-                last = int(id_.partition(b"-")[2])
-                if last >= end:
+            count = partition.estimate_entry_count(READ_BYTES, self._settings.read_overshoot_bytes, time.monotonic())
+            entries = await self._storage.call(log_key, "XRANGE", log_key, start_id, "+", "COUNT", count)
+            for entry_id, fields in entries:
+                last_offset = parse_last_offset(entry_id)
+                if last_offset >= end_offset:
                     return
-                yield id_, last, stored(id_, fields).batch
+                yield entry_id, last_offset, parse_entry(entry_id, fields).batch
                 await self._pacer.pause()
                 if time.monotonic() - self._renewed_s > self._lease_ms / 3000:
-                    await self._step("compact_write", (self._keys.compacted,), (self._last_written,))
+                    # A write without batches only renews the lease.
+                    await self._run_step("compact_write", (self._keys.compacted,), (self._last_written_id,))
             if not entries:
                 return
-            at = b"(" + entries[-1][0]
+            start_id = b"(" + entries[-1][0]
 
-    async def _release(self) -> None:
+    async def _release_lease(self) -> None:
+        """Release the lease. If that fails, it expires by itself."""
         keys = self._keys
         try:
             await self._storage.run(script("release_lease"), keys.compaction, (self._holder,))
@@ -438,8 +520,8 @@ class Compaction:
             log.debug("%s: the lease could not be released and will expire: %s", self._partition.name, error)
 
 
-async def decompressed(header: BatchHeader, batch: bytes) -> bytes:
-    """The records of a batch, decompressed. A large batch is decompressed in a thread."""
+async def decompress_records(header: BatchHeader, batch: bytes) -> bytes:
+    """Return the decompressed records of a batch. A large batch is decompressed in a thread."""
     payload = memoryview(batch)[HEADER_BYTES : header.nbytes]
     if header.codec == NONE or len(payload) < THREAD_BYTES:
         return decompress(header.codec, payload, RECORDS_BYTES_MAX)

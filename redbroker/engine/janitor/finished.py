@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import raised
 from redbroker.engine.janitor.compaction import Compaction
-from redbroker.engine.log.log import Append
+from redbroker.engine.log.log import ACKS_ALL, Append
 from redbroker.wire.markers import filler_batch
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
     from array import array
+    from collections.abc import Iterable
 
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.janitor.stats import JanitorStats
@@ -33,7 +34,7 @@ GAIN_IF_FULL = 20
 
 
 class FinishedJobs:
-    """Workers and the processes that run jobs call it, also at the same time."""
+    """Deletes finished jobs. Workers and the processes that run jobs use it, also at the same time."""
 
     def __init__(self, log: Log, shares: Shares, settings: Settings, pressure: Pressure, stats: JanitorStats) -> None:
         self._log = log
@@ -42,51 +43,88 @@ class FinishedJobs:
         self._pressure = pressure
         self._stats = stats
 
-    async def delete(self, topic: Topic, number: int, queue: str, keep_ms: int, now_ms: int) -> None:
-        """Delete those of a partition that all its share groups have finished. Raises KafkaError."""
-        share = self._shares.of(topic, number, queue)
+    async def delete(self, topic: Topic, partition_index: int, queue: str, keep_ms: int, now_ms: int) -> None:
+        """Delete the jobs of a partition that are older than `keep_ms`, and that all its share groups have finished.
+
+        Those before the first unfinished job are trimmed. Later ones need a compaction, which runs only if it deletes
+        at least as many jobs as it must copy. Raises KafkaError.
+        """
+        share = self._shares.of(topic, partition_index, queue)
         state = await self._log.partitions.confirmed_state(share.partition)
-        [young] = map(raised, await self._log.find_time([(topic, number, now_ms - keep_ms + 1)]))
-        end = state.last_stable_offset if young is None else min(state.last_stable_offset, young[0])
-        [start] = map(raised, await self._log.trim([(topic, number, min(end, await share.first_unfinished()))]))
-        in_redis = not topic.tiered and state.local_start_offset <= state.log_start_offset
-        if start >= end or not in_redis:
+        [time_result] = await self._log.find_time([(topic, partition_index, now_ms - keep_ms + 1)])
+        first_young_job = raised(time_result)
+        end_offset = state.last_stable_offset
+        if first_young_job is not None:
+            first_young_offset, _, _ = first_young_job
+            end_offset = min(end_offset, first_young_offset)
+        trim_offset = min(end_offset, await share.first_unfinished())
+        [trim_result] = await self._log.trim([(topic, partition_index, trim_offset)])
+        log_start_offset = raised(trim_result)
+        all_in_redis = not topic.tiered and state.local_start_offset <= state.log_start_offset
+        if log_start_offset >= end_offset or not all_in_redis:
             return
-        end = min(end, (await share.describe()).next_offset)
-        if end <= (first := max(start, state.first_dirty_offset) + 1):
+
+        progress = await share.describe()
+        end_offset = min(end_offset, progress.next_offset)
+        first_offset = max(log_start_offset, state.first_dirty_offset) + 1
+        if end_offset <= first_offset:
             return
-        end, unfinished = await share.unfinished(end)
-        kept = sum(max(0, min(last + 1, end) - max(offset, first)) for offset, last in unfinished)
+        end_offset, unfinished_ranges = await share.unfinished(end_offset)
+        unfinished_count = _count_offsets(unfinished_ranges, first_offset, end_offset)
+        deleted_count = end_offset - first_offset - unfinished_count
+        copied_count = unfinished_count + state.log_end_offset - end_offset
         is_full = self._pressure.rejection(share.partition.keys.log) is not None
-        if end - first - kept < max(1, (kept + state.log_end_offset - end) * (GAIN_IF_FULL if is_full else 1)):
+        required_gain = GAIN_IF_FULL if is_full else 1
+        if deleted_count < max(1, copied_count * required_gain):
             return
-        if end == state.log_end_offset and not is_full:  # a log must end with a batch
-            filler = Append.of(topic, number, filler_batch(now_ms - keep_ms))
-            raised(*await self._log.append([filler], acks=-1, timeout_ms=self._settings.storage_timeout_ms))
-        await FinishedCompaction(self._shares, self._log, share, self._settings, self._stats, end).run()
+        if end_offset == state.log_end_offset and not is_full:  # a log must end with a batch
+            filler = Append.of(topic, partition_index, filler_batch(now_ms - keep_ms))
+            [appended] = await self._log.append([filler], acks=ACKS_ALL, timeout_ms=self._settings.storage_timeout_ms)
+            raised(appended)
+        await FinishedCompaction(
+            self._shares, self._log, share, self._settings, self._stats, end_offset=end_offset
+        ).run()
+
+
+def _count_offsets(ranges: Iterable[tuple[int, int]], start: int, end: int) -> int:
+    """Return how many offsets from `start` to `end` (exclusive) are in these ranges, whose ends are inclusive."""
+    count = 0
+    for first, last in ranges:
+        overlap = min(last + 1, end) - max(first, start)
+        count += max(0, overlap)
+    return count
 
 
 class FinishedCompaction(Compaction):
     """Keeps only the batches before an offset that have an unfinished record."""
 
     def __init__(
-        self, shares: Shares, log: Log, share: SharePartition, settings: Settings, stats: JanitorStats, end: int
+        self, shares: Shares, log: Log, share: SharePartition, settings: Settings, stats: JanitorStats, end_offset: int
     ) -> None:
         super().__init__(shares.storage, log.partitions, share.partition, settings, stats)
         self._share = share
-        self._end = end
-        self._unfinished: list[tuple[int, int]] = []
+        self._end_offset = end_offset
+        self._unfinished_ranges: list[tuple[int, int]] = []
 
-    async def _read_keys(self, first: int, limit: int) -> tuple[int, bool]:
-        """It asks under the lease: a failover can undo what was finished before."""
-        end, self._unfinished = await self._share.unfinished(min(self._end, limit, self._lease.last_stable_offset - 1))
-        self._end = end
-        return end, False
+    async def _read_keys(self, first_offset: int, end_offset_max: int) -> tuple[int, bool]:
+        """Load the ranges of unfinished jobs instead of keys. Return where the compaction ends, and that none follows.
 
-    async def _filter(self, batch: bytes, last: int, newest: array[int] | None) -> bytes | None:
+        They are loaded again under the lease, because a failover can undo what was finished before.
+        """
+        end_offset = min(self._end_offset, end_offset_max, self._lease.last_stable_offset - 1)
+        self._end_offset, self._unfinished_ranges = await self._share.unfinished(end_offset)
+        return self._end_offset, False
+
+    async def _filter_batch(self, batch: bytes, last_offset: int, newest_offsets: array[int] | None) -> bytes | None:
+        """Return the whole batch if it has an unfinished job or reaches the end of the compaction; otherwise None."""
         header = read_header(batch)
-        base = last - header.last_offset_delta
-        after = bisect_right(self._unfinished, last, key=lambda each: each[0])
-        if header.control or self._aborted.has(header, base):
+        base_offset = last_offset - header.last_offset_delta
+        if header.control or self._aborted.has(header, base_offset):
             return None
-        return batch if last >= self._end or (after and self._unfinished[after - 1][1] >= base) else None
+        if last_offset >= self._end_offset:
+            return batch
+        begun_ranges = bisect_right(self._unfinished_ranges, last_offset, key=lambda offset_range: offset_range[0])
+        if not begun_ranges:
+            return None
+        _, last_unfinished = self._unfinished_ranges[begun_ranges - 1]
+        return batch if last_unfinished >= base_offset else None

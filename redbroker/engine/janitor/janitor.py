@@ -51,7 +51,9 @@ class DirtyState(NamedTuple):
     trimmed: int
     cleaned_written: int
     ready: int
+    """The counter `written` up to which batches are old enough to be compacted."""
     first_ms: int
+    """The time of the first dirty batch, or -1 if no batch can be compacted."""
     tombstones: int
     horizons: bytes
 
@@ -63,8 +65,8 @@ class DirtyState(NamedTuple):
     @property
     def ratio(self) -> float:
         """The dirty share of the log, for min.cleanable.dirty.ratio."""
-        clean = max(0, self.cleaned_written - self.trimmed)
-        return self.dirty_bytes / max(1, clean + self.dirty_bytes)
+        clean_bytes = max(0, self.cleaned_written - self.trimmed)
+        return self.dirty_bytes / max(1, clean_bytes + self.dirty_bytes)
 
 
 class Janitor:
@@ -94,21 +96,22 @@ class Janitor:
         """Run all tasks at their intervals, and more often while memory is short; never returns."""
         settings = self._settings
         await asyncio.gather(
-            self._every(lambda: settings.retention_check_ms, self.trim, self._pressure.short),
-            self._every(lambda: settings.retention_bytes_check_ms, self.trim_by_size),
-            self._every(self._compaction_check_ms, self.compact),
+            self._repeat(lambda: settings.retention_check_ms, self.trim, self._pressure.short),
+            self._repeat(lambda: settings.retention_bytes_check_ms, self.trim_by_size),
+            self._repeat(self._get_compaction_check_ms, self.compact),
         )
 
-    def _compaction_check_ms(self) -> int:
+    def _get_compaction_check_ms(self) -> int:
+        """Return the interval between checks for compaction: log.cleaner.backoff.ms if set, or the setting."""
         backoff_ms = self._topics.configs.broker.get("log.cleaner.backoff.ms", self._settings.compaction_check_ms)
         return max(BACKOFF_MS_MIN, int(backoff_ms))
 
-    async def _every(
-        self, interval_ms: Callable[[], int], work: Callable[[], Awaitable[None]], at_once: asyncio.Event | None = None
+    async def _repeat(
+        self, interval_ms: Callable[[], int], work: Callable[[], Awaitable[None]], wake_up: asyncio.Event | None = None
     ) -> None:
-        """Call `work` at this interval, and as soon as `at_once` is set."""
+        """Call `work` at this interval, and as soon as `wake_up` is set. Log its errors. Never returns."""
         while True:
-            await self._pause(interval_ms, at_once or asyncio.Event())
+            await self._wait_for_next_round(interval_ms, wake_up or asyncio.Event())
             try:
                 await work()
             except KafkaError as error:
@@ -116,37 +119,52 @@ class Janitor:
             except Exception:
                 log.exception("A round of the janitor failed")
 
-    async def _pause(self, interval_ms: Callable[[], int], at_once: asyncio.Event) -> None:
-        """Wait for about one interval, which a new rule of the cluster can change meanwhile."""
+    async def _wait_for_next_round(self, interval_ms: Callable[[], int], wake_up: asyncio.Event) -> None:
+        """Wait for about one interval, or until `wake_up` is set. While memory is short, wait much less.
+
+        The interval is read again during the wait, because a new rule of the cluster can change it.
+        """
         now = asyncio.get_running_loop().time
-        factor = random.uniform(0.8, 1.2) / 1000
+        jitter = random.uniform(0.8, 1.2)
         if self._pressure.active:
-            await asyncio.sleep(min(interval_ms() * factor / SPEEDUP, SHORT_INTERVAL_S))
+            interval_s = interval_ms() / 1000 * jitter
+            await asyncio.sleep(min(interval_s / SPEEDUP, SHORT_INTERVAL_S))
             return
         began_s = now()
-        while not at_once.is_set() and (left_s := began_s + interval_ms() * factor - now()) > 0:
+        while not wake_up.is_set():
+            left_s = began_s + interval_ms() / 1000 * jitter - now()
+            if left_s <= 0:
+                return
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(at_once.wait(), min(left_s, self._settings.metadata_refresh_ms / 1000))
+                await asyncio.wait_for(wake_up.wait(), min(left_s, self._settings.metadata_refresh_ms / 1000))
 
-    async def own_partitions(self, wanted: Callable[[Topic], bool] = lambda _: True) -> list[Partition]:
-        """The partitions of the wanted topics that this process must clean."""
-        topics = [topic for topic in self._topics.all().values() if wanted(topic)]
+    async def own_partitions(self, is_selected: Callable[[Topic], bool] = lambda _: True) -> list[Partition]:
+        """Return the partitions of the selected topics that this process leads, or all of them if no worker runs."""
+        topics = [topic for topic in self._topics.all().values() if is_selected(topic)]
+        partitions = []
         if not self._workers.live():
-            return [self._partitions.get(topic, number) for topic in topics for number in range(topic.partitions)]
-        led = await self._workers.led(topics)
-        current = ((self._topics.by_id(topic.id), number) for topic, number in led)  # it may have changed meanwhile
-        return [self._partitions.get(topic, number) for topic, number in current if topic and wanted(topic)]
+            for topic in topics:
+                partitions += [self._partitions.get(topic, index) for index in range(topic.partitions)]
+            return partitions
+        for topic, index in await self._workers.led(topics):
+            current_topic = self._topics.by_id(topic.id)  # it may have changed meanwhile
+            if current_topic and is_selected(current_topic):
+                partitions.append(self._partitions.get(current_topic, index))
+        return partitions
 
     async def trim(self) -> None:
         """Run retention once, by age and by size, and delete finished jobs."""
         await self.retention.run(await self.own_partitions())
         keep_of = self._topics.configs.keep_of
-        for each in await self.own_partitions(lambda topic: keep_of(topic.name) is not None):
+        for partition in await self.own_partitions(lambda topic: keep_of(topic.name) is not None):
             try:
-                if (kept := keep_of(each.topic.name)) is not None:
-                    await self.finished_jobs.delete(each.topic, each.name.partition, *kept, int(time.time() * 1000))
+                keep_rule = keep_of(partition.topic.name)  # it may have changed meanwhile
+                if keep_rule is not None:
+                    queue, keep_ms = keep_rule
+                    now_ms = int(time.time() * 1000)
+                    await self.finished_jobs.delete(partition.topic, partition.name.partition, queue, keep_ms, now_ms)
             except KafkaError as error:
-                log.debug("%s: finished jobs will be deleted later: %s", each.name, error)
+                log.debug("%s: finished jobs will be deleted later: %s", partition.name, error)
 
     async def trim_by_size(self) -> None:
         """Run retention once for the partitions with a `retention.bytes`."""
@@ -154,37 +172,42 @@ class Janitor:
 
     async def compact(self) -> None:
         """Compact the partitions that need it, the dirtiest first."""
-        due: list[tuple[float, Partition]] = []
+        ratios: dict[Partition, float] = {}
         for partition in await self.own_partitions(lambda topic: topic.compacted):
             try:
-                ratio = await self.dirty_ratio(partition)
+                ratio = await self.check_dirty_ratio(partition)
             except KafkaError as error:
                 log.debug("%s could not be checked for compaction: %s", partition.name, error)
                 continue
             if ratio is not None:
-                due.append((ratio, partition))
-        for _, partition in sorted(due, key=lambda each: -each[0]):
+                ratios[partition] = ratio
+        for partition in sorted(ratios, key=lambda partition: ratios[partition], reverse=True):
             await self.compact_one(partition)
 
-    async def dirty_ratio(self, partition: Partition) -> float | None:
-        """The dirty share of a partition that needs a compaction; None if it needs none."""
+    async def check_dirty_ratio(self, partition: Partition) -> float | None:
+        """Return the share of a partition that is not compacted, if it needs a compaction now; otherwise None.
+
+        It needs one if tombstones have expired, if a record has waited for max.compaction.lag.ms, or if enough is
+        dirty.
+        """
         topic = partition.topic
         keys = partition.keys
-        names = (keys.log, keys.state, keys.epochs, keys.times)
-        dirty = DirtyState._make(
-            await self._storage.run(
-                script("dirty_bytes"), names, (topic.hex, topic.min_compaction_lag_ms), fail_fast=True
-            )
+        reply = await self._storage.run(
+            script("dirty_bytes"),
+            (keys.log, keys.state, keys.epochs, keys.times),
+            (topic.hex, topic.min_compaction_lag_ms),
+            fail_fast=True,
         )
-        horizons = parse_horizons(dirty.horizons)
-        if dirty.tombstones and horizons and dirty.now_ms - horizons[-1][1] > topic.delete_retention_ms:
-            return dirty.ratio
-        if dirty.first_ms < 0:
+        state = DirtyState._make(reply)
+        horizons = parse_horizons(state.horizons)
+        if state.tombstones and horizons and state.now_ms - horizons[-1].time_ms > topic.delete_retention_ms:
+            return state.ratio
+        if state.first_ms < 0:
             return None
-        overdue = dirty.first_ms and dirty.now_ms - dirty.first_ms > topic.max_compaction_lag_ms
-        enough = dirty.dirty_bytes >= self._settings.compaction_dirty_bytes_min
-        if overdue or (enough and dirty.ratio > topic.min_cleanable_dirty_ratio):
-            return dirty.ratio
+        is_overdue = state.first_ms and state.now_ms - state.first_ms > topic.max_compaction_lag_ms
+        has_enough_bytes = state.dirty_bytes >= self._settings.compaction_dirty_bytes_min
+        if is_overdue or (has_enough_bytes and state.ratio > topic.min_cleanable_dirty_ratio):
+            return state.ratio
         return None
 
     async def compact_one(self, partition: Partition) -> bool:

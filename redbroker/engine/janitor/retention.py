@@ -66,92 +66,115 @@ class Retention:
         The partitions of an unreachable node are skipped. After `retention_check_ms`, the next round does the rest.
         """
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + max(ROUND_S_MIN, self._settings.retention_check_ms / 1000)
-        due = deque(partitions)
+        deadline_s = loop.time() + max(ROUND_S_MIN, self._settings.retention_check_ms / 1000)
+        queue = deque(partitions)
         unreachable: set[Address] = set()
-        while due and loop.time() < end_s:
-            partition = due.popleft()
+        while queue and loop.time() < deadline_s:
+            partition = queue.popleft()
             master = self._storage.master_of(partition.keys.log)
             if master in unreachable:
                 continue
             try:
-                removed, more = await self.step(partition, by_age=by_age)
+                removed_count, needs_more = await self.step(partition, by_age=by_age)
             except KafkaError as error:
                 log.debug("%s could not be trimmed: %s", partition.name, error)
                 if error.code in UNREACHABLE:
                     unreachable.add(master)
                 continue
-            if more:
-                due.append(partition)
-            if removed:
+            if needs_more:
+                queue.append(partition)
+            if removed_count:
                 speedup = SPEEDUP if self._pressure.active else 1
-                await asyncio.sleep(removed / (self._settings.trim_entries_per_s * speedup))
+                await asyncio.sleep(removed_count / (self._settings.trim_entries_per_s * speedup))
 
     async def step(self, partition: Partition, *, by_age: bool = True) -> tuple[int, bool]:
-        """Run the script once. Returns how many entries it has removed, and whether another step is needed.
+        """Delete some expired batches. Return how many entries were removed, and whether another step is needed.
 
         Records are kept until replicas have confirmed them. If there are such records, this asks the replicas.
         """
         topic = partition.topic
         keys = partition.keys
         if topic.tiered:
-            return await self._tiered_step(partition, by_age=by_age)
-        ms = topic.retention_ms if topic.deleting and by_age else FOREVER
-        nbytes = topic.retention_bytes if topic.deleting else FOREVER
-        names = (keys.log, keys.state, keys.epochs, keys.times, keys.aborted, *keys.compaction, keys.objects)
-        args = (topic.hex, ms, nbytes, SCAN_BATCHES, STEP_ENTRIES, STEP_BYTES, *self._partitions.watermark(partition))
-        _, removed, removed_bytes, more, held, copied = await self._storage.run(self._script, names, args)
-        if copied >= 0:
-            return await self._untiered_step(partition, copied, by_age=by_age)
-        return await self._after(partition, removed, removed_bytes, more, held)
+            return await self._run_tiered_step(partition, by_age=by_age)
+        retention_ms = topic.retention_ms if topic.deleting and by_age else FOREVER
+        retention_bytes = topic.retention_bytes if topic.deleting else FOREVER
+        script_keys = (keys.log, keys.state, keys.epochs, keys.times, keys.aborted, *keys.compaction, keys.objects)
+        watermark = self._partitions.watermark(partition)
+        args = (topic.hex, retention_ms, retention_bytes, SCAN_BATCHES, STEP_ENTRIES, STEP_BYTES, *watermark)
+        reply = await self._storage.run(self._script, script_keys, args)
+        _, removed_count, removed_bytes, needs_more, kept_unconfirmed, copied_end_offset = reply
+        if copied_end_offset >= 0:  # the partition has records in the bucket, so nothing was removed
+            return await self._run_untiered_step(partition, copied_end_offset, by_age=by_age)
+        return await self._finish_step(partition, removed_count, removed_bytes, needs_more, kept_unconfirmed)
 
-    async def _after(self, partition: Partition, removed: int, nbytes: int, more: int, held: int) -> tuple[int, bool]:
-        """Count what a step has removed. If it has kept records that replicas do not have, ask these."""
-        self._stats.trimmed_entries += removed
-        self._stats.trimmed_bytes += nbytes
-        self._stats.trim_steps += 1
-        if held:
-            before = partition.watermark_epoch, partition.high_watermark
-            await self._partitions.confirm(partition)
-            more = more or (partition.watermark_epoch, partition.high_watermark) > before
-        return int(removed), bool(more)
+    async def _finish_step(
+        self, partition: Partition, removed_count: int, removed_bytes: int, needs_more: int, kept_unconfirmed: int
+    ) -> tuple[int, bool]:
+        """Count what a step has removed. Return the number of entries, and whether another step is needed.
 
-    async def _untiered_step(self, partition: Partition, copied: int, *, by_age: bool) -> tuple[int, bool]:
-        """The same for a partition with records in the bucket whose topic is not tiered. `copied`: see retain.lua.
-
-        They are deleted only if the topic's configs say so in Redis. What this process knows may be outdated. And if
-        Redis was restored from an old backup, the topic may be from before it was tiered.
+        If the step has kept records only because replicas have not confirmed them, ask the replicas. If the high
+        watermark then moves, another step is needed.
         """
-        current = await self._topics.current(partition.topic)
-        if current is None or current.tiered:
+        self._stats.trimmed_entries += removed_count
+        self._stats.trimmed_bytes += removed_bytes
+        self._stats.trim_steps += 1
+        if kept_unconfirmed:
+            old_watermark = (partition.watermark_epoch, partition.high_watermark)
+            await self._partitions.confirm(partition)
+            if (partition.watermark_epoch, partition.high_watermark) > old_watermark:
+                needs_more = True
+        return int(removed_count), bool(needs_more)
+
+    async def _run_untiered_step(
+        self, partition: Partition, copied_end_offset: int, *, by_age: bool
+    ) -> tuple[int, bool]:
+        """Run one step for a partition that has records in the bucket, although its topic is not tiered.
+
+        Return how many entries were removed, and whether another step is needed. `copied_end_offset` is the first
+        offset that is not in the bucket.
+
+        The records there are deleted only if the topic's configs say so in Redis. What this process knows may be
+        outdated. And if Redis was restored from an old backup, the topic may be from before it was tiered.
+        """
+        current_topic = await self._topics.current(partition.topic)
+        if current_topic is None or current_topic.tiered:
             return 0, False
-        if current.configs.get("remote.log.delete.on.disable") != "true":
-            return await self._tiered_step(partition, by_age=by_age)
+        if current_topic.configs.get("remote.log.delete.on.disable") != "true":
+            return await self._run_tiered_step(partition, by_age=by_age)
         keys = (partition.keys.state, *partition.keys.tier)
         topic_id = partition.topic.hex
-        while await self._storage.run(script("tier_leave"), keys, (topic_id, copied)):
-            copied = 0
+        while await self._storage.run(script("tier_leave"), keys, (topic_id, copied_end_offset)):
+            copied_end_offset = 0
         log.info("%s is not tiered any more. Its records in the bucket will be deleted in an hour.", partition.name)
         return 0, True
 
-    async def _tiered_step(self, partition: Partition, *, by_age: bool) -> tuple[int, bool]:
-        """The same for a partition with records in the bucket. What is copied leaves Redis early if memory is short."""
+    async def _run_tiered_step(self, partition: Partition, *, by_age: bool) -> tuple[int, bool]:
+        """Run one step for a partition with records in the bucket. If memory is short, copied records leave Redis
+        early.
+
+        Return how many entries were removed, and whether another step is needed.
+        """
         topic = partition.topic
         keys = partition.keys
-        names = (keys.log, keys.state, keys.epochs, keys.times, keys.aborted, *keys.tier)
-        local = (topic.local_retention_ms, topic.local_retention_bytes) if topic.tiered else (FOREVER, FOREVER)
+        script_keys = (keys.log, keys.state, keys.epochs, keys.times, keys.aborted, *keys.tier)
+        retention_ms = topic.retention_ms if topic.deleting and by_age else FOREVER
+        retention_bytes = topic.retention_bytes if topic.deleting else FOREVER
+        local_retention_ms = topic.local_retention_ms if topic.tiered and by_age else FOREVER
+        local_retention_bytes = topic.local_retention_bytes if topic.tiered else FOREVER
+        bytes_to_free = min(STEP_BYTES, self._pressure.excess(keys.log))
         args = (
             topic.hex,
-            topic.retention_ms if topic.deleting and by_age else FOREVER,
-            topic.retention_bytes if topic.deleting else FOREVER,
-            local[0] if by_age else FOREVER,
-            local[1],
-            min(STEP_BYTES, self._pressure.excess(keys.log)),
+            retention_ms,
+            retention_bytes,
+            local_retention_ms,
+            local_retention_bytes,
+            bytes_to_free,
             SCAN_BATCHES,
             STEP_ENTRIES,
             STEP_BYTES,
             *self._partitions.watermark(partition),
         )
-        _, removed, removed_bytes, more, held, _ = await self._storage.run(script("tier_retain"), names, args)
+        reply = await self._storage.run(script("tier_retain"), script_keys, args)
+        _, removed_count, removed_bytes, needs_more, kept_unconfirmed, _ = reply
         self._pressure.freed(keys.log, removed_bytes)
-        return await self._after(partition, removed, removed_bytes, more, held)
+        return await self._finish_step(partition, removed_count, removed_bytes, needs_more, kept_unconfirmed)

@@ -1,7 +1,7 @@
 """Appends batches to partitions.
 
 All batches that arrive for a partition in one iteration of the event loop share one script call. They share its fixed
-cost: reading the state of the partition, checking the replication id, and announcing the new log end. No batch waits
+cost: reading the state of the partition, checking the replication id, and publishing the new log end. No batch waits
 longer than this iteration.
 
 Calls are pipelined. During a failover, a call may fail and the next one succeed. The batches of the next one then come
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Argument, PendingReply, Storage
     from redbroker.settings.config import Settings
 
-REPLY_HEAD = 5
-"""The fields in a reply of append.lua before the results."""
+REPLY_HEAD_FIELDS = 5
+"""The number of fields in a reply of append.lua before the results of the batches."""
 CALL_BATCHES_MAX = 64
 CALL_BYTES_MAX = 4 * 1024 * 1024
 PRODUCER_ID = slice(PRODUCER_AT, PRODUCER_AT + 8)
@@ -66,64 +66,75 @@ class Appended(NamedTuple):
 
 
 class PendingBatches:
-    """Batches that a producer has sent one after another, and their results. `done` gets this object at the end.
+    """Batches that a producer has sent one after another, and their results.
 
-    Usually all are stored, and `offsets` has their first offsets. Otherwise `offsets` is empty: see `results`.
+    `done` is called with this object when each batch has a result. Usually all are stored, and `offsets` has their
+    first offsets. Otherwise `offsets` is empty, and only `results` returns what has happened.
     """
 
-    __slots__ = ("_done", "_left", "_results", "batches", "leader_epoch", "log_start_offset", "offsets")
+    __slots__ = ("_done", "_missing_results", "_results", "batches", "leader_epoch", "log_start_offset", "offsets")
 
     def __init__(self, batches: list[Buffer], done: Callable[[PendingBatches], object]) -> None:
         self.batches = batches
         self._done = done
-        self._left = len(batches)
+        self._missing_results = len(batches)
         self.offsets: list[int] = []
         self.log_start_offset = -1
         self.leader_epoch = -1
         self._results: list[Any] = []
 
     def results(self) -> list[Appended | KafkaError]:
-        """The result of each batch."""
+        """Return the result of each batch."""
         if self.offsets:
-            return [Appended(offset, self.log_start_offset, self.leader_epoch, False) for offset in self.offsets]
+            return [
+                Appended(offset, self.log_start_offset, self.leader_epoch, duplicate=False) for offset in self.offsets
+            ]
         return self._results
 
-    def stored(self, offsets: list[int], log_start_offset: int, leader_epoch: int) -> None:
-        """All batches are stored."""
+    def set_all_stored(self, offsets: list[int], log_start_offset: int, leader_epoch: int) -> None:
+        """Record that all batches are stored, with these first offsets, and call `done`."""
         self.offsets = offsets
         self.log_start_offset = log_start_offset
         self.leader_epoch = leader_epoch
-        self._left = 0
-        self._end()
+        self._missing_results = 0
+        self._call_done()
 
-    def set_result(self, place: int, result: Appended | KafkaError) -> None:
-        """Set the result of one batch."""
-        self._results = self._results or [None] * len(self.batches)
-        if self._results[place] is None:
-            self._results[place] = result
-            self._left -= 1
-            if not self._left:
-                self._end()
+    def set_result(self, index: int, result: Appended | KafkaError) -> None:
+        """Set the result of one batch, unless it has one. Call `done` if it was the last one that was missing."""
+        if not self._results:
+            self._results = [None] * len(self.batches)
+        if self._results[index] is None:
+            self._results[index] = result
+            self._missing_results -= 1
+            if not self._missing_results:
+                self._call_done()
 
     def fail(self, error: KafkaError) -> None:
         """End all batches that have no result yet with this error."""
-        for place in range(len(self.batches)) if self._left else ():
-            self.set_result(place, error)
+        if not self._missing_results:
+            return
+        for index in range(len(self.batches)):
+            self.set_result(index, error)
 
-    def part(self, place: int) -> PendingBatches:
-        """One batch, to be sent again."""
-        return PendingBatches([self.batches[place]], lambda part: self.set_result(place, part.results()[0]))
+    def single_batch(self, index: int) -> PendingBatches:
+        """Return one batch, to be sent again. Its result is passed on to this object."""
+        return PendingBatches([self.batches[index]], lambda retried: self.set_result(index, retried.results()[0]))
 
-    def _end(self) -> None:
+    def _call_done(self) -> None:
+        """Call `done`. If it raises an exception, report that to the event loop."""
         try:
             self._done(self)
         except Exception as error:  # it must not affect the batches of others
-            what = {"message": "An error after an append", "exception": error}
-            asyncio.get_running_loop().call_exception_handler(what)
+            context = {"message": "An error after an append", "exception": error}
+            asyncio.get_running_loop().call_exception_handler(context)
 
 
 class AppendCall:
-    """Batches that share one script call. `once`: never send it twice. `transaction`: see `Append`."""
+    """Batches that share one script call.
+
+    `copies` is how many copies of the log must have them, or 0 if the producer waits only for the master. With `once`,
+    the call is never sent twice. `transaction` is the argument of append.lua for batches in a transaction, or empty.
+    """
 
     __slots__ = ("copies", "count", "groups", "nbytes", "once", "partition", "sent_s", "timeout_ms", "transaction")
 
@@ -134,10 +145,9 @@ class AppendCall:
         self.timeout_ms = timeout_ms
         self.transaction = transaction
         self.groups: list[PendingBatches] = []
-        # of all batches
-        self.count = 0
+        self.count = 0  # of the batches in all groups
         self.nbytes = 0
-        self.sent_s = 0.0  # first
+        self.sent_s = 0.0  # when the call was first sent; 0.0 before that
 
     def add(self, group: PendingBatches) -> None:
         """Add batches at the end."""
@@ -145,8 +155,8 @@ class AppendCall:
         self.count += len(group.batches)
         self.nbytes += sum(map(len, group.batches))
 
-    def of(self, groups: list[PendingBatches]) -> AppendCall:
-        """A call like this one with other batches."""
+    def with_groups(self, groups: list[PendingBatches]) -> AppendCall:
+        """Return a copy of this call that has other batches."""
         call = AppendCall(self.partition, self.copies, self.once, self.transaction, self.timeout_ms)
         call.sent_s = self.sent_s
         for group in groups:
@@ -154,18 +164,17 @@ class AppendCall:
         return call
 
     def split(self) -> Iterator[AppendCall]:
-        """Calls that are not too large for one script."""
+        """Yield calls that are not too large for one script. A group of batches is never split."""
         if self.count <= CALL_BATCHES_MAX and self.nbytes <= CALL_BYTES_MAX:
             yield self
             return
-        part = self.of([])
+        part = self.with_groups([])
         for group in self.groups:
-            nbytes = sum(map(len, group.batches))
-            if part.groups and (
-                part.count + len(group.batches) > CALL_BATCHES_MAX or part.nbytes + nbytes > CALL_BYTES_MAX
-            ):
+            too_many = part.count + len(group.batches) > CALL_BATCHES_MAX
+            too_large = part.nbytes + sum(map(len, group.batches)) > CALL_BYTES_MAX
+            if part.groups and (too_many or too_large):
                 yield part
-                part = self.of([])
+                part = self.with_groups([])
             part.add(group)
         yield part
 
@@ -196,94 +205,135 @@ class Appends:
         watermark: Watermark,
         reopen: Callable[[Partition], Awaitable[None]],
         settings: Settings,
-        choice: Callable[[Topic, int], str],
+        durability_advice: Callable[[Topic, int], str],
     ) -> None:
         self._storage = storage
         self._watermark = watermark
         self._reopen = reopen
         self._settings = settings
-        self._copies_acked = 1 if storage.keeps_in_sync else 2
-        """From so many copies on, a call waits for replicas."""
+        self._waiting_copies_min = 1 if storage.keeps_in_sync else 2
+        """A call that needs at least this many copies waits for replicas."""
         self._worker_gone_until_s = 0.0
         self._script = script("append")
         self._collected: dict[tuple[Partition, int, bool, bytes], AppendCall] = {}
         self._opening: dict[Partition, Opening] = {}
-        self._early: dict[Partition, dict[int, AppendCall]] = {}  # by call number: batches that came out of order
+        self._out_of_order: dict[Partition, dict[int, AppendCall]] = {}  # to be sent again, by call number
         self._loop = asyncio.get_running_loop()
         self._clock = self._loop.time
         self.recent: RecentRecords | None = None
         """Where to keep stored batches for consumers."""
-        self._choice = choice
+        self._durability_advice = durability_advice
 
     def submit(
         self, partition: Partition, group: PendingBatches, copies: int, timeout_ms: int, transaction: bytes = b""
     ) -> None:
-        """Append batches. All have a producer id, or none has.
+        """Collect batches, to be appended in the next iteration of the event loop.
 
-        Without one, they are sent to Redis only once, because a duplicate could not be detected.
+        All batches of the group have a producer id, or none has. Without one, they are sent to Redis only once, because
+        a duplicate could not be detected.
         """
         if not self._collected:
             self._loop.call_soon(self._flush)
-        # One key per producer keeps its order.
-        key = (partition, copies, group.batches[0][PRODUCER_ID] == NO_PRODUCER, transaction)
+        once = group.batches[0][PRODUCER_ID] == NO_PRODUCER
+        # All batches of a producer have the same key, which keeps their order.
+        key = (partition, copies, once, transaction)
         call = self._collected.get(key)
         if call is None:
-            call = self._collected[key] = AppendCall(*key)
+            call = AppendCall(partition, copies, once, transaction)
+            self._collected[key] = call
         call.add(group)
         if timeout_ms > call.timeout_ms:
             call.timeout_ms = timeout_ms
 
     async def append_due(self, partition: Partition, copies: int, timeout_ms: int) -> int:
-        """Append the records of `delayed` that are due, and return their number. Raises KafkaError."""
+        """Append the delayed records that are due, and return their number. Raises KafkaError."""
         keys = partition.keys
-        replicas = self._watermark.replicas(partition)
-        watermark = partition.unstored_watermark() if replicas else NO_WATERMARK
-        others = self._storage.non_replicas(partition.slot) if copies > 1 else b""
-        reply, acked = await self._storage.run_acked(
-            self._script,
-            (
-                keys.log,
-                keys.state,
-                keys.epochs,
-                keys.producers,
-                keys.times,
-                keys.tail,
-                *keys.transactional,
-                keys.stable,
-                keys.state,
-                keys.delayed,
-                keys.delayed_batches,
-                keys.unique,
-            ),  # `state` fills the place of `outcome`
-            (partition.topic.hex, copies, others, *self._limits(), replicas, *watermark, 0, b""),
-            replicas=copies - 1,
-            timeout_ms=timeout_ms,
+        unused_outcome_key = keys.state  # the script finds its keys by position
+        script_keys = (
+            keys.log,
+            keys.state,
+            keys.epochs,
+            keys.producers,
+            keys.times,
+            keys.tail,
+            *keys.transactional,
+            keys.stable,
+            unused_outcome_key,
+            keys.delayed,
+            keys.delayed_batches,
+            keys.unique,
         )
-        if len(reply) > REPLY_HEAD:
-            self._watermark.appended(partition, reply, acked)
-        return len(reply) - REPLY_HEAD
+        args = self._build_arguments(partition, copies, any_sequence=False, transaction=b"")
+        reply, acked = await self._storage.run_acked(
+            self._script, script_keys, args, replicas=copies - 1, timeout_ms=timeout_ms
+        )
+        appended_count = len(reply) - REPLY_HEAD_FIELDS
+        if appended_count > 0:
+            self._watermark.handle_append(partition, reply, acked)
+        return appended_count
 
-    def failed(self, partition: Partition) -> None:
-        """An append to this partition has failed: batches that follow it may arrive now."""
+    def note_failure(self, partition: Partition) -> None:
+        """Remember that an append to this partition has failed just now.
+
+        Batches that follow the failed ones may still arrive. They then get a retriable error instead of a sequence
+        error.
+        """
         partition.last_failure = (partition.append_calls, self._clock())
 
     def worker_gone(self) -> None:
-        """A worker has stopped or hangs, perhaps before this one started: it may still have sent earlier batches."""
+        """Note that a worker has stopped or hangs, perhaps before this one started.
+
+        It may still have sent earlier batches to Redis. So for `WORKER_GONE_S`, sequence errors become retriable
+        errors.
+        """
         self._worker_gone_until_s = self._clock() + WORKER_GONE_S
 
     async def close(self) -> None:
         """End all appends that were not sent. The storage ends the others."""
         await stop(*(opening.task for opening in self._opening.values()))
-        for calls in self._early.values():
+        for calls in self._out_of_order.values():
             for call in calls.values():
-                call.fail(closed())
-        self._early.clear()
+                call.fail(build_closed_error())
+        self._out_of_order.clear()
 
-    def _limits(self) -> tuple[int, int]:
-        """For how many seconds a partition remembers a producer, and how many of them."""
-        return self._settings.producer_id_expiration_ms // 1000, self._settings.producers_max
+    def _build_keys(self, call: AppendCall) -> tuple[bytes, ...]:
+        """Return the keys that append.lua needs for this call."""
+        keys = call.partition.keys
+        script_keys: tuple[bytes, ...] = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
+        if call.transaction:
+            script_keys = (*script_keys, *keys.transactional, keys.stable)
+            step, _, transactional_id = call.transaction.split(b" ", 2)
+            if b":" in step:  # a marker that is sent together with its outcome
+                outcome_key = TransactionKeys(self._settings.key_prefix, transactional_id.decode()).transaction
+                script_keys = (*script_keys, outcome_key)
+        return script_keys
+
+    def _build_arguments(
+        self, partition: Partition, copies: int, *, any_sequence: bool, transaction: bytes
+    ) -> list[Argument]:
+        """Return the arguments of append.lua that come before the batches.
+
+        A high watermark that Redis does not have yet is among them, and counts as stored afterwards. With
+        `any_sequence`, a producer that the partition does not know may begin with any sequence number.
+        """
+        replicas = self._watermark.replicas(partition)
+        watermark = partition.take_unstored_watermark() if replicas else NO_WATERMARK
+        non_replicas = self._storage.non_replicas(partition.slot) if copies > 1 else b""
+        producer_expiration_s = self._settings.producer_id_expiration_ms // 1000
+        return [
+            partition.topic.hex,
+            copies,
+            non_replicas,
+            producer_expiration_s,
+            self._settings.producers_max,
+            replicas,
+            *watermark,
+            int(any_sequence),
+            transaction,
+        ]
 
     def _flush(self) -> None:
+        """Send all batches that were collected in the last iteration of the event loop."""
         collected = self._collected
         self._collected = {}
         for calls in collected.values():
@@ -292,167 +342,203 @@ class Appends:
         for slot in {call.partition.slot for call in collected.values()}:
             self._storage.flush(slot)
 
-    def _send(self, call: AppendCall, *, opened: bool = False, early: int = 0) -> None:
-        """Send a call, or send it again: after its log was `opened`, or as the `early` call of this number."""
+    def _send(self, call: AppendCall, *, opened: bool = False, retried_number: int | None = None) -> None:
+        """Send a call to Redis, or queue it while the log of its partition is being created.
+
+        `opened` means that the call has waited for this creation. With `retried_number`, the batches came out of order
+        in the pending call with this number, and are sent again under the same number.
+        """
         partition = call.partition
-        copies = call.copies
-        again = opened or early > 0
-        if not again and partition in self._opening:
+        is_retry = retried_number is not None
+        has_waited = opened or is_retry
+        if not has_waited and partition in self._opening:
             self._opening[partition].queued.append(call)
             return
+        if not call.sent_s:
+            call.sent_s = self._clock()
         # A producer that Redis does not know may begin with any sequence, but only if no earlier batch can follow.
-        call.sent_s = call.sent_s or self._clock()
-        alone = not self._may_follow_failed(call, early) and (early > 0 or not partition.pending_calls)
-        number = early
-        if not number:
-            number = partition.append_calls = partition.append_calls + 1
-            partition.pending_calls.add(number)
-        keys = partition.keys
-        replicas = self._watermark.replicas(partition)
-        watermark = partition.unstored_watermark() if replicas else NO_WATERMARK
-        others = self._storage.non_replicas(partition.slot) if copies > 1 else b""
-        names: tuple[bytes, ...] = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
-        if call.transaction:
-            names = (*names, *keys.transactional, keys.stable)
-            step, _, name = call.transaction.split(b" ", 2)
-            if b":" in step:  # a marker that is sent together with its outcome
-                names = (*names, TransactionKeys(self._settings.key_prefix, name.decode()).transaction)
-        args: list[Argument] = [partition.topic.hex, copies, others, *self._limits(), replicas, *watermark]
-        args += (int(alone), call.transaction)
+        is_oldest = is_retry or not partition.pending_calls
+        any_sequence = is_oldest and not self._may_follow_failed(call, retried_number)
+        if retried_number is None:
+            partition.append_calls += 1
+            call_number = partition.append_calls
+            partition.pending_calls.add(call_number)
+        else:
+            call_number = retried_number
+        args = self._build_arguments(partition, call.copies, any_sequence=any_sequence, transaction=call.transaction)
+        keys = self._build_keys(call)
         for group in call.groups:
             args += group.batches
-        if copies >= self._copies_acked:
+        if call.copies >= self._waiting_copies_min:
             reply = self._storage.run_acked(
-                self._script, names, args, replicas=copies - 1, timeout_ms=call.timeout_ms, once=call.once
+                self._script, keys, args, replicas=call.copies - 1, timeout_ms=call.timeout_ms, once=call.once
             )
         else:
-            reply = self._storage.run(self._script, names, args, once=call.once)
-        reply.add_done_callback(partial(self._ended, call, number, alone or early > 0, again))
+            reply = self._storage.run(self._script, keys, args, once=call.once)
+        is_final = any_sequence or is_retry
+        reply.add_done_callback(partial(self._handle_reply, call, call_number, is_final, has_waited))
 
-    def _ended(self, call: AppendCall, number: int, final: bool, again: bool, reply: PendingReply) -> None:
-        """A call has ended: set the results of its batches, or prepare to send them again."""
+    def _handle_reply(
+        self, call: AppendCall, call_number: int, is_final: bool, has_waited: bool, reply: PendingReply
+    ) -> None:
+        """Set the results of the batches of a call that has ended, or prepare to send them again.
+
+        With `is_final`, batches that are out of order fail instead of being sent again. `has_waited` means that the
+        call was held back before: if the log is missing now, it is not created.
+        """
         partition = call.partition
         error = None if reply.cancelled() else reply.exception()
         if isinstance(error, KafkaError):
-            if error.code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION and not again:
-                self._open(call)
+            if error.code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION and not has_waited:
+                self._retry_after_creating_log(call)
             else:
-                self.failed(partition)
-                if error.code is ErrorCode.NOT_ENOUGH_REPLICAS and "min.insync.replicas" in error.message:
-                    error = KafkaError(error.code, error.message + self._choice(partition.topic, partition.slot))
-                if error.code in NOT_STORED and reply.may_have_run:
-                    unknown = f"{error.message.rstrip('.')}. An earlier attempt may have stored the batch."
-                    error = KafkaError(ErrorCode.REQUEST_TIMED_OUT, unknown)
-                call.fail(error)
+                self.note_failure(partition)
+                call.fail(self._explain_error(partition, error, may_have_run=reply.may_have_run))
         elif error is not None or reply.cancelled():
-            self.failed(partition)
+            self.note_failure(partition)
             call.fail(KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, f"The append failed: {error!r}."))
         else:
-            result, acked = reply.result() if call.copies >= self._copies_acked else (reply.result(), 0)
-            early = self._set_results(call, number, result, acked, final)
-            if early and partition in self._opening:
-                self._opening[partition].rejected.append(call.of(early))
-            elif early:
-                self._early.setdefault(partition, {})[number] = call.of(early)
-                self._send_early(partition)
-                return
-        partition.pending_calls.discard(number)
-        if partition in self._early:
-            self._send_early(partition)
+            if call.copies >= self._waiting_copies_min:
+                script_reply, acked = reply.result()
+            else:
+                script_reply = reply.result()
+                acked = 0
+            out_of_order = self._set_results(call, call_number, script_reply, acked, is_final)
+            if out_of_order and partition in self._opening:
+                self._opening[partition].rejected.append(call.with_groups(out_of_order))
+            elif out_of_order:
+                self._out_of_order.setdefault(partition, {})[call_number] = call.with_groups(out_of_order)
+                self._resend_out_of_order(partition)
+                return  # the call stays pending until its retry has ended
+        self._finish_call(partition, call_number)
+
+    def _finish_call(self, partition: Partition, call_number: int) -> None:
+        """Remove a call from the pending ones, and start what has waited for its end."""
+        partition.pending_calls.discard(call_number)
+        if partition in self._out_of_order:
+            self._resend_out_of_order(partition)
         if not partition.pending_calls:
             if partition.log_end_offset > partition.high_watermark:
                 self._watermark.confirm_pending(partition)
             if partition in self._opening:
                 self._opening[partition].idle.set()
 
-    def _may_follow_failed(self, call: AppendCall, number: int) -> bool:
-        """Whether a batch of a call, which has this number or none yet, may follow one that has failed.
+    def _explain_error(self, partition: Partition, error: KafkaError, *, may_have_run: bool) -> KafkaError:
+        """Return the error of a failed call as the producer must see it.
 
-        What counts is when it was sent: the reply may be late because Redis was unreachable.
+        If an earlier attempt `may_have_run` in Redis, the error must not claim that the batch was not stored.
         """
-        newest, failed_s = call.partition.last_failure
-        if not newest and not self._worker_gone_until_s:
+        if error.code is ErrorCode.NOT_ENOUGH_REPLICAS and "min.insync.replicas" in error.message:
+            error = KafkaError(error.code, error.message + self._durability_advice(partition.topic, partition.slot))
+        if error.code in NOT_STORED and may_have_run:
+            message = f"{error.message.rstrip('.')}. An earlier attempt may have stored the batch."
+            error = KafkaError(ErrorCode.REQUEST_TIMED_OUT, message)
+        return error
+
+    def _may_follow_failed(self, call: AppendCall, call_number: int | None) -> bool:
+        """Return whether a batch of this call may be the successor of a batch that has failed.
+
+        `call_number` is None if the call has no number yet. What counts is when it was sent: the reply may be late
+        because Redis was unreachable.
+        """
+        if call.sent_s < self._worker_gone_until_s:
+            return True
+        newest_call_at_failure, failed_s = call.partition.last_failure
+        if not newest_call_at_failure:
             return False
-        sent_s = call.sent_s
-        return (
-            0 < number <= newest or (newest > 0 and sent_s - failed_s < FAILED_S) or sent_s < self._worker_gone_until_s
-        )
+        sent_before_failure = call_number is not None and call_number <= newest_call_at_failure
+        return sent_before_failure or call.sent_s - failed_s < FAILED_S
 
     def _set_results(
-        self, call: AppendCall, number: int, reply: list[Any], acked: int, final: bool
+        self, call: AppendCall, call_number: int, reply: list[Any], acked: int, is_final: bool
     ) -> list[PendingBatches]:
-        """Set the results of a call's batches. Returns those that came out of order, unless the reply is `final`."""
+        """Set the results of a call's batches from the reply of append.lua, and return those that must be sent again.
+
+        These are the batches that came out of order, unless the reply `is_final`. `acked` is the number of replicas
+        that have confirmed the write: if they are too few, all batches fail.
+        """
         partition = call.partition
+        # A result is the first offset of a batch, a list with that offset for a duplicate, or the name of an error.
         log_start_offset, epoch, _, _, _, *results = reply
         # If no batch was stored, the WAIT after the script has covered an older write, and `acked` means nothing.
         wrote = not all(isinstance(result, bytes) for result in results)
-        self._watermark.appended(partition, reply, acked if wrote else 0)
+        self._watermark.handle_append(partition, reply, acked if wrote else 0)
         if epoch != partition.leader_epoch:
             partition.subscription = 0  # the next read must ask Redis
         if wrote and acked + 1 < call.copies:
-            had = "Not all copies in sync" if self._storage.keeps_in_sync else f"{acked + 1} of {call.copies} copies"
-            few = f"{had} had the batch in time (min.insync.replicas: {call.copies})"
-            few += self._choice(partition.topic, partition.slot) or "."
-            self.failed(partition)  # after a failover, the next batches may come without this one
-            call.fail(KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, few))
+            error = self._build_too_few_copies_error(call, acked)
+            self.note_failure(partition)  # after a failover, the next batches may come without this one
+            call.fail(error)
             return []
-        early: list[PendingBatches] = []
+        out_of_order: list[PendingBatches] = []
         all_stored = set(map(type, results)) == ALL_STORED
-        begin = 0
+        start = 0
         for group in call.groups:
-            found = results[begin : begin + len(group.batches)]
-            begin += len(found)
+            group_results = results[start : start + len(group.batches)]
+            start += len(group_results)
             if all_stored:
-                group.stored(found, log_start_offset, epoch)
+                group.set_all_stored(group_results, log_start_offset, epoch)
                 continue
-            for place, (batch, result) in enumerate(zip(group.batches, found, strict=True)):
+            for index, (batch, result) in enumerate(zip(group.batches, group_results, strict=True)):
                 if isinstance(result, int):
-                    self._keep(partition, epoch, result, [batch])
-                    group.set_result(place, Appended(result, log_start_offset, epoch, False))
+                    self._keep_recent(partition, epoch, result, [batch])
+                    group.set_result(index, Appended(result, log_start_offset, epoch, duplicate=False))
                 elif isinstance(result, list):
-                    group.set_result(place, Appended(result[0], log_start_offset, epoch, True))
-                elif not final and result in SEQUENCE_ERRORS:
-                    early.append(group.part(place))
+                    group.set_result(index, Appended(result[0], log_start_offset, epoch, duplicate=True))
+                elif not is_final and result in SEQUENCE_ERRORS:
+                    out_of_order.append(group.single_batch(index))
                 else:
-                    group.set_result(place, self._rejection(call, number, batch, result))
+                    group.set_result(index, self._handle_rejection(call, call_number, batch, result))
         if all_stored:  # only now, because the producers wait for their responses
-            self._keep(partition, epoch, results[0], [batch for group in call.groups for batch in group.batches])
-        return early
+            batches = [batch for group in call.groups for batch in group.batches]
+            self._keep_recent(partition, epoch, results[0], batches)
+        return out_of_order
 
-    def _keep(self, partition: Partition, epoch: int, base_offset: int, batches: list[Buffer]) -> None:
-        """Keep stored batches for consumers. Only a worker does."""
+    def _build_too_few_copies_error(self, call: AppendCall, acked: int) -> KafkaError:
+        """Return the error for batches that the master has stored, but only `acked` replicas have confirmed."""
+        copies = "Not all copies in sync" if self._storage.keeps_in_sync else f"{acked + 1} of {call.copies} copies"
+        message = f"{copies} had the batch in time (min.insync.replicas: {call.copies})"
+        message += self._durability_advice(call.partition.topic, call.partition.slot) or "."
+        return KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, message)
+
+    def _keep_recent(self, partition: Partition, epoch: int, base_offset: int, batches: list[Buffer]) -> None:
+        """Keep stored batches in memory for consumers, if this process does that. Only a worker does."""
         if self.recent is None:
             return
         if partition.recent is None:
             partition.recent = Recent()
         self.recent.add(partition.recent, epoch, base_offset, batches)
 
-    def _rejection(self, call: AppendCall, number: int, batch: Buffer, result: bytes) -> KafkaError:
-        """The error of a batch that the script has not stored. `result` is its name."""
+    def _handle_rejection(self, call: AppendCall, call_number: int, batch: Buffer, error_name: bytes) -> KafkaError:
+        """Return the error for a batch that the script has rejected with `error_name`.
+
+        If the batch before it may have failed, the error is a retriable one, so that the producer sends both again.
+        """
         partition = call.partition
-        if result == b"UNKNOWN_PRODUCER_ID" or (result in SEQUENCE_ERRORS and self._may_follow_failed(call, number)):
+        follows_failed = error_name in SEQUENCE_ERRORS and self._may_follow_failed(call, call_number)
+        if error_name == b"UNKNOWN_PRODUCER_ID" or follows_failed:
             if self._clock() - call.sent_s > FAILED_S:
-                self.failed(partition)  # its producer has sent more meanwhile
-            missing = f"{partition.name}: the batch before this one has failed; send both again, in order."
-            return KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, missing)
+                self.note_failure(partition)  # its producer has sent more meanwhile
+            message = f"{partition.name}: the batch before this one has failed; send both again, in order."
+            return KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, message)
         header = read_header(batch)
         return KafkaError(
-            ErrorCode[result.decode()],
+            ErrorCode[error_name.decode()],
             f"{partition.name}: producer {header.producer_id} epoch {header.producer_epoch}"
             f" sent sequence {header.base_sequence}.",
         )
 
-    def _send_early(self, partition: Partition) -> None:
+    def _resend_out_of_order(self, partition: Partition) -> None:
         """Send the batches of the oldest pending call again, if they came out of order."""
-        calls = self._early[partition]
+        calls = self._out_of_order[partition]
         oldest = min(partition.pending_calls)
         call = calls.pop(oldest, None)
         if not calls:
-            del self._early[partition]
+            del self._out_of_order[partition]
         if call is not None:
-            self._send(call, early=oldest)
+            self._send(call, retried_number=oldest)
 
-    def _open(self, call: AppendCall) -> None:
+    def _retry_after_creating_log(self, call: AppendCall) -> None:
         """Create the log of a partition whose creator has failed before that, then send the call again.
 
         Until no earlier call is pending, other appends of the partition wait. A producer that the partition does not
@@ -461,19 +547,24 @@ class Appends:
         partition = call.partition
         opening = self._opening.get(partition)
         if opening is None:
-            opening = self._opening[partition] = Opening()
+            opening = Opening()
+            self._opening[partition] = opening
             opening.task = asyncio.get_running_loop().create_task(self._create_log(partition, opening))
         opening.rejected.append(call)
 
     async def _create_log(self, partition: Partition, opening: Opening) -> None:
-        failure: KafkaError | None = closed()
+        """Create the log of a partition, wait for its pending calls, and send the calls that have waited.
+
+        If the log cannot be created, or this task is cancelled before that, the waiting calls fail.
+        """
+        failure: KafkaError | None = build_closed_error()
         try:
             try:
                 await self._reopen(partition)
                 failure = None
             except KafkaError as error:
                 failure = error
-                self.failed(partition)
+                self.note_failure(partition)
             if partition.pending_calls:
                 await opening.idle.wait()
         finally:
@@ -485,6 +576,6 @@ class Appends:
                     call.fail(failure)
 
 
-def closed() -> KafkaError:
-    """The error of an append that was not sent before the process stopped."""
+def build_closed_error() -> KafkaError:
+    """Return the error of an append that was not sent before the process stopped."""
     return KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, "The storage was closed.")

@@ -28,27 +28,33 @@ SKIPPED_MAX = 64
 class AutoCompression:
     """Learns from the batches of one partition whether compression makes them smaller."""
 
-    __slots__ = ("_skip", "_skipped")
+    __slots__ = ("_batches_to_skip", "_skipped")
 
     def __init__(self) -> None:
-        self._skip = 0
+        self._batches_to_skip = 0
         self._skipped = 0
 
     def should_try(self, nbytes: int) -> bool:
-        """Whether to compress a batch of `nbytes`."""
+        """Return whether to compress the next batch, which has `nbytes`. If it is skipped, count it."""
         if nbytes < SMALL_BYTES:
             return False
-        if self._skipped < self._skip:
+        if self._skipped < self._batches_to_skip:
             self._skipped += 1
             return False
         return True
 
-    def pays(self, before: int, after: int) -> bool:
-        """Whether a batch shrank enough from `before` to `after` bytes. Decides how many batches are skipped next."""
-        pays = after < before * SIZE_RATIO_MAX
-        self._skip = 0 if pays else min(SKIPPED_MAX, 4 * self._skip or 4)
+    def judge_result(self, before: int, after: int) -> bool:
+        """Return whether a batch shrank enough from `before` to `after` bytes.
+
+        Also decide how many of the next batches stay uncompressed: none after a success, and more after each failure.
+        """
+        shrank_enough = after < before * SIZE_RATIO_MAX
+        if shrank_enough:
+            self._batches_to_skip = 0
+        else:
+            self._batches_to_skip = min(SKIPPED_MAX, max(4, 4 * self._batches_to_skip))
         self._skipped = 0
-        return pays
+        return shrank_enough
 
 
 def compressed_batch(
@@ -72,14 +78,16 @@ def compressed_batch(
     level = topic.codec_level
     if topic.codec is not None:
         codec = NAMES[topic.codec]
-    last_delta = count - 1 if last_delta is None else last_delta
-    auto = codec == "auto"
-    if auto:
+    if last_delta is None:
+        last_delta = count - 1
+    is_auto = codec == "auto"
+    if is_auto:
         codec = CODEC if compression.should_try(len(payload)) else "none"
         level = LEVEL
     batch = batch_of_payload(payload, count, last_delta, first_ms, max_ms, codec, level=level, **fields)
-    if codec != "none" and (
-        len(batch) > topic.max_message_bytes or (auto and not compression.pays(len(payload), len(batch)))
-    ):
+    if codec == "none":
+        return batch
+    too_large = len(batch) > topic.max_message_bytes
+    if too_large or (is_auto and not compression.judge_result(len(payload), len(batch))):
         return batch_of_payload(payload, count, last_delta, first_ms, max_ms, **fields)
     return batch

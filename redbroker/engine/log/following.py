@@ -1,6 +1,6 @@
 """Waits for new records without a task. Most requests of consumers that have read everything end this way.
 
-Log.follow ── all readers are at the end of their logs, and a subscription announces new records
+Log.follow ── all readers are at the end of their logs, and a subscription reports new records
                 │
                 ├─ this process appends ─► done([result …])    from its memory, see recent.py
                 ├─ the time is over     ─► done([result …])    without records; done(None) after `STATE_VALID_S`
@@ -19,13 +19,16 @@ if TYPE_CHECKING:
     from redbroker.engine.log.reading import PartitionRead, ReadResult
 
 STATE_VALID_S = 5.0
-"""Nothing announces a new log start offset, or that Redis has lost a log. So idle readers ask Redis this often."""
+"""Idle readers ask Redis this often, because no notification reports a new log start offset or a lost log."""
 REPLY_ITERATIONS = 2
 """The notification of an own append can arrive just before its reply. A wait lasts so many iterations longer for it."""
 
 
 class Follower(Waiter):
-    """One wait. `done` is called once, but not before the next iteration of the event loop, and not after `cancel`."""
+    """One wait for new records.
+
+    `done` is called once, but not before the next iteration of the event loop, and not after `cancel`.
+    """
 
     __slots__ = ("_done", "_loop", "_notifications", "_readings", "_timer")
 
@@ -33,12 +36,12 @@ class Follower(Waiter):
         self,
         notifications: Notifications,
         readings: Sequence[PartitionRead],
-        known: Mapping[bytes, int],
-        missing: int,
+        known_counters: Mapping[bytes, int],
+        missing_bytes: int,
         timeout_s: float,
         done: Callable[[list[ReadResult] | None], object],
     ) -> None:
-        super().__init__(known, missing)
+        super().__init__(known_counters, missing_bytes)
         self._notifications = notifications
         self._readings = readings
         self._done = done
@@ -47,11 +50,12 @@ class Follower(Waiter):
         notifications.enter(self)
 
     def wake(self, result: bool) -> None:
-        """End the wait."""
+        """End the wait, and call `done` soon. `result` is True if records have arrived, and False at the timeout."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            self._loop.call_soon(self._read, self.missing if result else 0, REPLY_ITERATIONS)
+            bytes_min = self.missing if result else 0
+            self._loop.call_soon(self._deliver_results, bytes_min, REPLY_ITERATIONS)
 
     def cancel(self) -> None:
         """End the wait without a result."""
@@ -62,33 +66,38 @@ class Follower(Waiter):
         self._readings = ()
 
     def _expire(self) -> None:
-        """The time is over."""
+        """End the wait at its timeout. If the state of a log is too old to be returned, `done` gets None."""
         if all(reading.state_age_s < STATE_VALID_S for reading in self._readings):
-            self.wake(False)
+            self.wake(result=False)
         else:
             self.cancel()
             self._done(None)
 
-    def _read(self, bytes_min: int, tries: int) -> None:
-        """Return what the readers get without a request to Redis, if it is enough."""
+    def _deliver_results(self, bytes_min: int, retries: int) -> None:
+        """Call `done` with what the readers get without a request to Redis, or with None if that is not enough.
+
+        It is enough if each reader has a result, and these have at least `bytes_min`. While an append of this process
+        has no reply yet, try again in the next iteration of the event loop, at most `retries` times.
+        """
         if not self._readings:
             return  # cancelled
         now_s = self._loop.time()
         results: list[ReadResult] = []
         for reading in self._readings:
-            result = reading.cached_result(self._notifications) or reading.recent_result(now_s)
-            if result is None and reading.partition.pending_calls and tries:
-                self._loop.call_soon(self._read, bytes_min, tries - 1)
+            result = reading.read_cached(self._notifications) or reading.read_recent(now_s)
+            if result is None and reading.partition.pending_calls and retries:
+                self._loop.call_soon(self._deliver_results, bytes_min, retries - 1)
                 return
             if result is None:
                 break
             results.append(result)
-        lost = min(self.gained.values(), default=0) < 0  # the log has lost records: only Redis knows its end
-        if lost:
+        # If a counter went back, the log has lost records, and only Redis knows its end.
+        has_lost_records = min(self.gained.values(), default=0) < 0
+        if has_lost_records:
             for reading in self._readings:
                 reading.partition.subscription = 0  # the handler must not use the cached state either
-        is_enough = len(results) == len(self._readings) and sum([each.nbytes for each in results]) >= bytes_min
+        is_enough = len(results) == len(self._readings) and sum([result.nbytes for result in results]) >= bytes_min
         try:
-            self._done(results if is_enough and not lost else None)
+            self._done(results if is_enough and not has_lost_records else None)
         finally:
             self._notifications.leave(self)  # only now, because the consumer waits for its response

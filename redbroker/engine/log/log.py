@@ -2,11 +2,11 @@
 
 A stream entry is a whole RecordBatch, as the producer sent it, with the ID `<leader epoch>-<last offset>` (`keys.py`).
 Each method takes a list and returns a list in the same order. All its calls are sent in one pipeline per Redis node, so
-it takes one round trip. An error of one partition is a `KafkaError` in its place, and does not affect the others.
+it takes one round trip. An error of one partition is a `KafkaError` at its index, and does not affect the others.
 
     append ── append.lua, one call for all batches of a partition (+ WAIT for acks=all)
     read   ── read_state.lua and XRANGE in one pipeline ── the entries between log start and high watermark
-    wait   ── sharded pub/sub: each append announces the new log end, and readers wake when the high watermark is there
+    wait   ── sharded pub/sub: each append publishes the new log end, and readers wake when the high watermark is there
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 import time
-from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -28,11 +27,11 @@ from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.loads import LOADS
 from redbroker.engine.log.appends import Appended, Appends, PendingBatches
 from redbroker.engine.log.following import Follower
-from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES, STEP_LOGS, Partitions, StoredBatch, stored
+from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES, STEP_LOGS, Partitions, StoredBatch
 from redbroker.engine.log.read_rounds import ReadRounds
 from redbroker.engine.log.reading import PartitionRead, Read, ReadResult
 from redbroker.engine.log.recent import RecentRecords
-from redbroker.engine.log.timestamps import first_at_or_after, latest_record
+from redbroker.engine.log.time_search import TimeSearch
 from redbroker.engine.log.watermark import Watermark
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_info
@@ -40,7 +39,6 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
-    from redbroker.engine.log.partition import LogState, Partition
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Address, Storage
@@ -49,7 +47,11 @@ if TYPE_CHECKING:
 __all__ = ["Append", "Appended", "Bounds", "EpochEnd", "IdempotentProducer", "Log", "Read", "ReadResult", "StoredBatch"]
 
 NO_CHANNELS: Mapping[bytes, int] = {}
-FIND_ENTRIES = 64
+ACKS_ALL = -1
+TRIM_ALL = -1
+"""In Kafka's DeleteRecords, this offset means the high watermark."""
+UNKNOWN_EPOCH = 0
+"""Leader epochs begin with 1."""
 OPEN_AT_ONCE = 1_000
 BEGIN_AT_ONCE = 200
 """How many calls begin in one iteration of the event loop: about 3 ms."""
@@ -72,7 +74,7 @@ class Append(NamedTuple):
 
     @classmethod
     def of(cls, topic: Topic, partition: int, batch: bytes | memoryview) -> Append:
-        """An append whose header is read from the batch."""
+        """Return an append whose header is read from the batch."""
         return cls(topic, partition, batch, read_header(batch))
 
 
@@ -127,20 +129,23 @@ class Log:
         pressure: Pressure | None = None,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`copies`: how many copies acks=all waits for, by topic and hash slot. `exists`: whether Redis still has a
-        topic. Without `pressure`, appends are never rejected because Redis is full. `choice`: see `Durability.choice`.
+        """Create the log. Nothing is sent to Redis yet.
+
+        `copies` returns how many copies acks=all waits for, by topic and hash slot. `choice` returns advice on the
+        durability settings, which is added to errors about missing copies. `exists` returns whether Redis still has a
+        topic. Without `pressure`, appends are never rejected because Redis is full.
         """
         self._pressure = pressure or Pressure(storage, settings)
         self._storage = storage
-        self._log = FoldedLog(logging.getLogger(__name__))
+        self._folded_log = FoldedLog(logging.getLogger(__name__))
         self._notifications = notifications
-        self._copies = copies
+        self._count_copies = copies
         self._clock = asyncio.get_running_loop().time
-        self._overshoot = settings.read_overshoot_bytes
         self._prefix = settings.key_prefix
         self._timeout_ms = settings.storage_timeout_ms
         self._watermark = Watermark(storage, notifications, copies)
         self.partitions = Partitions(storage, settings, exists, self._watermark, now)
+        self._time_search = TimeSearch(storage, self.partitions, settings.read_overshoot_bytes)
         self._rounds = ReadRounds(storage, notifications)
         self._appends = Appends(storage, self._watermark, self.partitions.reopen, settings, choice)
 
@@ -151,7 +156,7 @@ class Log:
         return records
 
     def worker_gone(self) -> None:
-        """Another worker has stopped. New batches may follow batches that were sent to it."""
+        """Note that another worker has stopped: new batches may follow batches that were sent to it."""
         self._appends.worker_gone()
 
     async def close(self) -> None:
@@ -170,51 +175,71 @@ class Log:
         NOT_ENOUGH_REPLICAS_AFTER_APPEND (stored, but too few copies yet), REQUEST_TIMED_OUT (perhaps stored),
         NOT_LEADER_OR_FOLLOWER (not stored), KAFKA_STORAGE_ERROR (Redis is full, or the topic is a mirror).
         """
-        return [await result for result in self.submit(entries, acks=acks, timeout_ms=timeout_ms)]
+        results = []
+        for future in self.submit(entries, acks=acks, timeout_ms=timeout_ms):
+            result = await future
+            results.append(result)
+        return results
 
     def submit(
         self, entries: Sequence[Append], *, acks: int, timeout_ms: int
     ) -> list[asyncio.Future[Appended | KafkaError]]:
-        """The same without waiting. A producer's batches are stored in the order in which they were submitted."""
+        """Begin to store batches, and return a future for each. An error is its result, and is not raised.
+
+        A producer's batches are stored in the order in which they were submitted. `append` lists the errors.
+        """
         return [self._submit(entry, acks, timeout_ms) for entry in entries]
 
     def _submit(self, entry: Append, acks: int, timeout_ms: int) -> asyncio.Future[Appended | KafkaError]:
+        """Begin to store one batch, and return the future of its result.
+
+        A batch is rejected at once if its topic is a mirror, or if Redis is too full. Transaction markers never are.
+        """
         partition = self.partitions.get(entry.topic, entry.partition)
         result: asyncio.Future[Appended | KafkaError] = asyncio.get_running_loop().create_future()
         if entry.topic.mirror_source and not entry.header.control:  # a marker without records before it adds nothing
             error = entry.topic.mirror_error()
-            self._log.add(entry.topic.name, logging.WARNING, "%s", error.message)
+            self._folded_log.add(entry.topic.name, logging.WARNING, "%s", error.message)
             result.set_result(error)
             return result
-        if (rejection := self._pressure.rejection(partition.keys.log)) is not None and not entry.header.control:
-            self._appends.failed(partition)
+        rejection = self._pressure.rejection(partition.keys.log)
+        if rejection is not None and not entry.header.control:
+            self._appends.note_failure(partition)
             result.set_result(rejection)
             return result
 
-        def done(group: PendingBatches) -> None:
+        def set_result(group: PendingBatches) -> None:
             if not result.done():  # its caller may have cancelled it
                 result.set_result(group.results()[0])
 
-        copies = self._copies(entry.topic, partition.slot) if acks == -1 or entry.transaction else 0
-        self._appends.submit(partition, PendingBatches([entry.batch], done), copies, timeout_ms, entry.transaction)
+        waits_for_copies = acks == ACKS_ALL or entry.transaction
+        copies = self._count_copies(entry.topic, partition.slot) if waits_for_copies else 0
+        self._appends.submit(
+            partition, PendingBatches([entry.batch], set_result), copies, timeout_ms, entry.transaction
+        )
         return result
 
-    def submit_again(self, topic: Topic, number: int, group: PendingBatches, *, acks: int, timeout_ms: int) -> None:
-        """Append the batches of requests that repeat an earlier one. Only if the memory of Redis is not nearly full."""
-        partition = self.partitions.get(topic, number)
-        copies = self._copies(topic, partition.slot) if acks == -1 else 0
+    def submit_again(
+        self, topic: Topic, partition_index: int, group: PendingBatches, *, acks: int, timeout_ms: int
+    ) -> None:
+        """Begin to store the batches of Produce requests that repeat an earlier request with new records.
+
+        This does not check the free memory of Redis: call it only if Redis is not nearly full.
+        """
+        partition = self.partitions.get(topic, partition_index)
+        copies = self._count_copies(topic, partition.slot) if acks == ACKS_ALL else 0
         self._appends.submit(partition, group, copies, timeout_ms)
 
-    async def append_due(self, topic: Topic, number: int) -> int:
+    async def append_due(self, topic: Topic, partition_index: int) -> int:
         """Append records that have waited for their time (`engine.delayed`), and return their number.
 
         One call appends a limited number. Raises KafkaError.
         """
-        partition = self.partitions.get(topic, number)
-        return await self._appends.append_due(partition, self._copies(topic, partition.slot), self._timeout_ms)
+        partition = self.partitions.get(topic, partition_index)
+        return await self._appends.append_due(partition, self._count_copies(topic, partition.slot), self._timeout_ms)
 
     def throttle_ms(self, topic: Topic, partition: int) -> int:
-        """How long a producer must pause before its next append to this partition, because Redis fills up."""
+        """Return how long a producer must wait before its next append to this partition, because Redis fills up."""
         return self._pressure.throttle_ms(self.partitions.get(topic, partition).keys.log)
 
     # --- read ------------------------------------------------------------------------------------------------
@@ -234,7 +259,7 @@ class Log:
         first one with records may exceed `max_bytes`, by one batch. So no batch is too large to be read.
 
         With `allow_cached`, a reader at the end gets an empty result without a request to Redis if a subscription would
-        have announced new records. Use it if `wait` and another read follow. With `after_wait`, this read follows it:
+        have reported new records. Use it if `wait` and another read follow. With `after_wait`, this read follows it:
         then records that this process has just appended need no request either.
 
         Records from the bucket can take a while. With `allow_arriving`, their results are empty and have `arriving`,
@@ -245,43 +270,50 @@ class Log:
         fail after a tenth of `storage_timeout_ms`, and at once until it responds again.
         """
         results: list[ReadResult | KafkaError] = []
-        left = max_bytes
-        arriving = 0
+        bytes_left = max_bytes
+        bucket_bytes = 0
         while len(results) < len(reads):
-            batch: list[PartitionRead] = []  # as many partitions as fit into `max_bytes`, in one round
-            expected = 0
+            readings: list[PartitionRead] = []  # as many partitions as fit into `max_bytes`, in one round
+            expected_bytes = 0
             for read in reads[len(results) :]:
-                reading = PartitionRead(self.partitions, read, min(read.max_bytes, left), loads=arriving < max_bytes)
-                arriving += read.max_bytes if reading.in_bucket else 0  # more than one result can have is not loaded
-                expected += max(read.max_bytes, reading.partition.batch_bytes)
-                if batch and 0 < left < expected:
+                may_load = bucket_bytes < max_bytes  # no more is loaded from the bucket than the results can have
+                reading = PartitionRead(self.partitions, read, min(read.max_bytes, bytes_left), may_load=may_load)
+                if reading.in_bucket:
+                    bucket_bytes += read.max_bytes
+                expected_bytes += max(read.max_bytes, reading.partition.batch_bytes)
+                if readings and 0 < bytes_left < expected_bytes:
                     break
-                batch.append(reading)
-            for result in await self._read(batch, allow_cached, after_wait):
+                readings.append(reading)
+            for result in await self._read(readings, allow_cached, after_wait):
                 if isinstance(result, ReadResult):
-                    if left < max_bytes:  # not the first one with records
-                        result = result.within(left)
-                    left = max(0, left - result.nbytes)
+                    if bytes_left < max_bytes:  # not the first one with records
+                        result = result.within(bytes_left)
+                    bytes_left = max(0, bytes_left - result.nbytes)
                 results.append(result)
         if not allow_arriving:
             for index, result in enumerate(results):
                 if isinstance(result, ReadResult) and result.arriving is not None:
-                    results[index] = await self._arrived(reads[index], result, max(1, left))
-                    left = max(0, left - getattr(results[index], "nbytes", 0))
+                    arrived = await self._read_after_arrival(reads[index], result, max(1, bytes_left))
+                    results[index] = arrived
+                    if isinstance(arrived, ReadResult):
+                        bytes_left = max(0, bytes_left - arrived.nbytes)
         if loads := LOADS.get():
-            loads.nbytes += sum(getattr(each, "nbytes", 0) for each in results)
+            loads.nbytes += sum(result.nbytes for result in results if isinstance(result, ReadResult))
         return results
 
-    async def _arrived(self, read: Read, result: ReadResult, max_bytes: int) -> ReadResult | KafkaError:
-        """Wait for records from the bucket, and return them."""
+    async def _read_after_arrival(self, read: Read, result: ReadResult, max_bytes: int) -> ReadResult | KafkaError:
+        """Wait for the records that `result` expects from the bucket, and read again.
+
+        Return REQUEST_TIMED_OUT if other readers evict them from memory `ARRIVALS_MAX` times before this one sees them.
+        """
         for _ in range(ARRIVALS_MAX):
             assert result.arriving is not None
             await asyncio.wait([result.arriving])
             reading = PartitionRead(self.partitions, read, min(read.max_bytes, max_bytes))
-            [found] = await self._read([reading], allow_cached=False, after_wait=False)
-            if isinstance(found, KafkaError) or found.arriving is None:
-                return found
-            result = found
+            [next_result] = await self._read([reading], allow_cached=False, after_wait=False)
+            if isinstance(next_result, KafkaError) or next_result.arriving is None:
+                return next_result
+            result = next_result
         return KafkaError(
             ErrorCode.REQUEST_TIMED_OUT,
             f"{read.topic.name}:{read.partition}: too many readers need records from the bucket. Retry later.",
@@ -290,30 +322,32 @@ class Log:
     async def _read(
         self, readings: Sequence[PartitionRead], allow_cached: bool, after_wait: bool
     ) -> list[ReadResult | KafkaError]:
-        """Send rounds of requests until every partition has its result."""
+        """Return the result of each partition: from memory if allowed, or after some rounds of requests to Redis."""
         results: dict[PartitionRead, ReadResult | KafkaError] = {}
         if after_wait:
             now_s = self._clock()
-            results |= {each: recent for each in readings if (recent := each.recent_result(now_s)) is not None}
+            for reading in readings:
+                if recent := reading.read_recent(now_s):
+                    results[reading] = recent
         if allow_cached:
-            results |= {
-                each: cached for each in readings if (cached := each.cached_result(self._notifications)) is not None
-            }
-        due = [reading for reading in readings if reading not in results]
-        while due:
-            unknown = [reading for reading in due if reading.needs_epochs]
-            if unknown:
-                errors = await asyncio.gather(*(reading.load_epochs() for reading in unknown))
-                results |= {reading: error for reading, error in zip(unknown, errors, strict=True) if error}
-                due = [reading for reading in due if reading not in results]
-            await self._rounds.run(due, results)
-            due = [reading for reading in due if reading not in results]
+            for reading in readings:
+                if cached := reading.read_cached(self._notifications):
+                    results[reading] = cached
+        unfinished = [reading for reading in readings if reading not in results]
+        while unfinished:
+            without_epochs = [reading for reading in unfinished if reading.needs_epochs]
+            if without_epochs:
+                errors = await asyncio.gather(*(reading.load_epochs() for reading in without_epochs))
+                results |= {reading: error for reading, error in zip(without_epochs, errors, strict=True) if error}
+                unfinished = [reading for reading in unfinished if reading not in results]
+            await self._rounds.run(unfinished, results)
+            unfinished = [reading for reading in unfinished if reading not in results]
         return [results[reading] for reading in readings]
 
     # --- wait ------------------------------------------------------------------------------------------------
 
     def fetches(self) -> LogFetches:
-        """The reads of one consumer of the SDK."""
+        """Return the object through which one consumer of the SDK reads and waits."""
         return LogFetches(self)
 
     def follow(
@@ -323,22 +357,23 @@ class Log:
         timeout_s: float,
         done: Callable[[list[ReadResult] | None], object],
     ) -> Follower | None:
-        """Wait for new records without a task. Returns None if a reader is not at the end: then use `read`.
+        """Begin to wait for `missing_bytes` of new records, without a task. The returned object can cancel the wait.
 
-        `done` gets the results, or None: then `read` knows more.
+        Return None if a reader is not at the end of its log, or a transaction is open there: then use `read`. Otherwise
+        `done` is called later with the results, or with None if the caller must get them with `read`.
         """
         readings = []
-        known = {}
+        known_counters = {}
         for read in reads:
             reading = PartitionRead(self.partitions, read, read.max_bytes)
             partition = reading.partition
-            if partition.first_open_offset >= 0 or not reading.has_all(self._notifications):
+            if partition.first_open_offset >= 0 or not reading.is_caught_up(self._notifications):
                 return None
             readings.append(reading)
-            known[partition.keys.tail] = partition.written
+            known_counters[partition.keys.tail] = partition.written
         for reading in readings:
             self._watermark.confirm_pending(reading.partition)
-        return Follower(self._notifications, readings, known, missing_bytes, timeout_s, done)
+        return Follower(self._notifications, readings, known_counters, missing_bytes, timeout_s, done)
 
     async def wait(
         self,
@@ -349,322 +384,293 @@ class Log:
     ) -> Sequence[int]:
         """Wait until `missing_bytes` were appended to all these partitions together.
 
-        If an open transaction holds a reader up, only markers end its wait. `also`: other channels that end it, with
-        the counters that are known.
+        `reads` has each read with its last result. If an open transaction holds a reader up, only markers end its wait.
+        Records that arrive from the bucket end it, too. `also` has other channels that end it, with their last known
+        counters.
 
-        Returns the indexes of those that may have new records, perhaps too early; nothing at the timeout.
+        Return the indexes of the reads that may have new records, perhaps too early. At the timeout, return none.
         """
         partitions = [self.partitions.get(read.topic, read.partition) for read, _ in reads]
         for partition in partitions:
             self._watermark.confirm_pending(partition)
-        known: dict[bytes, int] = {}
+        counters: dict[bytes, int] = {}
         for partition, (read, result) in zip(partitions, reads, strict=True):
             if read.committed and result.last_stable_offset < result.high_watermark:
-                known[partition.keys.stable] = result.written - max(1, missing_bytes) + 1  # any marker is enough
+                counters[partition.keys.stable] = result.written - max(1, missing_bytes) + 1  # any marker is enough
             else:
-                known[partition.keys.tail] = result.written
-        channels = list(known)
-        waiting = self._notifications.wait({**known, **also} if also else known, missing_bytes, timeout_s)
-        arriving = {place: result.arriving for place, (_, result) in enumerate(reads) if result.arriving is not None}
-        if not await (any_of(waiting, arriving.values()) if arriving else waiting):
+                counters[partition.keys.tail] = result.written
+        all_counters = {**counters, **also} if also else counters
+        waiting = self._notifications.wait(all_counters, missing_bytes, timeout_s)
+        arriving = {index: result.arriving for index, (_, result) in enumerate(reads) if result.arriving is not None}
+        if arriving:
+            was_woken = await _wait_for_any(waiting, arriving.values())
+        else:
+            was_woken = await waiting
+        if not was_woken:
             return ()
-        if arrived := [place for place, records in arriving.items() if records.done()]:
+        arrived = [index for index, future in arriving.items() if future.done()]
+        if arrived:
             return arrived
-        moved = [place for place, channel in enumerate(channels) if self._notifications.moved(channel, known[channel])]
-        return moved or range(len(channels))  # no notification: some may have been missed
+        moved = [
+            index for index, channel in enumerate(counters) if self._notifications.moved(channel, counters[channel])
+        ]
+        return moved or range(len(counters))  # no notification: some may have been missed
 
     # --- look up ---------------------------------------------------------------------------------------------
 
     async def bounds(
         self, partitions: Sequence[tuple[Topic, int]], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
-        """Where each log starts and ends, its size, and its largest timestamp.
+        """Return where each log starts and ends, its size, and its largest timestamp.
 
-        `fail_fast`, here and below: do not wait for a master that hangs (see `Storage.call`).
+        With `fail_fast`, do not wait for a master that hangs.
         """
 
-        async def one(topic: Topic, number: int) -> Bounds:
-            state = await self.partitions.confirmed_state(self.partitions.get(topic, number), fail_fast)
+        async def load_one(topic: Topic, partition_index: int) -> Bounds:
+            partition = self.partitions.get(topic, partition_index)
+            state = await self.partitions.confirmed_state(partition, fail_fast)
             return Bounds(
-                state.log_start_offset,
-                state.high_watermark,
-                state.leader_epoch,
-                state.written - state.trimmed,
-                state.max_timestamp,
-                state.log_end_offset,
-                state.last_stable_offset,
+                log_start_offset=state.log_start_offset,
+                high_watermark=state.high_watermark,
+                leader_epoch=state.leader_epoch,
+                nbytes=state.written - state.trimmed,
+                max_timestamp=state.max_timestamp,
+                log_end_offset=state.log_end_offset,
+                last_stable_offset=state.last_stable_offset,
             )
 
-        return await values(one(topic, number) for topic, number in partitions)
+        return await values(load_one(topic, index) for topic, index in partitions)
 
     def by_master(self, partitions: Iterable[tuple[Topic, int]]) -> list[list[tuple[Topic, int]]]:
         """Group partitions by their Redis master. Requests per group do not wait for other masters."""
         groups: dict[Any, list[tuple[Topic, int]]] = {}
-        for topic, number in partitions:
-            groups.setdefault(self.master_of(topic, number), []).append((topic, number))
+        for topic, partition_index in partitions:
+            groups.setdefault(self.master_of(topic, partition_index), []).append((topic, partition_index))
         return list(groups.values())
 
-    def master_of(self, topic: Topic, number: int) -> Address:
-        """The Redis master that has a partition now."""
-        return self._storage.master_of(PartitionKeys.states(self._prefix, topic.name) % number)
+    def master_of(self, topic: Topic, partition_index: int) -> Address:
+        """Return the address of the Redis master that has a partition now."""
+        return self._storage.master_of(PartitionKeys.states(self._prefix, topic.name) % partition_index)
 
     async def leader_epochs(self, partitions: Sequence[tuple[Topic, int]]) -> list[int | KafkaError]:
-        """The leader epochs of partitions that one master has (see `by_master`). Most need no script."""
-        epochs: list[int | KafkaError] = [0] * len(partitions)
-        states = {name: PartitionKeys.states(self._prefix, name) for name in {topic.name for topic, _ in partitions}}
-        keys = [states[topic.name] % number for topic, number in partitions]
-        ids = [each.hex for each, _ in partitions]
+        """Return the leader epochs of partitions, which must all be on one master (see `by_master`).
+
+        Most are read in bulk. Only the others, for example after a failover, need a script call of their own.
+        """
+        epochs: list[int | KafkaError] = [UNKNOWN_EPOCH] * len(partitions)
+        topic_names = {topic.name for topic, _ in partitions}
+        key_patterns = {name: PartitionKeys.states(self._prefix, name) for name in topic_names}
+        state_keys = [key_patterns[topic.name] % index for topic, index in partitions]
+        topic_ids = [topic.hex for topic, _ in partitions]
         try:
-            if self._storage.mixes_slots and len(keys) >= STEP_LOGS:
-                epochs = await self._storage.run(script("read_leader_epochs"), keys, ids)
-            elif keys and not self._storage.service:
-                calls = [self._storage.call(key, "HMGET", key, "id", "rid", "bumped", "epoch") for key in keys]
-                rid = parse_info(await self._storage.call(keys[0], "INFO", "replication")).get("master_replid", "")
-                for index, call in enumerate(calls):
-                    with contextlib.suppress(KafkaError):
-                        *found, epoch = await call
-                        if found == [ids[index], rid.encode(), None] and epoch and epoch.isdigit():
-                            epochs[index] = int(epoch)
+            if self._storage.mixes_slots and len(state_keys) >= STEP_LOGS:
+                epochs = await self._storage.run(script("read_leader_epochs"), state_keys, topic_ids)
+            elif state_keys and not self._storage.service:
+                epochs = await self._read_stored_epochs(state_keys, topic_ids)
         except KafkaError as error:
             if error.retriable:
                 return [error] * len(partitions)
-        unknown = [index for index, epoch in enumerate(epochs) if not epoch]
-        for index, bounds in zip(unknown, await self.bounds([partitions[index] for index in unknown]), strict=True):
+        unknown_indexes = [index for index, epoch in enumerate(epochs) if not epoch]
+        all_bounds = await self.bounds([partitions[index] for index in unknown_indexes])
+        for index, bounds in zip(unknown_indexes, all_bounds, strict=True):
             epochs[index] = bounds if isinstance(bounds, KafkaError) else bounds.leader_epoch
         return epochs
 
+    async def _read_stored_epochs(
+        self, state_keys: Sequence[bytes], topic_ids: Sequence[bytes]
+    ) -> list[int | KafkaError]:
+        """Read leader epochs from the state hashes of partitions on one master, without a script.
+
+        An epoch is `UNKNOWN_EPOCH` if it cannot be read or may be outdated: the hash belongs to another topic, has
+        another replication id than the master, or has the field `bumped`.
+        """
+        calls = [self._storage.call(key, "HMGET", key, "id", "rid", "bumped", "epoch") for key in state_keys]
+        info = parse_info(await self._storage.call(state_keys[0], "INFO", "replication"))
+        master_replication_id = info.get("master_replid", "").encode()
+        epochs: list[int | KafkaError] = [UNKNOWN_EPOCH] * len(calls)
+        for index, call in enumerate(calls):
+            with contextlib.suppress(KafkaError):
+                topic_id, replication_id, bumped, epoch = await call
+                is_current = topic_id == topic_ids[index] and replication_id == master_replication_id and bumped is None
+                if is_current and epoch and epoch.isdigit():
+                    epochs[index] = int(epoch)
+        return epochs
+
     async def memory(self, topic: Topic) -> list[int]:
-        """The Redis memory of each partition in bytes: all its keys."""
-        found: list[PartitionMemory] = []
-        for some in split_into_chunks(range(topic.partitions), AT_ONCE):
-            found += await asyncio.gather(*(partition_memory(self._storage, self._prefix, topic.name, n) for n in some))
-        return [each.records + each.delayed for each in found]
+        """Return how many bytes of Redis memory each partition of a topic takes, with all its keys."""
+        sizes: list[PartitionMemory] = []
+        for indexes in split_into_chunks(range(topic.partitions), AT_ONCE):
+            measurements = [partition_memory(self._storage, self._prefix, topic.name, index) for index in indexes]
+            sizes += await asyncio.gather(*measurements)
+        return [size.records + size.delayed for size in sizes]
 
     async def find_time(
-        self, wants: Sequence[tuple[Topic, int, int]], *, fail_fast: bool = False
+        self, searches: Sequence[tuple[Topic, int, int]], *, fail_fast: bool = False
     ) -> list[tuple[int, int, int] | KafkaError | None]:
-        """(offset, timestamp, leader epoch) of the first record at or after a time; None without one."""
+        """Find the first record at or after the time of each (topic, partition, timestamp).
 
-        async def one(topic: Topic, number: int, timestamp: int) -> tuple[int, int, int] | None:
-            partition = self.partitions.get(topic, number)
-            state = await self.partitions.confirmed_state(partition, fail_fast)
-            first = state.log_start_offset
-            while True:
-                if first < state.local_start_offset:
-                    found = await self.partitions.tier.find_time(partition, timestamp, first)
-                    if found is not None:
-                        return found
-                    first = state.local_start_offset
-                found = await self._find_local_time(partition, timestamp, first, state, fail_fast)
-                if not topic.tiered:
-                    return found
-                state = await self.partitions.confirmed_state(partition, fail_fast)
-                if state.local_start_offset <= first:
-                    return found
-                # Meanwhile, some of these records have left Redis. Search them in the bucket.
-
-        return await values(one(topic, number, timestamp) for topic, number, timestamp in wants)
-
-    async def _find_local_time(
-        self, partition: Partition, timestamp: int, first: int, state: LogState, fail_fast: bool
-    ) -> tuple[int, int, int] | None:
-        """The same for the records in Redis, from offset `first` on."""
-        keys = partition.keys
-        next_offset = first
-        while True:
-            found, next_offset, _, *entry = await self._storage.run(
-                script("find_timestamp"),
-                (keys.log, keys.state, keys.epochs, keys.times),
-                (partition.topic.hex, timestamp, next_offset, FIND_ENTRIES),
-                fail_fast=fail_fast,
-            )
-            if found:
-                record = first_at_or_after(stored(entry[0], entry[1]), timestamp, state.log_start_offset)
-                if record is not None:
-                    return record if record[0] < state.high_watermark else None
-                next_offset = int(entry[0].partition(b"-")[2]) + 1  # the record is before the log start offset
-            elif next_offset < 0:
-                return None
+        Return its (offset, timestamp, leader epoch), or None without one. With `fail_fast`, do not wait for a master
+        that hangs.
+        """
+        return await values(
+            self._time_search.find_first(topic, index, timestamp, fail_fast=fail_fast)
+            for topic, index, timestamp in searches
+        )
 
     async def find_max_time(
         self, partitions: Sequence[tuple[Topic, int]]
     ) -> list[tuple[int, int, int] | KafkaError | None]:
-        """(offset, timestamp, leader epoch) of the record with the largest timestamp (KIP-734), or None."""
+        """Return (offset, timestamp, leader epoch) of each partition's record with the largest timestamp (KIP-734).
 
-        async def one(topic: Topic, number: int) -> tuple[int, int, int] | None:
-            partition = self.partitions.get(topic, number)
-            state = await self.partitions.confirmed_state(partition)
-            while True:
-                found = await self._find_max_time(partition, state)
-                before = state
-                if not topic.tiered:
-                    return found
-                state = await self.partitions.confirmed_state(partition)
-                if state.local_start_offset == before.local_start_offset:
-                    return found
-                # Meanwhile, records have left Redis, perhaps before this process has looked there.
-
-        return await values(one(topic, number) for topic, number in partitions)
-
-    async def _find_max_time(self, partition: Partition, state: LogState) -> tuple[int, int, int] | None:
-        """The same for one partition."""
-        if state.log_start_offset >= state.high_watermark:
-            return None
-        best = None
-        if state.log_start_offset < state.local_start_offset:
-            best = await self.partitions.tier.find_max_time(partition, state.log_start_offset)
-            if state.max_timestamp_offset < state.local_start_offset and best and best[1] >= state.max_timestamp:
-                return best
-        if state.local_start_offset <= state.max_timestamp_offset < state.high_watermark:
-            if not partition.knows_epoch(state.max_timestamp_offset):
-                await self.partitions.load_epochs(partition, state.max_timestamp_offset)
-            entries = await self.partitions.entries(partition, state.max_timestamp_offset, 1, count=1)
-            latest = [stored(*entry) for entry in entries]
-            if all(each.base_offset >= state.log_start_offset for each in latest):
-                return latest_record(latest, state.log_start_offset)
-        offset = state.local_start_offset  # the record may be trimmed or not confirmed: read all records in Redis
-        while offset < state.high_watermark:
-            if not partition.knows_epoch(offset):
-                await self.partitions.load_epochs(partition, offset)
-            entries = await self.partitions.entries(partition, offset, self._overshoot)
-            if not entries:
-                break
-            ends = [int(id_.partition(b"-")[2]) for id_, _ in entries]
-            visible = entries[: bisect_left(ends, state.high_watermark)]
-            found = latest_record([stored(*entry) for entry in visible], state.log_start_offset)
-            if found is not None and (best is None or found[1] > best[1]):
-                best = found
-            offset = ends[-1] + 1
-        return best
+        The result is None for a partition without records.
+        """
+        return await values(self._time_search.find_latest(topic, index) for topic, index in partitions)
 
     async def epoch_end(
-        self, wants: Sequence[tuple[Topic, int, int]], *, fail_fast: bool = False
+        self, epochs: Sequence[tuple[Topic, int, int]], *, fail_fast: bool = False
     ) -> list[EpochEnd | KafkaError]:
-        """Where each leader epoch ends (KIP-320). Clients compare it with their position to detect lost records."""
+        """Return where the epoch of each (topic, partition, leader epoch) ends (KIP-320).
 
-        async def one(topic: Topic, number: int, epoch: int) -> EpochEnd:
-            partition = self.partitions.get(topic, number)
-            await self.partitions.state(partition, fail_fast)
+        Clients compare this with their position to detect lost records. With `fail_fast`, do not wait for a master that
+        hangs.
+        """
+
+        async def find_one(topic: Topic, partition_index: int, epoch: int) -> EpochEnd:
+            partition = self.partitions.get(topic, partition_index)
+            await self.partitions.state(partition, fail_fast)  # opens the log if it is new
             keys = (partition.keys.log, partition.keys.state, partition.keys.epochs)
             args = (partition.topic.hex, epoch, self._watermark.replicas(partition))
-            return EpochEnd._make(await self._storage.run(script("epoch_end"), keys, args, fail_fast=fail_fast))
+            reply = await self._storage.run(script("epoch_end"), keys, args, fail_fast=fail_fast)
+            return EpochEnd._make(reply)
 
-        return await values(one(topic, number, epoch) for topic, number, epoch in wants)
+        return await values(find_one(topic, index, epoch) for topic, index, epoch in epochs)
 
     async def producers(
-        self, partitions: Sequence[tuple[Topic, int]], most: int
+        self, partitions: Sequence[tuple[Topic, int]], limit: int
     ) -> list[list[IdempotentProducer] | KafkaError]:
-        """The idempotent producers of each partition, at most `most` of them in any order."""
+        """Return the idempotent producers of each partition: at most `limit` of them, in any order."""
 
-        async def one(topic: Topic, number: int) -> list[IdempotentProducer]:
-            keys = self.partitions.get(topic, number).keys
-            known, opened = await asyncio.gather(
-                self._storage.call(keys.producers, "HRANDFIELD", keys.producers, most, "WITHVALUES"),
-                self._storage.call(keys.open, "ZRANGE", keys.open, 0, most, "WITHSCORES"),
+        async def load_one(topic: Topic, partition_index: int) -> list[IdempotentProducer]:
+            keys = self.partitions.get(topic, partition_index).keys
+            stored_producers, open_transactions = await asyncio.gather(
+                self._storage.call(keys.producers, "HRANDFIELD", keys.producers, limit, "WITHVALUES"),
+                self._storage.call(keys.open, "ZRANGE", keys.open, 0, limit, "WITHSCORES"),
             )
-            first_offsets = dict(zip(opened[::2], map(int, opened[1::2]), strict=True))
-            return [
-                _producer(id_, value, first_offsets.get(id_, -1))
-                for id_, value in zip(known[::2], known[1::2], strict=True)
-                if not id_.startswith(b"before ")
-            ]
+            first_open_offsets = dict(zip(open_transactions[::2], map(int, open_transactions[1::2]), strict=True))
+            producers = []
+            for hex_id, entry in zip(stored_producers[::2], stored_producers[1::2], strict=True):
+                if not hex_id.startswith(b"before "):  # such a field is a mark, not a producer's entry
+                    producers.append(_parse_producer(hex_id, entry, first_open_offsets.get(hex_id, -1)))
+            return producers
 
-        return await values(one(topic, number) for topic, number in partitions)
+        return await values(load_one(topic, index) for topic, index in partitions)
 
-    async def last_sequences(self, topic: Topic, number: int, producer_id: int) -> tuple[int, int] | None:
-        """The first and last sequence of the newest batch that a partition has of a producer. None if it is unknown."""
-        key = self.partitions.get(topic, number).keys.producers
-        known = await self._storage.call(key, "HGET", key, b"%016x" % producer_id)
-        if known is None:
+    async def last_sequences(self, topic: Topic, partition_index: int, producer_id: int) -> tuple[int, int] | None:
+        """Return the first and last sequence of a producer's newest batch in a partition; None if it is unknown."""
+        key = self.partitions.get(topic, partition_index).keys.producers
+        entry = await self._storage.call(key, "HGET", key, b"%016x" % producer_id)
+        if entry is None:
             return None
-        first, last, _ = known.split()[2].split(b":")
-        return int(first), int(last)
+        _epoch, _last_append_s, newest_batch, *_ = entry.split()
+        first_sequence, last_sequence, _offset = newest_batch.split(b":")
+        return int(first_sequence), int(last_sequence)
 
-    async def expect_sequence(self, topic: Topic, number: int, producer_id: int, sequence: int) -> None:
+    async def expect_sequence(self, topic: Topic, partition_index: int, producer_id: int, sequence: int) -> None:
         """Let a producer continue with this sequence although the batches before are lost. Its epoch must be 0."""
-        key = self.partitions.get(topic, number).keys.producers
-        last = (sequence - 1) % (1 << 31)
-        entry = b"0 %d %d:%d:0" % (time.time(), last, last)
+        key = self.partitions.get(topic, partition_index).keys.producers
+        last_sequence = (sequence - 1) % (1 << 31)
+        # The entry is `<epoch> <time> <first sequence>:<last sequence>:<offset>`, as lib/producers.lua stores it.
+        entry = b"0 %d %d:%d:0" % (time.time(), last_sequence, last_sequence)
         await self._storage.call(key, "HSET", key, b"%016x" % producer_id, entry)
 
-    async def claim(self, topic: Topic, number: int, epoch: int, *, last: bool = False) -> tuple[int, int]:
+    async def claim(self, topic: Topic, partition_index: int, epoch: int, *, last: bool = False) -> tuple[int, int]:
         """Let a mirror continue a partition. `epoch` is that of its last claim, or -1.
 
         After the `last` claim, no mirror can append any more.
 
         Returns the log end offset and the new producer epoch. INVALID_PRODUCER_EPOCH: another mirror has claimed it.
         """
-        partition = self.partitions.get(topic, number)
+        partition = self.partitions.get(topic, partition_index)
         await self.partitions.state(partition, fail_fast=True)  # opens it if it is new
-        names = (partition.keys.state, partition.keys.producers)
+        keys = (partition.keys.state, partition.keys.producers)
         log_end, epoch = await self._storage.run(
-            script("claim_log"), names, (topic.hex, epoch, int(last)), fail_fast=True
+            script("claim_log"), keys, (topic.hex, epoch, int(last)), fail_fast=True
         )
         return int(log_end), int(epoch)
 
     # --- trim, open, drop ------------------------------------------------------------------------------------
 
-    async def trim(self, wants: Sequence[tuple[Topic, int, int]]) -> list[int | KafkaError]:
-        """Delete the records before an offset (-1: the high watermark). Returns the log start offsets."""
+    async def trim(self, targets: Sequence[tuple[Topic, int, int]]) -> list[int | KafkaError]:
+        """Delete the records before the offset of each (topic, partition, offset). Return the new log start offsets.
 
-        async def one(topic: Topic, number: int, before: int) -> int:
-            partition = self.partitions.get(topic, number)
-            end = (await self.partitions.confirmed_state(partition)).high_watermark
-            before = end if before == -1 else before
-            if before > end:
-                raise KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{partition.name}: the high watermark is {end}.")
-            names = partition.keys
-            keys = (names.log, names.state, names.epochs, names.times, names.aborted, *names.tier)
+        The offset -1 means the high watermark. An offset after the high watermark gets OFFSET_OUT_OF_RANGE.
+        """
+
+        async def trim_one(topic: Topic, partition_index: int, offset: int) -> int:
+            partition = self.partitions.get(topic, partition_index)
+            state = await self.partitions.confirmed_state(partition)
+            if offset == TRIM_ALL:
+                offset = state.high_watermark
+            if offset > state.high_watermark:
+                message = f"{partition.name}: the high watermark is {state.high_watermark}."
+                raise KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE, message)
+            keys = partition.keys
+            script_keys = (keys.log, keys.state, keys.epochs, keys.times, keys.aborted, *keys.tier)
             while True:
-                log_start_offset, removed = await self._storage.run(
-                    script("trim"), keys, (partition.topic.hex, before, STEP_ENTRIES, STEP_BYTES)
+                log_start_offset, removed_count = await self._storage.run(
+                    script("trim"), script_keys, (partition.topic.hex, offset, STEP_ENTRIES, STEP_BYTES)
                 )
-                if not removed:
+                if not removed_count:
                     return int(log_start_offset)
 
-        return await values(one(topic, number, before) for topic, number, before in wants)
+        return await values(trim_one(topic, index, offset) for topic, index, offset in targets)
 
     async def open_partitions(self, topic: Topic, first: int = 0) -> None:
         """Create the logs of a new topic, or of its partitions from `first` on. Existing logs are kept."""
-        for numbers in split_into_chunks(range(first, topic.partitions), OPEN_AT_ONCE):
-            await asyncio.gather(
-                *(self.partitions.open_all(topic, some) for some in split_into_chunks(numbers, STEP_LOGS))
-            )
+        for indexes in split_into_chunks(range(first, topic.partitions), OPEN_AT_ONCE):
+            chunks = split_into_chunks(indexes, STEP_LOGS)
+            await asyncio.gather(*(self.partitions.open_all(topic, chunk) for chunk in chunks))
 
     async def drop_partitions(self, topic: Topic) -> None:
         """Delete the logs of a deleted topic. Those of a newer topic with the same name are kept."""
-        for numbers in split_into_chunks(range(topic.partitions), OPEN_AT_ONCE):
-            await asyncio.gather(*(self.partitions.drop(topic, number) for number in numbers))
+        for indexes in split_into_chunks(range(topic.partitions), OPEN_AT_ONCE):
+            await asyncio.gather(*(self.partitions.drop(topic, index) for index in indexes))
 
 
-async def any_of(waiting: Coroutine[Any, Any, bool], futures: Iterable[asyncio.Future[None]]) -> bool:
+async def _wait_for_any(waiting: Coroutine[Any, Any, bool], futures: Iterable[asyncio.Future[None]]) -> bool:
     """Wait until one of the futures ends, or `waiting` does. Returns True, or the result of `waiting`."""
     task = asyncio.create_task(waiting)
     try:
-        ending: list[asyncio.Future[Any]] = [task, *futures]
-        await asyncio.wait(ending, return_when=asyncio.FIRST_COMPLETED)
+        awaited: list[asyncio.Future[Any]] = [task, *futures]
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         return not task.done() or task.result()
     finally:
         task.cancel()
 
 
-def _producer(id_: bytes, value: bytes, first_open_offset: int) -> IdempotentProducer:
-    """A producer as lib/producers.lua stores it."""
-    epoch, seconds, newest, *_ = value.split()
+def _parse_producer(hex_id: bytes, entry: bytes, first_open_offset: int) -> IdempotentProducer:
+    """Parse a producer as lib/producers.lua stores it."""
+    epoch, last_append_s, newest_batch, *_ = entry.split()
+    last_sequence = newest_batch.split(b":")[1]
     return IdempotentProducer(
-        int(id_, 16), int(epoch), int(newest.split(b":")[1]), int(seconds) * 1000, first_open_offset
+        id=int(hex_id, 16),
+        epoch=int(epoch),
+        last_sequence=int(last_sequence),
+        last_ms=int(last_append_s) * 1000,
+        first_open_offset=first_open_offset,
     )
 
 
-async def values(work: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
-    """Await all at once. A KafkaError is returned in its place; any other exception is raised.
+async def values(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
+    """Run coroutines concurrently, and return their results in order.
 
-    Other requests can run while many calls begin.
+    A KafkaError is returned as the result of its coroutine. Any other exception is raised when all have ended. The
+    coroutines are started in chunks, so that other requests can run in between.
     """
     tasks: list[asyncio.Task[Any]] = []
     try:
-        for each in work:
-            tasks.append(asyncio.create_task(each))
+        for coroutine in coroutines:
+            tasks.append(asyncio.create_task(coroutine))
             if len(tasks) % BEGIN_AT_ONCE == 0:
                 await asyncio.sleep(0)
         results = await asyncio.gather(*tasks, return_exceptions=True)
@@ -679,12 +685,14 @@ async def values(work: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
 
 
 class LogFetches(NamedTuple):
-    """See `Fetches` in `engine/interface.py`."""
+    """The reads of one consumer of the SDK, directly from Redis. Implements `Fetches` of `engine/interface.py`."""
 
     log: Log
 
     async def read(self, reads: Sequence[Read], max_bytes: int) -> list[ReadResult | KafkaError]:
+        """Return the records that are available now, without waiting for new ones or for the bucket."""
         return await self.log.read(reads, max_bytes=max_bytes, allow_cached=True, allow_arriving=True)
 
     async def wait(self, reads: Sequence[tuple[Read, Any]], timeout_s: float) -> None:
-        await self.log.wait(reads, 1, timeout_s)
+        """Wait until one of these reads may have new records, at most `timeout_s`."""
+        await self.log.wait(reads, missing_bytes=1, timeout_s=timeout_s)

@@ -17,53 +17,65 @@ if TYPE_CHECKING:
 RESENT = "resent"
 """The field in the state of a partition. So it is deleted with the partition."""
 LEASE_MS = 15_000
-"""How long a killed process keeps others from resending the letters of its topic."""
+"""How long a killed process keeps others from resending the dead letters of its topic."""
 
 
 class OffsetRanges:
     """A set of offsets of one partition."""
 
     def __init__(self, stored: str = "") -> None:
-        self._ranges = [(int(first), int(last)) for first, _, last in (word.partition("-") for word in stored.split())]
+        """Parse ranges as `str` returns them: `0-16 18-18`."""
+        self._ranges: list[tuple[int, int]] = []  # sorted; both ends are inclusive
+        for word in stored.split():
+            first, _, last = word.partition("-")
+            self._ranges.append((int(first), int(last)))
 
     def __str__(self) -> str:
         return " ".join(f"{first}-{last}" for first, last in self._ranges)
 
     def __contains__(self, offset: int) -> bool:
-        at = self._after(offset)
-        return at > 0 and offset <= self._ranges[at - 1][1]
+        index = self._find_range_after(offset)
+        if index == 0:
+            return False
+        _, last = self._ranges[index - 1]
+        return offset <= last
 
     def add(self, offset: int) -> None:
         """Add one offset, and join the ranges next to it."""
         if offset in self:
             return
-        at = self._after(offset)
+        index = self._find_range_after(offset)
         first = offset
         last = offset
-        if at < len(self._ranges) and self._ranges[at][0] == offset + 1:
-            last = self._ranges.pop(at)[1]
-        if at and self._ranges[at - 1][1] == offset - 1:
-            at -= 1
-            first = self._ranges.pop(at)[0]
-        self._ranges.insert(at, (first, last))
+        if index < len(self._ranges) and self._ranges[index][0] == offset + 1:
+            last = self._ranges.pop(index)[1]
+        if index and self._ranges[index - 1][1] == offset - 1:
+            index -= 1
+            first = self._ranges.pop(index)[0]
+        self._ranges.insert(index, (first, last))
 
     def count(self, start: int, end: int) -> int:
-        """How many offsets from `start` to `end` (exclusive) are in the set."""
-        return sum(max(0, min(last + 1, end) - max(first, start)) for first, last in self._ranges)
+        """Return how many offsets from `start` to `end` (exclusive) are in the set."""
+        total = 0
+        for first, last in self._ranges:
+            overlap = min(last + 1, end) - max(first, start)
+            total += max(0, overlap)
+        return total
 
     def drop_before(self, start: int) -> None:
-        """Remove the ranges that end before the log start offset."""
-        self._ranges = [each for each in self._ranges if each[1] >= start]
+        """Remove the ranges that end before the offset `start`."""
+        self._ranges = [(first, last) for first, last in self._ranges if last >= start]
 
-    def _after(self, offset: int) -> int:
-        """The index of the first range that begins after an offset."""
-        return bisect_right(self._ranges, offset, key=lambda each: each[0])
+    def _find_range_after(self, offset: int) -> int:
+        """Return the index of the first range that begins after an offset."""
+        return bisect_right(self._ranges, offset, key=lambda offset_range: offset_range[0])
 
 
 async def load_resent(storage: Storage, partition: Partition) -> OffsetRanges:
-    """The resent records of a partition."""
+    """Return the offsets of the dead letters in a partition that were resent."""
     key = partition.keys.state
-    return OffsetRanges((await storage.call(key, "HGET", key, RESENT) or b"").decode())
+    stored = await storage.call(key, "HGET", key, RESENT) or b""
+    return OffsetRanges(stored.decode())
 
 
 async def save_resent(storage: Storage, partition: Partition, resent: OffsetRanges) -> None:
@@ -72,6 +84,10 @@ async def save_resent(storage: Storage, partition: Partition, resent: OffsetRang
     await storage.call(key, "HSET", key, RESENT, str(resent))
 
 
-async def take_resending(storage: Storage, first: Partition, holder: str, lease_ms: int) -> int:
-    """Take the lease to resend the letters of a topic, or with 0 end it. Returns how many ms another holder has it."""
-    return int(await storage.run(script("take_resending"), (first.keys.resending,), (holder, lease_ms)))
+async def take_resending(storage: Storage, first_partition: Partition, holder: str, lease_ms: int) -> int:
+    """Take the lease to resend the dead letters of a topic. With a `lease_ms` of 0, release it.
+
+    Return 0 on success, or for how many more milliseconds another holder has the lease.
+    """
+    keys = (first_partition.keys.resending,)
+    return int(await storage.run(script("take_resending"), keys, (holder, lease_ms)))

@@ -38,8 +38,11 @@ class LogState(NamedTuple):
     leader_epoch: int
     epoch_start_offset: int
     written: int
+    """The bytes that were ever appended."""
     batches: int
+    """The number of batches that were ever appended."""
     trimmed: int
+    """How many of the written bytes have left Redis."""
     batch_bytes_max: int
     max_timestamp: int
     max_timestamp_offset: int
@@ -58,11 +61,14 @@ class LogState(NamedTuple):
     @property
     def last_stable_offset(self) -> int:
         """The offset up to which all transactions have ended, and consumers with read_committed can read."""
-        return stable_offset(self.log_start_offset, self.high_watermark, self.first_open_offset)
+        return compute_stable_offset(self.log_start_offset, self.high_watermark, self.first_open_offset)
 
 
-def stable_offset(log_start_offset: int, high_watermark: int, first_open_offset: int) -> int:
-    """The last stable offset. Retention can delete the beginning of an open transaction, as in Kafka."""
+def compute_stable_offset(log_start_offset: int, high_watermark: int, first_open_offset: int) -> int:
+    """Return the last stable offset: where the oldest open transaction begins, or else the high watermark.
+
+    It is never before the log start offset: retention can delete the beginning of an open transaction, as in Kafka.
+    """
     if first_open_offset < 0:
         return high_watermark
     return max(log_start_offset, min(high_watermark, first_open_offset))
@@ -84,13 +90,12 @@ class Partition:
     __slots__ = (
         "_epoch_starts",
         "_epochs",
-        "_epochs_of",
-        "_unstored",
-        "announced_end",
+        "_epochs_loaded_in",
+        "_unstored_watermark",
         "append_calls",
         "batch_bytes",
         "batch_bytes_max",
-        "confirm_due",
+        "confirmation_scheduled",
         "epoch_start_offset",
         "first_dirty_offset",
         "first_open_offset",
@@ -104,6 +109,7 @@ class Partition:
         "loss_logged",
         "name",
         "newest_aborted",
+        "notified_end_offset",
         "pending_calls",
         "recent",
         "slot",
@@ -123,24 +129,21 @@ class Partition:
 
         self.leader_epoch = 0  # 0: not known yet; Redis begins with 1
         self.epoch_start_offset = 0
-        # the second one differs only if the topic is tiered
         self.log_start_offset = -1
-        self.local_start_offset = -1
+        self.local_start_offset = -1  # the first offset in Redis; after the log start only if the topic is tiered
         self.high_watermark = -1
         self.written = -1  # bytes ever appended up to the high watermark
-        # as in `LogState`
-        self.first_open_offset = -1
-        self.newest_aborted = -1
-        self.first_dirty_offset = 0  # as in `LogState`
+        self.first_open_offset = -1  # where the oldest open transaction begins; -1 without one
+        self.newest_aborted = -1  # the offset of the newest marker that aborts a transaction; -1 without one
+        self.first_dirty_offset = 0  # the first offset that no compaction has rewritten
         self.subscription = 0  # `Notifications.subscription` at the last read; 0: none
         self.loss_logged = False
         self.recent: Recent | None = None  # only in workers
         self._epochs: list[int] = []
         self._epoch_starts: list[int] = []
-        self._epochs_of = (0, 0)  # the leader epoch and its first offset when the table of epochs was loaded
+        self._epochs_loaded_in = (0, 0)  # the leader epoch and its first offset when the table of epochs was loaded
 
-        # of an average batch, and of the largest one
-        self.batch_bytes = BATCH_BYTES_UNKNOWN
+        self.batch_bytes = BATCH_BYTES_UNKNOWN  # of an average batch
         self.batch_bytes_max = BATCH_BYTES_UNKNOWN
         self.updated_s = float("-inf")  # when a read has last returned the state
 
@@ -151,10 +154,10 @@ class Partition:
         # Used only with replicas, by watermark.py:
         self.watermark_epoch = 0  # the leader epoch in which replicas confirmed the high watermark; 0: they did not
         self.log_end_offset = -1
-        self.announced_end = -1  # the log end offset as last announced
+        self.notified_end_offset = -1  # the log end offset in the last notification
         self.unconfirmed: LogEnd | None = None  # after the last append that no replica has acknowledged yet
-        self.confirm_due = False  # the next round will confirm the log end
-        self._unstored = NO_WATERMARK
+        self.confirmation_scheduled = False  # the next round will confirm the log end
+        self._unstored_watermark = NO_WATERMARK
 
     def __repr__(self) -> str:
         return (
@@ -186,28 +189,33 @@ class Partition:
     def set_high_watermark(self, epoch: int, offset: int, written: int, *, stored: bool = True) -> None:
         """Set the high watermark and the leader epoch in which replicas confirmed it (0 without replicas).
 
-        `stored`: Redis has it already.
+        `written` is the number of bytes ever appended up to it. Unless Redis has it `stored` already, the next append
+        sends it.
         """
         self.watermark_epoch = epoch
         self.high_watermark = offset
         self.written = written
-        self._unstored = NO_WATERMARK if stored else self.watermark()
+        self._unstored_watermark = NO_WATERMARK if stored else self.pack_watermark()
 
-    def watermark(self) -> tuple[int, bytes]:
-        """The high watermark as arguments of a script."""
+    def pack_watermark(self) -> tuple[int, bytes]:
+        """Return the high watermark as arguments of a script: its leader epoch, and `<offset> <written>`."""
         return self.watermark_epoch, b"%d %d" % (self.high_watermark, self.written)
 
-    def unstored_watermark(self) -> tuple[int, bytes]:
-        """The same for an append, but only once: storing it again would cost every copy a little."""
-        unstored = self._unstored
-        self._unstored = NO_WATERMARK
+    def take_unstored_watermark(self) -> tuple[int, bytes]:
+        """Return the high watermark as arguments of append.lua if Redis lacks it; otherwise `NO_WATERMARK`.
+
+        Each value is returned only once, because storing it again would cost every copy a little.
+        """
+        unstored = self._unstored_watermark
+        self._unstored_watermark = NO_WATERMARK
         return unstored
 
     # --- reading -----------------------------------------------------------------------------------------------
 
-    def entry_count(self, nbytes: int, overshoot: int, now: float) -> int:
-        """How many entries an XRANGE may return: about `nbytes` of average batches, and at most `overshoot` more if
-        each were as large as the largest.
+    def estimate_entry_count(self, nbytes: int, overshoot: int, now: float) -> int:
+        """Return the COUNT for an XRANGE that should return about `nbytes`.
+
+        If each batch were as large as the largest, it would return at most `overshoot` bytes more.
 
         Sizes older than a second are not used, because the log may have other batches by now. Each then counts 1 MiB.
         """
@@ -216,27 +224,34 @@ class Partition:
         if now - self.updated_s < SIZES_VALID_S:
             average = self.batch_bytes
             largest = self.batch_bytes_max
-        return max(1, min(nbytes // average + 1, (nbytes + overshoot) // largest, ENTRIES_MAX))
+        needed_count = nbytes // average + 1
+        safe_count = (nbytes + overshoot) // largest
+        return max(1, min(needed_count, safe_count, ENTRIES_MAX))
 
     def set_epochs(self, state: LogState, rows: Sequence[bytes]) -> None:
         """Store the table of epochs as read_epochs.lua returns it: epoch, first offset, epoch, first offset …"""
-        pairs = sorted((int(float(rows[i + 1])), int(rows[i])) for i in range(0, len(rows), 2))
-        self._epoch_starts = [start for start, _ in pairs]
-        self._epochs = [epoch for _, epoch in pairs]
-        self._epochs_of = (state.leader_epoch, state.epoch_start_offset)
+        epochs = [int(epoch) for epoch in rows[::2]]
+        starts = [int(float(score)) for score in rows[1::2]]
+        table = sorted(zip(starts, epochs, strict=True))
+        self._epoch_starts = [start for start, _ in table]
+        self._epochs = [epoch for _, epoch in table]
+        self._epochs_loaded_in = (state.leader_epoch, state.epoch_start_offset)
 
     def knows_epoch(self, offset: int) -> bool:
-        """Whether `epoch_of` and `first_id` can be called for this offset."""
-        return bool(self.leader_epoch) and (
-            offset >= self.epoch_start_offset or self._epochs_of == (self.leader_epoch, self.epoch_start_offset)
-        )
+        """Return whether the leader epoch of this offset is known, as `get_epoch` and `format_start_id` require."""
+        if not self.leader_epoch:
+            return False
+        if offset >= self.epoch_start_offset:
+            return True
+        return self._epochs_loaded_in == (self.leader_epoch, self.epoch_start_offset)
 
-    def epoch_of(self, offset: int) -> int:
-        """The leader epoch in which the record at this offset was written."""
+    def get_epoch(self, offset: int) -> int:
+        """Return the leader epoch in which the record at this offset was written."""
         if offset >= self.epoch_start_offset or not self._epochs:
             return self.leader_epoch
-        return self._epochs[max(bisect_right(self._epoch_starts, offset) - 1, 0)]
+        row = bisect_right(self._epoch_starts, offset) - 1
+        return self._epochs[max(row, 0)]
 
-    def first_id(self, offset: int) -> str:
-        """Where an XRANGE must start so that its first entry is the batch with this offset."""
-        return f"{self.epoch_of(offset)}-{offset}"
+    def format_start_id(self, offset: int) -> str:
+        """Return the ID where an XRANGE must start so that its first entry is the batch with this offset."""
+        return f"{self.get_epoch(offset)}-{offset}"

@@ -24,6 +24,7 @@ from redbroker.wire.records import new_tuple, read_headers
 
 if TYPE_CHECKING:
     from redbroker.engine.log.recent import Slice
+    from redbroker.engine.log.timestamps import TimedOffset
     from redbroker.engine.log.watermark import Watermark
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
@@ -31,9 +32,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-BATCH = b"b"
+BATCH_FIELD = b"b"
 """The only field of an entry."""
-LAST_OFFSET_DELTA = Struct(">i").unpack_from  # at byte 23 of a batch
+unpack_int32 = Struct(">i").unpack_from
+LAST_OFFSET_DELTA_AT = 23
+"""The position of lastOffsetDelta in a batch."""
 DROPPED_MARKER_MS = 600_000
 STEP_ENTRIES = 250
 STEP_BYTES = 4 * 1024 * 1024
@@ -47,16 +50,16 @@ class Tier(Protocol):
     """Reads records that are in the bucket and not in Redis (engine/tier/)."""
 
     def read(self, partition: Partition, offset: int, nbytes: int) -> TierRecords | asyncio.Future[None] | KafkaError:
-        """The records from `offset` on: up to `nbytes`, but at least one batch.
+        """Return the records from `offset` on: up to `nbytes`, but at least one batch.
 
         If they must be loaded first, returns a future that ends when the next call will have a result.
         """
 
-    async def find_time(self, partition: Partition, timestamp: int, first: int) -> tuple[int, int, int] | None:
-        """As `Log.find_time`, for the records from offset `first` on that are only in the bucket."""
+    async def find_time(self, partition: Partition, timestamp: int, first_offset: int) -> TimedOffset | None:
+        """Return the first record in the bucket, from `first_offset` on, with this timestamp or a later one."""
 
-    async def find_max_time(self, partition: Partition, first: int) -> tuple[int, int, int] | None:
-        """As `Log.find_max_time`, for the same records."""
+    async def find_max_time(self, partition: Partition, first_offset: int) -> TimedOffset | None:
+        """Return the record with the largest timestamp in the bucket, from `first_offset` on."""
 
     async def restore(self, partition: Partition) -> bool:
         """Restore the log of a partition, or the names of its objects, if Redis has lost them.
@@ -84,47 +87,61 @@ class StoredBatch(NamedTuple):
     leader_epoch: int
 
 
-def stored(id_: bytes, fields: Sequence[bytes]) -> StoredBatch:
-    """A stream entry as a batch; its offsets are in the ID. KAFKA_STORAGE_ERROR if only a later version can read it."""
-    epoch, _, last_text = id_.partition(b"-")
-    last = int(last_text)
-    if fields[0] != BATCH or len(fields) != 2:
+def parse_entry(entry_id: bytes, fields: Sequence[bytes]) -> StoredBatch:
+    """Return the batch in a stream entry, with its offsets and leader epoch from the ID.
+
+    Raises KAFKA_STORAGE_ERROR if only a later version can read the entry.
+    """
+    epoch, _, last_digits = entry_id.partition(b"-")
+    last_offset = int(last_digits)
+    if fields[0] != BATCH_FIELD or len(fields) != 2:
         raise KafkaError(
             ErrorCode.KAFKA_STORAGE_ERROR,
-            f"A later version has stored the records at offset {last} in a form that this one cannot read. fix: update"
-            " this process.",
+            f"A later version has stored the records at offset {last_offset} in a form that this one cannot read."
+            " fix: update this process.",
         )
     batch = fields[1]
-    return new_tuple(StoredBatch, (batch, last - LAST_OFFSET_DELTA(batch, 23)[0], last + 1, int(epoch)))
+    base_offset = last_offset - unpack_int32(batch, LAST_OFFSET_DELTA_AT)[0]
+    # This runs for each batch that is read, and `new_tuple` is faster than the constructor.
+    return new_tuple(StoredBatch, (batch, base_offset, last_offset + 1, int(epoch)))
+
+
+def parse_last_offset(entry_id: bytes) -> int:
+    """Return the last offset of a batch from the ID of its stream entry, `<leader epoch>-<last offset>`."""
+    return int(entry_id.partition(b"-")[2])
 
 
 def split(slice_: Slice) -> list[StoredBatch]:
-    """The batches of a slice, one by one."""
+    """Split neighbouring batches in one buffer into a list of copies, one for each batch."""
     batches = []
-    at = 0
+    start = 0
     for header in read_headers(slice_.batches):
-        end = at + header.nbytes
+        end = start + header.nbytes
         next_offset = header.base_offset + header.last_offset_delta + 1
-        batch = bytes(slice_.batches[at:end])
+        batch = bytes(slice_.batches[start:end])
         batches.append(StoredBatch(batch, header.base_offset, next_offset, header.partition_leader_epoch))
-        at = end
+        start = end
     return batches
 
 
-def _cleared(keys: PartitionKeys) -> tuple[bytes, ...]:
-    """The keys that a new log must not inherit, in the order of open_partition.lua."""
+def _list_keys_to_clear(keys: PartitionKeys) -> tuple[bytes, ...]:
+    """Return the keys that a new log must not inherit, in the order of open_partition.lua."""
     log_keys = keys.log, keys.state, keys.epochs, keys.producers, keys.times
     return *log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue
 
 
 async def run_declaring(storage: Storage, name: str, keys: Sequence[bytes], args: Sequence[Any]) -> Any:
-    """Run a script that uses the keys of all share groups (lib/share_keys.lua)."""
-    more: Sequence[bytes] = ()
+    """Run a script that uses the keys of all share groups of a partition (lib/share_keys.lua), and return its reply.
+
+    A call must name all keys that its script uses, but only Redis knows the groups. So the script replies with the keys
+    that it needs, and is called again with them. Raises REQUEST_TIMED_OUT if they keep changing.
+    """
+    share_keys: Sequence[bytes] = ()
     for _ in range(DECLARE_ATTEMPTS):
-        reply = await storage.run(script(name), (*keys, *more), args)
+        reply = await storage.run(script(name), (*keys, *share_keys), args)
         if not isinstance(reply, list) or reply[0] != b"undeclared":
             return reply
-        more = reply[1]
+        share_keys = reply[1]
     raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "New share groups keep joining this partition. Try again.")
 
 
@@ -141,25 +158,26 @@ class Partitions:
     ) -> None:
         self._storage = storage
         self._prefix = settings.key_prefix
-        self._overshoot = settings.read_overshoot_bytes
-        self._exists = exists
+        self._overshoot_bytes = settings.read_overshoot_bytes
+        self._topic_exists = exists
         self._watermark = watermark
         self.now = now
         self.holds: Callable[[bytes, int], int] = lambda key, ms: 0  # see `Expiry`
         self._cached: dict[tuple[bytes, int], Partition] = {}
-        self._read_state = script("read_state")
+        self._read_state_script = script("read_state")
         self.tier: Tier
         """Reads the records that are only in the bucket. Set before the first topic can be tiered."""
         self.held_up: set[Partition] = set()
         """Partitions whose readers wait for the end of a transaction. `HeldUp` empties it."""
 
-    def get(self, topic: Topic, number: int) -> Partition:
-        """A partition of a topic. It may not exist in Redis."""
-        partition = self._cached.get((topic.hex, number))
+    def get(self, topic: Topic, partition_index: int) -> Partition:
+        """Return what this process remembers of a partition, or a new object. The log may not exist in Redis."""
+        partition = self._cached.get((topic.hex, partition_index))
         if partition is None:
             if len(self._cached) >= PARTITIONS_CACHED_MAX:
                 self._cached.clear()
-            partition = self._cached[topic.hex, number] = Partition(self._prefix, topic, number)
+            partition = Partition(self._prefix, topic, partition_index)
+            self._cached[topic.hex, partition_index] = partition
         elif partition.topic is not topic:
             partition.topic = topic  # its configs have changed
         return partition
@@ -167,13 +185,13 @@ class Partitions:
     # --- reading -----------------------------------------------------------------------------------------------
 
     def request_state(self, partition: Partition, fail_fast: bool = False) -> asyncio.Future[Any]:
-        """Ask Redis for the state of the log; pass the reply to `update`.
+        """Ask Redis for the state of the log. Pass the reply to `update`.
 
-        `fail_fast`, here and below: do not wait for a master that hangs (see `Storage.call`).
+        With `fail_fast`, do not wait for a master that hangs.
         """
         keys = partition.keys
         args = (partition.topic.hex, self._watermark.replicas(partition))
-        return self._storage.run(self._read_state, (keys.state, keys.epochs), args, fail_fast=fail_fast)
+        return self._storage.run(self._read_state_script, (keys.state, keys.epochs), args, fail_fast=fail_fast)
 
     def update(self, partition: Partition, reply: Sequence[Any]) -> LogState:
         """Store the reply of `request_state` in the partition, and return it as consumers see the log."""
@@ -187,7 +205,7 @@ class Partitions:
         return state
 
     async def state(self, partition: Partition, fail_fast: bool = False) -> LogState:
-        """The current state of the log. If it was never opened, open it first."""
+        """Read the current state of the log from Redis. If the log was never opened, open it first."""
         try:
             reply = await self.request_state(partition, fail_fast)
         except KafkaError as error:
@@ -198,14 +216,17 @@ class Partitions:
         return self.update(partition, reply)
 
     async def confirmed_state(self, partition: Partition, fail_fast: bool = False) -> LogState:
-        """The same. If the high watermark is behind the log end, first let replicas confirm it, once."""
+        """Read the state of the log from Redis, with a high watermark that is as new as possible.
+
+        If the high watermark is behind the log end, ask the replicas once to confirm the end, and read again.
+        """
         state = await self.state(partition, fail_fast)
         if state.high_watermark < state.log_end_offset and await self._watermark.confirm(partition):
             state = await self.state(partition, fail_fast)
         return state
 
     async def load_epochs(self, partition: Partition, offset: int, fail_fast: bool = False) -> None:
-        """Load what `entries` needs to read from this offset."""
+        """Load the state of the log and, if needed, its table of leader epochs, so that reads can begin at `offset`."""
         state = await self.state(partition, fail_fast)
         if not partition.knows_epoch(offset):
             keys = (partition.keys.log, partition.keys.state, partition.keys.epochs)
@@ -213,23 +234,23 @@ class Partitions:
             partition.set_epochs(state, rows)
 
     def entries(
-        self, partition: Partition, offset: int, nbytes: int, count: int = 0, fail_fast: bool = False
+        self, partition: Partition, offset: int, nbytes: int, count: int | None = None, fail_fast: bool = False
     ) -> asyncio.Future[Any]:
-        """Read `count` entries, or about `nbytes`, from the batch with this offset on.
+        """Request stream entries from the batch with this offset on: `count` of them, or else about `nbytes`.
 
         `partition.knows_epoch(offset)` must be true.
         """
         key = partition.keys.log
-        count = count or partition.entry_count(nbytes, self._overshoot, self.now())
-        return self._storage.call(
-            key, "XRANGE", key, partition.first_id(offset), "+", "COUNT", count, fail_fast=fail_fast
-        )
+        if not count:
+            count = partition.estimate_entry_count(nbytes, self._overshoot_bytes, self.now())
+        start_id = partition.format_start_id(offset)
+        return self._storage.call(key, "XRANGE", key, start_id, "+", "COUNT", count, fail_fast=fail_fast)
 
     def aborted(self, partition: Partition, offset: int, count: int) -> asyncio.Future[Any]:
         """Read up to `count` aborted transactions whose marker is at or after this offset."""
         key = partition.keys.aborted
-        words = ("BYSCORE", "LIMIT", 0, count, "WITHSCORES")
-        return self._storage.call(key, "ZRANGE", key, offset, "+inf", *words, fail_fast=True)
+        options = ("BYSCORE", "LIMIT", 0, count, "WITHSCORES")
+        return self._storage.call(key, "ZRANGE", key, offset, "+inf", *options, fail_fast=True)
 
     # --- what replicas have ------------------------------------------------------------------------------------
 
@@ -238,31 +259,49 @@ class Partitions:
         return not self._watermark.replicas(partition) or await self._watermark.confirm(partition)
 
     def watermark(self, partition: Partition) -> tuple[int, int, int]:
-        """The arguments of a script that deletes only confirmed records: replicas, leader epoch, high watermark."""
+        """Return the arguments of a script that touches only confirmed records.
+
+        They are the number of replicas that must confirm a record, the leader epoch of the high watermark, and its
+        offset.
+        """
         return self._watermark.replicas(partition), partition.watermark_epoch, partition.high_watermark
 
     # --- opening and deleting ------------------------------------------------------------------------------------
 
-    async def open(self, topic: Topic, number: int, *, again: bool = False) -> bool:
-        """Create an empty log if this topic has none; returns whether it did. `again`: there should have been one."""
-        keys = _cleared(self.get(topic, number).keys)
+    async def open(self, topic: Topic, partition_index: int, *, again: bool = False) -> bool:
+        """Create an empty log if this topic has none for the partition, and return whether it was created.
+
+        `again` means that the log should have existed already.
+        """
+        keys = _list_keys_to_clear(self.get(topic, partition_index).keys)
         args = (topic.hex, topic.created_ms, int(again))
         return bool(await run_declaring(self._storage, "open_partition", keys, args))
 
-    async def open_all(self, topic: Topic, numbers: Sequence[int]) -> None:
-        """The same for up to `STEP_LOGS` partitions. On a single server, the new ones need only one call."""
-        if self._storage.mixes_slots and not self._storage.cluster and len(numbers) == STEP_LOGS:
-            each = [_cleared(PartitionKeys(self._prefix, TopicPartition(topic.name, number))) for number in numbers]
-            args = topic.hex, topic.created_ms, len(each[0])
+    async def open_all(self, topic: Topic, indexes: Sequence[int]) -> None:
+        """Create the missing logs of up to `STEP_LOGS` partitions.
+
+        On a single server, one call creates all new logs of a full chunk. The others are opened one by one.
+        """
+        if self._storage.mixes_slots and not self._storage.cluster and len(indexes) == STEP_LOGS:
+            all_keys: list[bytes] = []
+            for index in indexes:
+                all_keys += _list_keys_to_clear(PartitionKeys(self._prefix, TopicPartition(topic.name, index)))
+            keys_per_partition = len(all_keys) // len(indexes)
+            args = (topic.hex, topic.created_ms, keys_per_partition)
             with contextlib.suppress(KafkaError):  # one by one, they work or give the reason
-                created = await self._storage.run(script("open_new_partitions"), sum(each, ()), args)
-                numbers = [number for number, is_new in zip(numbers, created, strict=True) if not is_new]
-        await asyncio.gather(*(self.open(topic, number) for number in numbers))
+                created = await self._storage.run(script("open_new_partitions"), tuple(all_keys), args)
+                indexes = [index for index, is_new in zip(indexes, created, strict=True) if not is_new]
+        await asyncio.gather(*(self.open(topic, index) for index in indexes))
 
     async def reopen(self, partition: Partition) -> None:
-        """Open the log of an existing partition; UNKNOWN_TOPIC_OR_PARTITION if the partition does not exist."""
+        """Create the missing log of a partition: from the bucket if possible, or else empty, with a warning.
+
+        Raises UNKNOWN_TOPIC_OR_PARTITION if the partition does not exist.
+        """
         topic = partition.topic
-        if partition.name.partition >= topic.partitions or (self._exists is not None and not await self._exists(topic)):
+        if partition.name.partition >= topic.partitions or (
+            self._topic_exists is not None and not await self._topic_exists(topic)
+        ):
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"{partition.name} does not exist.")
         if topic.tiered and await self.tier.restore(partition):
             return
@@ -273,14 +312,14 @@ class Partitions:
                 partition.name,
             )
 
-    async def drop(self, topic: Topic, number: int) -> None:
+    async def drop(self, topic: Topic, partition_index: int) -> None:
         """Delete the log, unless it belongs to a newer topic with the same name."""
-        keys = self.get(topic, number).keys
-        names = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
+        keys = self.get(topic, partition_index).keys
+        log_keys = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
         await run_declaring(
             self._storage,
             "delete_partition",
-            (*names, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue, keys.resending),
+            (*log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue, keys.resending),
             (topic.hex, topic.created_ms, DROPPED_MARKER_MS, self.holds(keys.state, DROPPED_MARKER_MS)),
         )
-        self._cached.pop((topic.hex, number), None)
+        self._cached.pop((topic.hex, partition_index), None)

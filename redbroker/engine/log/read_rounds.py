@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -38,40 +39,51 @@ class ReadRounds:
         self._notifications = notifications
         self._turns: WeakValueDictionary[Address, asyncio.Semaphore] = WeakValueDictionary()
 
-    async def run(self, due: Sequence[PartitionRead], results: Results) -> None:
-        """Add the results of the partitions that need no further round."""
-        sizes = [reading.expected_bytes(self._notifications) for reading in due]
+    async def run(self, readings: Sequence[PartitionRead], results: Results) -> None:
+        """Send one round of requests for these partitions. Add those that need no further round to `results`."""
+        sizes = [reading.estimate_bytes(self._notifications) for reading in readings]
         if sum(sizes) <= SMALL_BYTES:
-            await self._at_once(due, results)
+            await self._read_at_once(readings, results)
             return
-        parts: dict[Address, list[list[PartitionRead]]] = {}
-        room: dict[Address, int] = {}
-        for reading, nbytes in zip(due, sizes, strict=True):
+        parts_by_master: dict[Address, list[list[PartitionRead]]] = {}
+        free_bytes: dict[Address, int] = {}  # in the last part of each master
+        for reading, nbytes in zip(readings, sizes, strict=True):
             master = self._storage.master_of(reading.partition.keys.log)
-            if room.get(master, 0) <= 0:
-                parts.setdefault(master, []).append([])
-                room[master] = PART_BYTES
-            parts[master][-1].append(reading)
-            room[master] -= nbytes
-        work = [self._in_turns(master, some, results) for master, some in parts.items()]
-        await (work[0] if len(work) == 1 else asyncio.gather(*work))  # a task would begin an iteration later
+            if free_bytes.get(master, 0) <= 0:
+                parts_by_master.setdefault(master, []).append([])
+                free_bytes[master] = PART_BYTES
+            parts_by_master[master][-1].append(reading)
+            free_bytes[master] -= nbytes
+        coroutines = [self._read_in_turns(master, parts, results) for master, parts in parts_by_master.items()]
+        if len(coroutines) == 1:
+            await coroutines[0]  # a task would begin an iteration later
+        else:
+            await asyncio.gather(*coroutines)
 
-    async def _in_turns(self, master: Address, parts: list[list[PartitionRead]], results: Results) -> None:
+    async def _read_in_turns(self, master: Address, parts: list[list[PartitionRead]], results: Results) -> None:
+        """Read the parts of one master one after another, taking turns with other readers.
+
+        A part waits at most `TURN_S` for its turn. If the master does not reply, all later parts are sent at once.
+        """
         turns = self._turns.setdefault(master, asyncio.Semaphore(PARTS_AT_ONCE))
-        for done, part in enumerate(parts, 1):
+        for index, part in enumerate(parts):
             async with contextlib.AsyncExitStack() as turn:
                 with contextlib.suppress(TimeoutError):
                     async with timeout(TURN_S):
                         await turn.enter_async_context(turns)
-                await self._at_once(part, results)
-            if any(isinstance(each, KafkaError) and each.code in NO_REPLY for each in map(results.get, part)):
+                await self._read_at_once(part, results)
+            part_results = [results.get(reading) for reading in part]
+            if any(isinstance(result, KafkaError) and result.code in NO_REPLY for result in part_results):
                 # The others must not time out one after another.
-                await self._at_once([reading for later in parts[done:] for reading in later], results)
+                remaining = list(chain.from_iterable(parts[index + 1 :]))
+                await self._read_at_once(remaining, results)
                 return
 
-    async def _at_once(self, due: Sequence[PartitionRead], results: Results) -> None:
-        for reading in due:
+    async def _read_at_once(self, readings: Sequence[PartitionRead], results: Results) -> None:
+        """Send the requests of all partitions in one pipeline. Add those that need no further round to `results`."""
+        for reading in readings:
             reading.send(self._notifications)
-        for reading in due:
-            if (result := await reading.receive()) is not None:
+        for reading in readings:
+            result = await reading.receive()
+            if result is not None:
                 results[reading] = result

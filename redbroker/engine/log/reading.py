@@ -1,7 +1,7 @@
 """Reads one partition, without a task of its own.
 
-    recent_result  ── this process has just appended the records: no request is needed
-    cached_result  ── the reader is at the end, and a subscription announces new records: no request is needed
+    read_recent    ── this process has just appended the records: no request is needed
+    read_cached    ── the reader is at the end, and a subscription reports new records: no request is needed
     send           ── read_state.lua, and XRANGE unless the reader seems to be at the end, or memory has the records
                                                                                                         ──► Redis
     receive        ◄── the result, or None if another round is needed: more batches fit, or the leader epoch has changed
@@ -22,12 +22,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from itertools import accumulate, takewhile
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.log.partition import stable_offset
-from redbroker.engine.log.partitions import LAST_OFFSET_DELTA, Partitions, StoredBatch, split, stored
+from redbroker.engine.log.partition import compute_stable_offset
+from redbroker.engine.log.partitions import (
+    LAST_OFFSET_DELTA_AT,
+    Partitions,
+    StoredBatch,
+    parse_entry,
+    parse_last_offset,
+    split,
+    unpack_int32,
+)
 from redbroker.engine.log.recent import PROVEN_S
 from redbroker.wire.records import read_header
 
@@ -42,7 +50,7 @@ log = logging.getLogger(__name__)
 
 ABORTED_MAX = 100
 """How many aborted transactions a read first asks for. More would cost more than the records are worth."""
-ABORTED_MORE = 10
+ABORTED_GROWTH_FACTOR = 10
 """Later requests of the same read ask for this many times more."""
 LARGE_BYTES = 131_072
 """Of batches of this size, none is read only to see whether it fits. With 1 MB, each would be read twice."""
@@ -76,17 +84,25 @@ class AbortedTransaction(NamedTuple):
 
 
 def parse_aborted(reply: Sequence[bytes]) -> list[AbortedTransaction]:
-    """A reply of `Partitions.aborted`, in the order of the markers."""
-    words = (text.split() for text in reply[::2])
-    return [
-        AbortedTransaction(int(producer_id, 16), int(first), int(marker), int(stable))
-        for (first, producer_id, stable), marker in zip(words, reply[1::2], strict=True)
-    ]
+    """Parse a page of the sorted set of aborted transactions. They are in the order of their markers."""
+    transactions = []
+    for member, marker in zip(reply[::2], reply[1::2], strict=True):
+        first_offset, hex_id, last_stable_offset = member.split()
+        transactions.append(
+            AbortedTransaction(int(hex_id, 16), int(first_offset), int(marker), int(last_stable_offset))
+        )
+    return transactions
 
 
-def ends_before(reply: Sequence[bytes], marker: int) -> bool:
-    """Whether such a reply had room for a marker, and lacks it: it is too old, or a compaction has removed that one."""
-    return len(reply) < 2 * ABORTED_MAX and (not reply or int(reply[-1]) < marker)
+def page_ends_before(reply: Sequence[bytes], marker: int) -> bool:
+    """Return whether a page of aborted transactions ends before the offset `marker`, although it is not full.
+
+    Then the page is older than this marker, or a compaction has removed the marker.
+    """
+    is_full = len(reply) >= 2 * ABORTED_MAX  # a member and a score for each transaction
+    if is_full:
+        return False
+    return not reply or int(reply[-1]) < marker
 
 
 class ReadResult(NamedTuple):
@@ -111,14 +127,20 @@ class ReadResult(NamedTuple):
     arriving: asyncio.Future[None] | None = None
 
     def within(self, nbytes: int) -> ReadResult:
-        """The same with only as many batches, or slices, as fit into `nbytes`."""
+        """Return this result with only as many batches, or slices, as fit into `nbytes`. That can be none."""
         if self.nbytes <= nbytes:
             return self
-        sizes = accumulate(len(each[0]) for each in self.slices or self.batches)
-        kept = list(takewhile(lambda size: size <= nbytes, sizes))
-        end = len(kept)
-        size = kept[-1] if kept else 0
-        return self._replace(batches=self.batches[:end], slices=self.slices[:end], nbytes=size, more=True)
+        kept_count = 0
+        kept_bytes = 0
+        for piece in self.slices or self.batches:
+            size = len(piece[0])  # the first field of both types has the bytes
+            if kept_bytes + size > nbytes:
+                break
+            kept_count += 1
+            kept_bytes += size
+        return self._replace(
+            batches=self.batches[:kept_count], slices=self.slices[:kept_count], nbytes=kept_bytes, more=True
+        )
 
 
 class PartitionRead:
@@ -129,41 +151,41 @@ class PartitionRead:
         "_aborted_from",
         "_aborted_reply",
         "_batches",
-        "_entries",
-        "_epoch",
-        "_gap",
-        "_loads",
+        "_entries_reply",
+        "_found_no_entry",
+        "_gap_offset",
         "_max_bytes",
-        "_missing",
+        "_may_load",
         "_nbytes",
+        "_needs_more_aborted",
         "_newest_aborted",
         "_offset",
         "_partitions",
         "_recent",
-        "_state",
+        "_round_epoch",
+        "_state_reply",
         "_subscription",
-        "_unlisted",
         "partition",
         "read",
     )
 
-    def __init__(self, partitions: Partitions, read: Read, max_bytes: int, *, loads: bool = True) -> None:
-        """`loads`: if the records are in the bucket, begin to load them. Otherwise a later read does."""
+    def __init__(self, partitions: Partitions, read: Read, max_bytes: int, *, may_load: bool = True) -> None:
+        """Prepare a read. Without `may_load`, records in the bucket are left for a later read to load."""
         self.read = read
         self.partition = partitions.get(read.topic, read.partition)
         self._partitions = partitions
         self._max_bytes = max_bytes
-        self._loads = loads
+        self._may_load = may_load
         self._batches: list[StoredBatch] = []
         self._nbytes = 0
         self._offset = read.offset
-        self._epoch = (0, 0)  # the leader epoch and its first offset that the last round was based on
-        self._missing = False  # the last round found no entry although there should be records
-        self._gap = -1  # the last round found a gap at this offset
+        self._round_epoch = (0, 0)  # the leader epoch and its first offset that the last round was based on
+        self._found_no_entry = False  # the last round found no entry although there should be records
+        self._gap_offset = -1  # the last round found a gap at this offset
         self._aborted: list[AbortedTransaction] = []  # in the order of their markers
-        self._aborted_from = read.offset  # those with a marker from this offset on are not loaded yet
+        self._aborted_from = read.offset  # transactions with a marker from this offset on are not loaded yet
         self._newest_aborted = -1  # in the state of an earlier round
-        self._unlisted = False  # more of them must be loaded before any record can be returned
+        self._needs_more_aborted = False  # more aborted transactions must be loaded before records are returned
         self._aborted_reply: asyncio.Future[Any] | None = None
         self._recent = self.partition.recent if read.recent else None  # None: memory does not have the records
 
@@ -183,52 +205,51 @@ class PartitionRead:
         return self._partitions.now() - self.partition.updated_s
 
     async def load_epochs(self) -> KafkaError | None:
-        """Load the leader epoch of the offset. An error is the result of the read."""
+        """Load the leader epoch of the offset. Return None, or the error that ends this read."""
         try:
             await self._partitions.load_epochs(self.partition, self._offset, fail_fast=True)
         except KafkaError as error:
             return error
         return None
 
-    def _at_end(self, notifications: Notifications) -> bool:
-        """Whether the reader has all records that this worker knows of."""
+    def _is_at_end(self, notifications: Notifications) -> bool:
+        """Return whether the reader has all records that this worker knows of."""
         return (
             self._offset == self.partition.high_watermark
             and notifications.end(self.partition.keys.tail) <= self._offset
         )
 
-    def recent_result(self, now_s: float) -> ReadResult | None:
-        """Records that this process has just appended, without a request to Redis."""
+    def read_recent(self, now_s: float) -> ReadResult | None:
+        """Return records that this process has just appended, from its memory. Return None if Redis must be asked."""
         partition = self.partition
         recent = self._recent
-        if (
-            recent is None
-            or now_s - recent.proven_s > PROVEN_S
-            or (partition.topic.compacted and self._offset < recent.proven_offset)
-            or not self._reads_recent()
-            or partition.first_open_offset >= 0
-            or self.read.leader_epoch not in (-1, recent.epoch)
-            or (self.read.committed and recent.end < partition.high_watermark)  # the others may be in a transaction
-            or not (slices := recent.read(self._offset, partition.high_watermark, self._max_bytes))
-        ):
+        if recent is None or now_s - recent.proven_s > PROVEN_S:
             return None
-        start = partition.log_start_offset
-        end = partition.high_watermark
-        more = slices[-1].next_offset < end
+        if partition.topic.compacted and self._offset < recent.proven_offset:
+            return None  # a compaction may have changed the records before the last append
+        if not self._can_read_recent() or partition.first_open_offset >= 0:
+            return None
+        if self.read.leader_epoch not in (-1, recent.epoch):
+            return None
+        if self.read.committed and recent.end < partition.high_watermark:
+            return None  # the records that others have appended may be in a transaction
+        slices = recent.read(self._offset, partition.high_watermark, self._max_bytes)
+        if not slices:
+            return None
         return ReadResult(
-            start,
-            end,
-            recent.epoch,
-            partition.written,
-            [],
-            sum(len(each.batches) for each in slices),
-            more,
-            end,
+            log_start_offset=partition.log_start_offset,
+            high_watermark=partition.high_watermark,
+            leader_epoch=recent.epoch,
+            written=partition.written,
+            batches=[],
+            nbytes=sum(len(slice_.batches) for slice_ in slices),
+            more=slices[-1].next_offset < partition.high_watermark,
+            last_stable_offset=partition.high_watermark,
             slices=slices,
         )
 
-    def _reads_recent(self) -> bool:
-        """Whether the records are in memory, and neither a transaction nor a compaction concerns them."""
+    def _can_read_recent(self) -> bool:
+        """Return whether the records are in memory, and neither a transaction nor a compaction concerns them."""
         recent = self._recent
         return (
             recent is not None
@@ -239,8 +260,8 @@ class PartitionRead:
             and self._max_bytes > 0
         )
 
-    def has_all(self, notifications: Notifications) -> bool:
-        """Whether the reader is at the end, and an active subscription would have announced new records."""
+    def is_caught_up(self, notifications: Notifications) -> bool:
+        """Return whether the reader is at the end, and an active subscription would have reported new records."""
         partition = self.partition
         return (
             self._offset == partition.high_watermark
@@ -248,23 +269,31 @@ class PartitionRead:
             and notifications.unchanged(partition.keys.tail, self._offset, partition.subscription)
         )
 
-    def cached_result(self, notifications: Notifications) -> ReadResult | None:
-        """An empty result without a request to Redis, if the reader `has_all`."""
-        if not self.has_all(notifications):
+    def read_cached(self, notifications: Notifications) -> ReadResult | None:
+        """Return an empty result from the cached state if the reader is known to be at the end; otherwise None."""
+        if not self.is_caught_up(notifications):
             return None
         partition = self.partition
-        start = partition.log_start_offset
-        end = partition.high_watermark
-        stable = stable_offset(start, end, partition.first_open_offset)
-        return ReadResult(start, end, partition.leader_epoch, partition.written, [], 0, False, stable)
+        last_stable_offset = compute_stable_offset(
+            partition.log_start_offset, partition.high_watermark, partition.first_open_offset
+        )
+        return ReadResult(
+            log_start_offset=partition.log_start_offset,
+            high_watermark=partition.high_watermark,
+            leader_epoch=partition.leader_epoch,
+            written=partition.written,
+            batches=[],
+            nbytes=0,
+            last_stable_offset=last_stable_offset,
+        )
 
-    def expected_bytes(self, notifications: Notifications) -> int:
-        """About how many bytes of records Redis returns in the next round."""
+    def estimate_bytes(self, notifications: Notifications) -> int:
+        """Estimate how many bytes of records Redis returns in the next round."""
         partition = self.partition
-        behind = max(partition.high_watermark, notifications.end(partition.keys.tail)) - self._offset
-        if behind <= 0 or self._max_bytes <= 0 or self.in_bucket or self._reads_recent():
+        records_behind = max(partition.high_watermark, notifications.end(partition.keys.tail)) - self._offset
+        if records_behind <= 0 or self._max_bytes <= 0 or self.in_bucket or self._can_read_recent():
             return 0
-        return min(behind * partition.record_bytes, self._max_bytes - self._nbytes + partition.batch_bytes)
+        return min(records_behind * partition.record_bytes, self._max_bytes - self._nbytes + partition.batch_bytes)
 
     def send(self, notifications: Notifications) -> None:
         """Send the requests of one round.
@@ -274,219 +303,265 @@ class PartitionRead:
         """
         partition = self.partition
         epoch = (partition.leader_epoch, partition.epoch_start_offset)
-        if self._batches and epoch != self._epoch:
+        if self._batches and epoch != self._round_epoch:
             self._restart()
-        self._epoch = epoch
-        committed = self.read.committed
-        at_end = self._at_end(notifications) or (committed and 0 <= partition.first_open_offset <= self._offset)
+        self._round_epoch = epoch
+        is_held_up = self.read.committed and 0 <= partition.first_open_offset <= self._offset
+        at_end = self._is_at_end(notifications) or is_held_up
         self._subscription = notifications.subscription(partition.keys.tail)
-        self._state = self._partitions.request_state(partition, fail_fast=True)
-        self._entries: asyncio.Future[Any] | None = None
+        self._state_reply = self._partitions.request_state(partition, fail_fast=True)
+        self._entries_reply: asyncio.Future[Any] | None = None
         self._aborted_reply = None
-        if not self._reads_recent():
-            self._recent = None
-        elif not at_end:
+        if self._can_read_recent():
+            return  # memory has the records, so only the state is needed
+        self._recent = None
+        if self._max_bytes <= 0 or self._offset < 0 or at_end or self.in_bucket or self.needs_epochs:
             return
-        if self._max_bytes > 0 and self._offset >= 0 and not (at_end or self.in_bucket or self.needs_epochs):
-            if committed and partition.newest_aborted >= self._aborted_from:
-                count = ABORTED_MAX * (ABORTED_MORE if self._unlisted else 1)
-                self._aborted_reply = self._partitions.aborted(partition, self._aborted_from, count)
-            if not self._unlisted:
-                nbytes = self._max_bytes - self._nbytes
-                if partition.batch_bytes >= LARGE_BYTES and not self._batches:
-                    nbytes = max(1, nbytes - partition.batch_bytes)
-                self._entries = self._partitions.entries(partition, self._offset, nbytes, fail_fast=True)
+        if self.read.committed and partition.newest_aborted >= self._aborted_from:
+            count = ABORTED_MAX * ABORTED_GROWTH_FACTOR if self._needs_more_aborted else ABORTED_MAX
+            self._aborted_reply = self._partitions.aborted(partition, self._aborted_from, count)
+        if not self._needs_more_aborted:
+            nbytes = self._max_bytes - self._nbytes
+            if partition.batch_bytes >= LARGE_BYTES and not self._batches:
+                nbytes = max(1, nbytes - partition.batch_bytes)  # do not read a large batch that will not fit
+            self._entries_reply = self._partitions.entries(partition, self._offset, nbytes, fail_fast=True)
 
     async def receive(self) -> ReadResult | KafkaError | None:
-        """The result, or None if another round is needed."""
+        """Wait for the replies to `send`. Return the result or error, or None if another round is needed."""
         try:
-            state = self._partitions.update(self.partition, await self._state)
+            state = self._partitions.update(self.partition, await self._state_reply)
             error = check_read(self.read, state, self.partition)
-            aborted = await self._aborted_reply if self._aborted_reply is not None else None
-            entries = await self._entries if self._entries is not None else None
+            aborted_page = await self._aborted_reply if self._aborted_reply is not None else None
+            entries = await self._entries_reply if self._entries_reply is not None else None
             if error is not None:
                 return error
             self.partition.subscription = self._subscription
-            changed = (state.leader_epoch, state.epoch_start_offset) != self._epoch
-            if changed or (entries and epoch_of(entries[-1]) > state.leader_epoch):  # a failover, perhaps between both
-                self._restart()
-                return None
-            limit = state.last_stable_offset if self.read.committed else state.high_watermark
-            if self._offset >= limit or self._max_bytes <= 0:
-                return self._result(state)
-            if self._recent is not None:
-                # Since `send`, a whole transaction may have been added.
-                if self._reads_recent() and (slices := self._recent.read(self._offset, limit, self._max_bytes)):
-                    return self._result(state, slices)
-                self._recent = None
-            if self.in_bucket:
-                return self._result(state) if self._batches else self._from_bucket(state)
-            self._unlisted = False
-            if self.read.committed and state.newest_aborted >= self._aborted_from:
-                earlier = self._newest_aborted
-                self._newest_aborted = state.newest_aborted
-                if aborted is None or (earlier != state.newest_aborted and ends_before(aborted, state.newest_aborted)):
-                    return None  # the next round reads the aborted transactions after this state
-                limit = min(limit, self._add_aborted(aborted, limit))
-                self._unlisted = limit <= self._offset
-            if entries is None or self._unlisted:
-                return None
-            if not entries and not self._batches and self._offset < limit:
-                if self._missing:
-                    return log_lost(self.partition)
-                self._missing = True  # perhaps the log was trimmed between both requests: try again
-                return None
-            if entries and self.partition.topic.tiered and self._begins_later(entries[0]):
-                return None  # in between, Redis has removed records: now they are in the bucket
-            full = self._add(entries, limit)
-            if not self._batches and limit < state.last_stable_offset and self.read.committed:
-                self._unlisted = True  # a compaction has removed all records before the limit
-                return None
-            return self._result(state) if full or not entries or self._offset >= limit else None
+            return self._evaluate_round(state, aborted_page, entries)
         except KafkaError as error:
-            if self._entries is not None:
-                self._entries.cancel()
+            if self._entries_reply is not None:
+                self._entries_reply.cancel()
             if error.code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:  # never opened, because its creator failed
-                return await self._open()
+                return await self._open_log()
             return error
 
+    def _evaluate_round(
+        self, state: LogState, aborted_page: Sequence[bytes] | None, entries: list[Any] | None
+    ) -> ReadResult | KafkaError | None:
+        """Take the records from memory, the bucket or `entries`. Return the result, or None for another round.
+
+        `aborted_page` and `entries` are None if this round has not requested them.
+        """
+        epoch_changed = (state.leader_epoch, state.epoch_start_offset) != self._round_epoch
+        if epoch_changed or (entries and parse_epoch(entries[-1]) > state.leader_epoch):
+            self._restart()  # there was a failover, perhaps between the two requests
+            return None
+        end_offset = state.last_stable_offset if self.read.committed else state.high_watermark
+        if self._offset >= end_offset or self._max_bytes <= 0:
+            return self._build_result(state)
+        if self._recent is not None:
+            if self._can_read_recent():  # since `send`, a whole transaction may have been added
+                slices = self._recent.read(self._offset, end_offset, self._max_bytes)
+                if slices:
+                    return self._build_result(state, slices)
+            self._recent = None
+        if self.in_bucket:
+            return self._build_result(state) if self._batches else self._read_from_bucket(state)
+        self._needs_more_aborted = False
+        if self.read.committed and state.newest_aborted >= self._aborted_from:
+            has_new_abort = state.newest_aborted != self._newest_aborted
+            self._newest_aborted = state.newest_aborted
+            if aborted_page is None or (has_new_abort and page_ends_before(aborted_page, state.newest_aborted)):
+                return None  # the next round reads the aborted transactions after this state
+            end_offset = min(end_offset, self._add_aborted(aborted_page, end_offset))
+            self._needs_more_aborted = end_offset <= self._offset
+        if entries is None or self._needs_more_aborted:
+            return None
+        return self._evaluate_entries(state, entries, end_offset)
+
+    def _evaluate_entries(self, state: LogState, entries: list[Any], end_offset: int) -> ReadResult | KafkaError | None:
+        """Add the stream entries before `end_offset` that fit. Return the result, or None for another round.
+
+        If two rounds find no entry although there should be records, return the error that the log is lost.
+        """
+        if not entries and not self._batches and self._offset < end_offset:
+            if self._found_no_entry:
+                return report_lost_log(self.partition)
+            self._found_no_entry = True  # perhaps the log was trimmed between both requests: try again
+            return None
+        if entries and self.partition.topic.tiered and self._detect_new_gap(entries[0]):
+            return None  # in between, Redis has removed records: now they are in the bucket
+        is_full = self._add_entries(entries, end_offset)
+        if not self._batches and end_offset < state.last_stable_offset and self.read.committed:
+            self._needs_more_aborted = True  # a compaction has removed all records before `end_offset`
+            return None
+        if is_full or not entries or self._offset >= end_offset:
+            return self._build_result(state)
+        return None
+
     def _restart(self) -> None:
+        """Discard what earlier rounds have read, so that the next one begins at the requested offset."""
         self._batches = []
         self._nbytes = 0
         self._offset = self.read.offset
-        self._missing = False
+        self._found_no_entry = False
         self._aborted = []
         self._aborted_from = self.read.offset
         self._newest_aborted = -1
-        self._unlisted = False
+        self._needs_more_aborted = False
 
-    async def _open(self) -> KafkaError | None:
+    async def _open_log(self) -> KafkaError | None:
+        """Create the missing log. Return None so that another round follows, or the error that ends this read."""
         try:
             await self._partitions.state(self.partition, fail_fast=True)
         except KafkaError as error:
             return error
         return None
 
-    def _add_aborted(self, reply: Sequence[bytes], limit: int) -> int:
-        """Add aborted transactions. Returns the offset below which they are complete.
+    def _add_aborted(self, aborted_page: Sequence[bytes], end_offset: int) -> int:
+        """Add a page of aborted transactions, and return the offset below which all of them are known now.
 
-        All transactions after the last one begin at or after the last stable offset behind its marker.
+        That is `end_offset`, unless the page is full and more may follow. Those begin at or after the last stable
+        offset behind the last marker of the page.
         """
-        found = parse_aborted(reply)
-        self._aborted += found
-        if found:
-            self._aborted_from = found[-1].marker + 1
-        return found[-1].last_stable_offset if len(found) >= ABORTED_MAX else limit
+        transactions = parse_aborted(aborted_page)
+        self._aborted += transactions
+        if transactions:
+            self._aborted_from = transactions[-1].marker + 1
+        if len(transactions) >= ABORTED_MAX:
+            return transactions[-1].last_stable_offset
+        return end_offset
 
-    def _begins_later(self, entry: Any) -> bool:
-        """Whether the first entry is after the wanted offset. The next round accepts a gap that is still there."""
-        base_offset = int(entry[0].partition(b"-")[2]) - LAST_OFFSET_DELTA(entry[1][1], 23)[0]
-        if base_offset <= self._offset or self._gap == self._offset:
+    def _detect_new_gap(self, first_entry: Any) -> bool:
+        """Return True if the first entry begins after the offset to read, but only the first time for this offset.
+
+        So the next round accepts a gap that is still there.
+        """
+        entry_id, fields = first_entry
+        base_offset = parse_last_offset(entry_id) - unpack_int32(fields[1], LAST_OFFSET_DELTA_AT)[0]
+        if base_offset <= self._offset or self._gap_offset == self._offset:
             return False
-        self._gap = self._offset
+        self._gap_offset = self._offset
         return True
 
-    def _from_bucket(self, state: LogState) -> ReadResult | KafkaError | None:
-        """The records that are only in the bucket. All of them are committed, or belong to an aborted transaction."""
-        if not self._loads:
-            return self._result(state)
-        found = self._partitions.tier.read(self.partition, self._offset, self._max_bytes)
-        if isinstance(found, KafkaError):
-            return found
-        if isinstance(found, asyncio.Future):
-            result = self._result(state)
-            return result and result._replace(arriving=found, more=False)
-        first = self._offset
-        result = self._result(state, [found.slice])
-        if result is not None and self.read.committed:
-            result = result._replace(
-                aborted=[
-                    AbortedTransaction(*each, -1)
-                    for each in sorted(found.aborted, key=lambda each: each.first_offset)
-                    if each.marker >= first and each.first_offset < found.slice.next_offset
-                ]
-            )
-        if result is not None and not self.read.recent:
-            result = result._replace(batches=split(found.slice), slices=())
+    def _read_from_bucket(self, state: LogState) -> ReadResult | KafkaError | None:
+        """Return records from the bucket. If they must be loaded first, the result is empty and has `arriving`.
+
+        All records there are committed, or belong to an aborted transaction. None means that another round is needed.
+        """
+        if not self._may_load:
+            return self._build_result(state)
+        records = self._partitions.tier.read(self.partition, self._offset, self._max_bytes)
+        if isinstance(records, KafkaError):
+            return records
+        if isinstance(records, asyncio.Future):
+            empty_result = self._build_result(state)
+            if empty_result is None:
+                return None
+            return empty_result._replace(arriving=records, more=False)
+        first_offset = self._offset
+        result = self._build_result(state, [records.slice])
+        if result is None:
+            return None
+        if self.read.committed:
+            aborted = []
+            for transaction in sorted(records.aborted, key=attrgetter("first_offset")):
+                if transaction.marker < first_offset or transaction.first_offset >= records.slice.next_offset:
+                    continue  # it has no records in this slice
+                aborted.append(AbortedTransaction(*transaction, last_stable_offset=-1))
+            result = result._replace(aborted=aborted)
+        if not self.read.recent:  # this caller does not accept slices
+            result = result._replace(batches=split(records.slice), slices=())
         return result
 
-    def _add(self, entries: list[Any], limit: int) -> bool:
-        """Add the entries that fit; returns True if no more will fit, or be readable."""
-        for id_, fields in entries:
+    def _add_entries(self, entries: list[Any], end_offset: int) -> bool:
+        """Add the batches of the entries that fit and end before `end_offset`. Return True if no more can follow.
+
+        The first batch is added even if it is too large. An entry that this version cannot read ends the result, or
+        raises KafkaError if it is the first one.
+        """
+        for entry_id, fields in entries:
             try:
-                each = stored(id_, fields)
+                stored_batch = parse_entry(entry_id, fields)
             except KafkaError as error:
                 if self._batches:
                     return True
-                raise lasting_error(self.partition, error.code, f"{self.partition.name}: {error.message}") from None
-            next_offset = each.next_offset
-            nbytes = len(each.batch)
+                raise report_lasting_error(
+                    self.partition, error.code, f"{self.partition.name}: {error.message}"
+                ) from None
+            next_offset = stored_batch.next_offset
+            nbytes = len(stored_batch.batch)
             if next_offset <= self._offset:
                 continue
-            if next_offset > limit or (self._batches and self._nbytes + nbytes > self._max_bytes):
+            if next_offset > end_offset or (self._batches and self._nbytes + nbytes > self._max_bytes):
                 return True
-            self._batches.append(each)
+            self._batches.append(stored_batch)
             self._nbytes += nbytes
             self._offset = next_offset
-        room = self._max_bytes - self._nbytes
-        last = len(self._batches[-1].batch) if self._batches else 0
-        return room <= 0 or (last >= LARGE_BYTES and last > room)
+        free_bytes = self._max_bytes - self._nbytes
+        last_batch_bytes = len(self._batches[-1].batch) if self._batches else 0
+        return free_bytes <= 0 or (last_batch_bytes >= LARGE_BYTES and last_batch_bytes > free_bytes)
 
-    def _aborted_here(self) -> list[AbortedTransaction] | None:
-        """The aborted transactions that have records in the batches, sorted by their first offset.
+    def _select_aborted(self) -> list[AbortedTransaction] | None:
+        """Return the aborted transactions that have records in the batches, sorted by their first offset.
 
         Between the requests, a compaction may have removed a transaction with its marker. It is not returned, because a
         reader that never finds the marker would skip later records of the producer. If the batches have records of it
         from an earlier round, the result is None, and the read must begin again.
         """
-        lasts = {each.next_offset - 1 for each in self._batches}
-        found = []
-        for each in self._aborted:
-            if each.marker >= self._offset or each.marker in lasts:
-                if each.first_offset < self._offset:
-                    found.append(each)
-            elif any(belongs(batch, each) for batch in self._batches):
+        last_offsets = {batch.next_offset - 1 for batch in self._batches}
+        transactions = []
+        for transaction in self._aborted:
+            reader_gets_marker = transaction.marker >= self._offset or transaction.marker in last_offsets
+            if reader_gets_marker:
+                if transaction.first_offset < self._offset:
+                    transactions.append(transaction)
+            elif any(belongs(batch, transaction) for batch in self._batches):
                 return None
-        return sorted(found, key=lambda each: each.first_offset)
+        return sorted(transactions, key=attrgetter("first_offset"))
 
-    def _result(self, state: LogState, slices: Sequence[Slice] = ()) -> ReadResult | None:
+    def _build_result(self, state: LogState, slices: Sequence[Slice] = ()) -> ReadResult | None:
+        """Return the batches that were read, or these `slices`, with the state of the log.
+
+        If a compaction has made the batches inconsistent, restart the read and return None. If an open transaction
+        holds up the reader, add the partition to `Partitions.held_up`.
+        """
         if slices:
             self._offset = slices[-1].next_offset
-            self._nbytes = sum(len(each.batches) for each in slices)
-        aborted = self._aborted_here() if self._aborted and self._batches else ()
+            self._nbytes = sum(len(slice_.batches) for slice_ in slices)
+        aborted = self._select_aborted() if self._aborted and self._batches else ()
         if aborted is None:
             self._restart()
             return None
-        limit = state.last_stable_offset if self.read.committed else state.high_watermark
-        more = self._offset < limit
-        if not more and limit < state.high_watermark:  # an open transaction holds up the reader
+        end_offset = state.last_stable_offset if self.read.committed else state.high_watermark
+        more = self._offset < end_offset
+        if not more and end_offset < state.high_watermark:
             self._partitions.held_up.add(self.partition)
         return ReadResult(
-            state.log_start_offset,
-            state.high_watermark,
-            state.leader_epoch,
-            state.written,
-            self._batches,
-            self._nbytes,
-            more,
-            state.last_stable_offset,
-            aborted,
-            slices,
+            log_start_offset=state.log_start_offset,
+            high_watermark=state.high_watermark,
+            leader_epoch=state.leader_epoch,
+            written=state.written,
+            batches=self._batches,
+            nbytes=self._nbytes,
+            more=more,
+            last_stable_offset=state.last_stable_offset,
+            aborted=aborted,
+            slices=slices,
         )
 
 
-def belongs(stored: StoredBatch, transaction: AbortedTransaction) -> bool:
-    """Whether a batch has records of an aborted transaction."""
-    if not transaction.first_offset <= stored.base_offset < transaction.marker:
+def belongs(stored_batch: StoredBatch, transaction: AbortedTransaction) -> bool:
+    """Return whether a batch has records of this aborted transaction."""
+    if not transaction.first_offset <= stored_batch.base_offset < transaction.marker:
         return False
-    header = read_header(stored.batch)
+    header = read_header(stored_batch.batch)
     return header.transactional and header.producer_id == transaction.producer_id
 
 
-def log_lost(partition: Partition) -> KafkaError:
-    """The error of a partition that should have records but has no log."""
+def report_lost_log(partition: Partition) -> KafkaError:
+    """Return the error of a partition that should have records but has no log. Log it the first time."""
     name = partition.name
-    return lasting_error(
+    return report_lasting_error(
         partition,
         ErrorCode.CORRUPT_MESSAGE,
         f"{name}: Redis has lost the log of this partition (evicted or deleted); fix: restore a backup, or continue"
@@ -495,21 +570,22 @@ def log_lost(partition: Partition) -> KafkaError:
     )
 
 
-def lasting_error(partition: Partition, code: ErrorCode, message: str) -> KafkaError:
-    """An error that each read returns until its cause is corrected. The first one of a partition is logged."""
+def report_lasting_error(partition: Partition, code: ErrorCode, message: str) -> KafkaError:
+    """Return an error that each read gets until its cause is corrected. Log the first one of a partition."""
     if not partition.loss_logged:
         partition.loss_logged = True
         log.error(message)
     return KafkaError(code, message)
 
 
-def epoch_of(entry: Any) -> int:
-    """The leader epoch of a stream entry."""
-    return int(entry[0].partition(b"-")[0])
+def parse_epoch(entry: Any) -> int:
+    """Return the leader epoch of a stream entry, whose ID is `<leader epoch>-<last offset>`."""
+    entry_id, _ = entry
+    return int(entry_id.partition(b"-")[0])
 
 
 def check_read(read: Read, state: LogState, partition: Partition) -> KafkaError | None:
-    """The error if the client's leader epoch or offset does not match the log (KIP-320, KIP-101)."""
+    """Return an error if the client's leader epoch or offset does not match the log (KIP-320, KIP-101)."""
     if read.leader_epoch >= 0 and read.leader_epoch < state.leader_epoch:
         return KafkaError(
             ErrorCode.FENCED_LEADER_EPOCH,

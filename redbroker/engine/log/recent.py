@@ -36,7 +36,7 @@ from redbroker.wire.repeated import place_batches
 
 KEPT_S = 300.0
 PROVEN_S = 0.005
-"""For this long after an append, its reply is as good as another look at the log."""
+"""For this long after an append, its reply counts as the current state of the log, and readers need not ask Redis."""
 LARGE_BYTES = 16_384
 FRAME_SHARE = 4
 """A batch that is a smaller part of its frame is copied, because it would keep the whole frame in memory."""
@@ -57,13 +57,14 @@ class Slice(NamedTuple):
 class Run:
     """Neighbouring batches in one buffer.
 
-    For each batch: the position after it, the offset after it, and the number of records up to there.
+    The arrays have one element for each batch: `ends` the position after it, `next_offsets` the offset after it, and
+    `records` the number of records up to there.
     """
 
-    __slots__ = ("base_offset", "buffer", "created_s", "ends", "next_offsets", "of", "records")
+    __slots__ = ("base_offset", "buffer", "created_s", "ends", "next_offsets", "owner", "records")
 
-    def __init__(self, of: Recent, buffer: memoryview, base_offset: int, now_s: float) -> None:
-        self.of = of
+    def __init__(self, owner: Recent, buffer: memoryview, base_offset: int, now_s: float) -> None:
+        self.owner = owner
         self.buffer = buffer
         self.base_offset = base_offset
         self.created_s = now_s
@@ -71,17 +72,22 @@ class Run:
         self.next_offsets = array("q")
         self.records = array("q")
 
-    def slice(self, offset: int, limit: int, nbytes: int, *, one: bool) -> Slice | None:
-        """The batches from `offset` on that end at or before `limit`: up to `nbytes`, but with `one` at least one."""
-        ends = self.ends
-        next_offsets = self.next_offsets
-        first = bisect_right(next_offsets, offset)
-        start, counted = (ends[first - 1], self.records[first - 1]) if first else (0, 0)
-        readable = bisect_right(next_offsets, limit)
-        last = min(readable, max(bisect_right(ends, start + nbytes), first + one)) - 1
+    def slice(self, offset: int, end_offset: int, nbytes: int, *, at_least_one: bool) -> Slice | None:
+        """Return up to `nbytes` of the batches from `offset` on that end at or before `end_offset`, or None.
+
+        With `at_least_one`, the first batch is returned even if it is larger than `nbytes`.
+        """
+        first = bisect_right(self.next_offsets, offset)
+        start = self.ends[first - 1] if first else 0
+        records_before = self.records[first - 1] if first else 0
+        fitting_count = bisect_right(self.ends, start + nbytes)
+        if at_least_one:
+            fitting_count = max(fitting_count, first + 1)
+        readable_count = bisect_right(self.next_offsets, end_offset)
+        last = min(readable_count, fitting_count) - 1
         if last < first:
             return None
-        return Slice(self.buffer[start : ends[last]], next_offsets[last], self.records[last] - counted)
+        return Slice(self.buffer[start : self.ends[last]], self.next_offsets[last], self.records[last] - records_before)
 
 
 class Recent:
@@ -98,26 +104,26 @@ class Recent:
         self.transactional_end = -1  # the offset after the last batch that is part of a transaction
 
     def has(self, offset: int) -> bool:
-        """Whether the batch with this offset is here."""
+        """Return whether the batch with this offset is in memory."""
         return bool(self.runs) and self.runs[0].base_offset <= offset < self.end
 
-    def read(self, offset: int, limit: int, nbytes: int) -> list[Slice]:
-        """The batches from `offset` on that end at or before `limit`: at most `nbytes`, or one larger batch."""
+    def read(self, offset: int, end_offset: int, nbytes: int) -> list[Slice]:
+        """Return the batches from `offset` on that end at or before `end_offset`: up to `nbytes`, or a larger one."""
         runs = self.runs
-        found = list[Slice]()
-        place = bisect_right(runs, offset, key=attrgetter("base_offset")) - 1
-        while 0 <= place < len(runs):
-            run = runs[place]
-            part = run.slice(offset, limit, nbytes, one=not found)
-            if part is None:
+        slices: list[Slice] = []
+        index = bisect_right(runs, offset, key=attrgetter("base_offset")) - 1
+        while 0 <= index < len(runs):
+            run = runs[index]
+            slice_ = run.slice(offset, end_offset, nbytes, at_least_one=not slices)
+            if slice_ is None:
                 break
-            found.append(part)
-            if part.next_offset < run.next_offsets[-1]:
-                break
-            offset = part.next_offset
-            nbytes = nbytes - len(part.batches)
-            place = place + 1
-        return found
+            slices.append(slice_)
+            if slice_.next_offset < run.next_offsets[-1]:
+                break  # the rest of this run does not fit, or is not readable yet
+            offset = slice_.next_offset
+            nbytes -= len(slice_.batches)
+            index += 1
+        return slices
 
 
 class RecentRecords:
@@ -143,30 +149,39 @@ class RecentRecords:
                 return  # a late reply
             self._forget(recent)
             recent.epoch = epoch
-        runs = recent.runs
-        run = runs[-1] if runs else None
-        start = run.ends[-1] if run is not None else 0
         if size >= LARGE_BYTES:
             self._add_large(recent, epoch, base_offset, batches[0])
         else:
-            if run is None or start + size > len(run.buffer):
-                room = FIRST_RUN_BYTES
-                if run is not None and run.ends[0] < LARGE_BYTES:
-                    room = min(2 * len(run.buffer), LONGEST_RUN_BYTES)
-                run = self._add_run(recent, memoryview(bytearray(max(room, size))), base_offset)
-                start = 0
-            records = run.records[-1] if run.records else 0
-            ends, next_offsets, counts = place_batches(run.buffer, start, batches, base_offset, epoch, records)
-            run.ends.extend(ends)
-            run.next_offsets.extend(next_offsets)
-            run.records.extend(counts)
-            recent.end = next_offsets[-1]
-        if batches[0][ATTRIBUTES_AT + 1] & (TRANSACTIONAL | CONTROL):
+            self._add_small(recent, epoch, base_offset, batches, size)
+        attributes = batches[0][ATTRIBUTES_AT + 1]  # the low byte has these flags
+        if attributes & (TRANSACTIONAL | CONTROL):
             recent.transactional_end = recent.end
-        recent.proven_offset, recent.proven_s = base_offset, self._loop.time()
+        recent.proven_offset = base_offset
+        recent.proven_s = self._loop.time()
+
+    def _add_small(self, recent: Recent, epoch: int, base_offset: int, batches: list[Buffer], size: int) -> None:
+        """Copy small batches, which have `size` bytes together, to the end of the last run or into a new one."""
+        run = recent.runs[-1] if recent.runs else None
+        start = run.ends[-1] if run is not None else 0
+        if run is None or start + size > len(run.buffer):
+            capacity = FIRST_RUN_BYTES
+            if run is not None and run.ends[0] < LARGE_BYTES:  # runs of small batches grow
+                capacity = min(2 * len(run.buffer), LONGEST_RUN_BYTES)
+            buffer = memoryview(bytearray(max(capacity, size)))
+            run = self._add_run(recent, buffer, base_offset)
+            start = 0
+        records_before = run.records[-1] if run.records else 0
+        ends, next_offsets, counts = place_batches(run.buffer, start, batches, base_offset, epoch, records_before)
+        run.ends.extend(ends)
+        run.next_offsets.extend(next_offsets)
+        run.records.extend(counts)
+        recent.end = next_offsets[-1]
 
     def _add_large(self, recent: Recent, epoch: int, base_offset: int, batch: Buffer) -> None:
-        """Keep a large batch where it was received."""
+        """Keep a large batch as a run of its own, and write its offset and leader epoch into its header.
+
+        It stays where it was received, unless that buffer is read-only or much larger than the batch.
+        """
         buffer = memoryview(batch)
         header = read_header(batch)
         if buffer.readonly or memoryview(buffer.obj).nbytes > FRAME_SHARE * len(batch):
@@ -179,6 +194,7 @@ class RecentRecords:
         run.records.append(header.count)
 
     def _add_run(self, recent: Recent, buffer: memoryview, base_offset: int) -> Run:
+        """Add a run with this buffer to a partition, and return it. Delete the oldest runs beyond `bytes_max`."""
         run = Run(recent, buffer, base_offset, self._loop.time())
         recent.runs.append(run)
         self._runs[run] = None
@@ -186,7 +202,7 @@ class RecentRecords:
         while self.nbytes > self.bytes_max:
             self._delete_oldest()
         if self._timer is None:
-            self._timer = self._loop.call_later(KEPT_S, self._delete_old)
+            self._timer = self._loop.call_later(KEPT_S, self._delete_expired)
         return run
 
     def _forget(self, recent: Recent) -> None:
@@ -200,14 +216,16 @@ class RecentRecords:
     def _delete_oldest(self) -> None:
         run, _ = self._runs.popitem(last=False)
         self.nbytes -= len(run.buffer) + OVERHEAD_BYTES
-        run.of.runs.popleft()
+        run.owner.runs.popleft()
 
-    def _delete_old(self) -> None:
-        """Delete the runs that are older than `KEPT_S`."""
-        self._timer, now_s = None, self._loop.time()
+    def _delete_expired(self) -> None:
+        """Delete the runs that are older than `KEPT_S`, and set the timer for the next one."""
+        self._timer = None
+        now_s = self._loop.time()
         while self._runs:
-            left_s = next(iter(self._runs)).created_s + KEPT_S - now_s
+            oldest = next(iter(self._runs))
+            left_s = oldest.created_s + KEPT_S - now_s
             if left_s > 0:
-                self._timer = self._loop.call_later(left_s, self._delete_old)
+                self._timer = self._loop.call_later(left_s, self._delete_expired)
                 return
             self._delete_oldest()

@@ -60,13 +60,29 @@ class Round(NamedTuple):
     interval_s: float
 
     def next(self, now_s: float, appends: int) -> Round:
-        """The round that starts now."""
+        """Return the round that starts now. The more appends there were since this one, the longer is its interval."""
         calls_per_s = (appends - self.appends) / max(now_s - self.started_s, ROUND_S)
-        busy = max(1.0, calls_per_s / BUSY_CALLS_PER_S)
-        return Round(now_s, appends, min(ROUND_S * busy, BUSY_ROUND_S))
+        interval_multiplier = max(1.0, calls_per_s / BUSY_CALLS_PER_S)
+        return Round(now_s, appends, min(ROUND_S * interval_multiplier, BUSY_ROUND_S))
 
 
 NO_ROUND = Round(0.0, 0, 0.0)
+
+
+class SharedConfirmation(NamedTuple):
+    """Partitions that one call confirms. The call is made for the first one.
+
+    Each has the log end after the last append of this process, or None if only Redis knows its end.
+    """
+
+    replicas: int
+    members: list[tuple[Partition, LogEnd | None]]
+
+    @property
+    def first_partition(self) -> Partition:
+        """The partition for which the call is made."""
+        partition, _ = self.members[0]
+        return partition
 
 
 class Watermark:
@@ -75,41 +91,64 @@ class Watermark:
     def __init__(self, storage: Storage, notifications: Notifications, copies: Callable[[Topic, int], int]) -> None:
         self._storage = storage
         self._notifications = notifications
-        self._copies = copies
+        self._count_copies = copies
         self._script = script("confirm_end")
         self._by_channel: dict[bytes, Partition] = {}  # partitions with replicas that were read
-        self._due: dict[Address, list[Partition]] = {}
+        self._scheduled: dict[Address, list[Partition]] = {}
         self._last_round: dict[Address, Round] = {}
-        self._appends = 0  # appends that only a round can confirm
-        self._rounds: dict[Address, asyncio.Task[None]] = {}
+        self._unconfirmed_appends = 0  # appends that only a round can confirm
+        self._round_tasks: dict[Address, asyncio.Task[None]] = {}
         self._moved: set[Partition] = set()  # since the last call of `_store`, or it failed for them
         self._unstored: set[Partition] = set()  # moved before that
-        self._storing: asyncio.Task[None] | None = None
+        self._store_task: asyncio.Task[None] | None = None
         self._closed = False
-        notifications.gate = self._held_back
+        notifications.gate = self._hold_back_notification
 
     async def close(self) -> None:
         """Stop all rounds, and store the last high watermarks. This takes at most `STORE_S` if a master hangs."""
         self._closed = True
-        await stop(*self._rounds.values(), self._storing)
+        await stop(*self._round_tasks.values(), self._store_task)
         with contextlib.suppress(TimeoutError):
             async with timeout(STORE_S):
                 await self._store(self._unstored | self._moved)
 
     def replicas(self, partition: Partition) -> int:
-        """How many replicas must have a record before consumers can read it."""
-        return self._copies(partition.topic, partition.slot) - 1 or int(self._storage.keeps_in_sync)
+        """Return how many replicas must have a record before consumers can read it.
+
+        With voters (`keeps_in_sync`), this is at least 1, even if acks=all needs no replica: the in-sync copies must
+        confirm the record.
+        """
+        replicas = self._count_copies(partition.topic, partition.slot) - 1
+        if replicas == 0 and self._storage.keeps_in_sync:
+            return 1
+        return replicas
 
     # --- where it is -------------------------------------------------------------------------------------------
 
     def limit(self, partition: Partition, state: LogState) -> LogState:
-        """The state of a log as consumers see it: `high_watermark` and `written` end at the high watermark."""
+        """Return the state of a log as consumers see it: `high_watermark` and `written` end at the high watermark.
+
+        This also updates the high watermark of the partition, from the one in Redis. If it is behind the log end, a
+        confirmation is scheduled.
+        """
         if not self.replicas(partition):
-            partition.set_high_watermark(0, state.log_end_offset, state.written)
+            partition.set_high_watermark(epoch=0, offset=state.log_end_offset, written=state.written)
             return state
         if len(self._by_channel) >= PARTITIONS_CACHED_MAX:
             self._by_channel.clear()  # until the next read, notifications wake readers too early
         self._by_channel[partition.keys.tail] = partition
+        offset, written = self._merge_with_stored(partition, state)
+        if offset < state.log_end_offset and not partition.pending_calls:
+            self.confirm_soon(partition)
+        high_watermark = max(state.log_start_offset, min(offset, state.log_end_offset))
+        return state._replace(high_watermark=high_watermark, written=min(written, state.written))
+
+    def _merge_with_stored(self, partition: Partition, state: LogState) -> tuple[int, int]:
+        """Update the high watermark of this process from the one that Redis has stored.
+
+        Return the offset that applies to `state`, and the bytes written up to there. A state from an older leader epoch
+        changes nothing.
+        """
         if state.confirmed:
             offset, written = map(int, state.confirmed.split()[:2])
         else:  # no append since there are replicas
@@ -130,38 +169,38 @@ class Watermark:
                 self._move(partition, state.leader_epoch, offset, written, stored=True)
             offset = partition.high_watermark
             written = partition.written
-        if offset < state.log_end_offset and not partition.pending_calls:
-            self.confirm_soon(partition)
-        return state._replace(
-            high_watermark=max(state.log_start_offset, min(offset, state.log_end_offset)),
-            written=min(written, state.written),
-        )
+        return offset, written
 
-    def appended(self, partition: Partition, reply: list[Any], acked: int) -> None:
-        """Evaluate the reply of an append that `acked` replicas have confirmed."""
-        log_start_offset, epoch, end, written, replication_id = reply[:5]
+    def handle_append(self, partition: Partition, reply: list[Any], acked: int) -> None:
+        """Move the high watermark after an append, if `acked` replicas are enough. `reply` is that of append.lua.
+
+        Otherwise remember the new log end as unconfirmed, and schedule a confirmation if readers wait.
+        """
+        log_start_offset, epoch, end_offset, written, replication_id = reply[:5]
         replicas = self.replicas(partition)
         if not replicas:
-            self._notifications.announce(partition.keys.tail, end, written)
+            self._notifications.announce(partition.keys.tail, end_offset, written)
             partition.log_start_offset = log_start_offset
-            partition.set_high_watermark(0, end, written)
+            partition.set_high_watermark(epoch=0, offset=end_offset, written=written)
         elif acked >= replicas:
-            self._confirmed(partition, log_start_offset, epoch, end, written)
+            self._accept_confirmed_end(partition, log_start_offset, epoch, end_offset, written)
         else:
-            last = partition.unconfirmed
-            if last is None or (epoch, end) > (last.leader_epoch, last.log_end_offset):
-                partition.unconfirmed = LogEnd(replication_id, log_start_offset, epoch, end, written)
-            self._appends += 1
-            if not partition.confirm_due and self._notifications.awaited(partition.keys.tail):
+            previous = partition.unconfirmed
+            if previous is None or (epoch, end_offset) > (previous.leader_epoch, previous.log_end_offset):
+                partition.unconfirmed = LogEnd(replication_id, log_start_offset, epoch, end_offset, written)
+            self._unconfirmed_appends += 1
+            if not partition.confirmation_scheduled and self._notifications.awaited(partition.keys.tail):
                 self.confirm_soon(partition)
 
-    def _confirmed(self, partition: Partition, log_start_offset: int, epoch: int, end: int, written: int) -> None:
-        """Replicas have confirmed all records before `end`."""
-        if (epoch, end) <= (partition.watermark_epoch, partition.high_watermark):
+    def _accept_confirmed_end(
+        self, partition: Partition, log_start_offset: int, epoch: int, end_offset: int, written: int
+    ) -> None:
+        """Move the high watermark to `end_offset`, which replicas have confirmed, unless it is there or later."""
+        if (epoch, end_offset) <= (partition.watermark_epoch, partition.high_watermark):
             return
-        partition.log_end_offset = max(end, partition.log_end_offset)
+        partition.log_end_offset = max(end_offset, partition.log_end_offset)
         partition.log_start_offset = log_start_offset
-        self._move(partition, epoch, end, written, stored=False)
+        self._move(partition, epoch, end_offset, written, stored=False)
 
     def _move(self, partition: Partition, epoch: int, offset: int, written: int, *, stored: bool) -> None:
         """Move the high watermark and wake waiting readers. Unless Redis has it, it will be stored there."""
@@ -169,20 +208,23 @@ class Watermark:
         self._notifications.advance(partition.keys.tail, offset, written)
         if not stored:
             self._moved.add(partition)
-            if self._storing is None and not self._closed:
-                self._storing = asyncio.get_running_loop().create_task(self._store_all())
+            if self._store_task is None and not self._closed:
+                self._store_task = asyncio.get_running_loop().create_task(self._store_all())
 
-    def _held_back(self, channel: bytes, end: int, written: int) -> bool:
-        """Whether the notification of an append must wait until replicas have confirmed the records."""
+    def _hold_back_notification(self, channel: bytes, end_offset: int, written: int) -> bool:
+        """Return whether the notification of an append must be held back, because the partition has replicas.
+
+        Its readers are then woken when the high watermark moves, and a confirmation is scheduled if that is needed.
+        """
         partition = self._by_channel.get(channel)
         if partition is None or not self.replicas(partition):
             return False
-        truncated = end < partition.announced_end
-        partition.announced_end = end
+        truncated = end_offset < partition.notified_end_offset
+        partition.notified_end_offset = end_offset
         if truncated:  # readers must notice it
             return False
-        if end > partition.high_watermark:
-            partition.log_end_offset = max(end, partition.log_end_offset)
+        if end_offset > partition.high_watermark:
+            partition.log_end_offset = max(end_offset, partition.log_end_offset)
             if not partition.pending_calls:  # otherwise the reply of our own append decides
                 self.confirm_soon(partition)
         return True
@@ -193,11 +235,11 @@ class Watermark:
         """Store each high watermark when it has stopped moving; return when all are stored."""
         while self._unstored or self._moved:
             await self._store(self._unstored - self._moved)
-            # only now: `close` stores both sets
+            # The sets change only after the call: if it is cancelled, `close` stores both.
             self._unstored = self._moved
             self._moved = set()
             await asyncio.sleep(STORE_S)
-        self._storing = None
+        self._store_task = None
 
     async def _store(self, partitions: Iterable[Partition]) -> None:
         """Store these high watermarks. If Redis is unreachable, the next call tries again.
@@ -205,20 +247,17 @@ class Watermark:
         An append may have sent one and failed, so the script checks which are new.
         """
         store_watermark = script("store_watermark")
-        for some in split_into_chunks([each for each in partitions if each.watermark_epoch], CONFIRMED_AT_ONCE):
-            calls = [
-                self._storage.run(
-                    store_watermark,
-                    (each.keys.state, each.keys.epochs),
-                    (each.topic.hex, self.replicas(each), *each.watermark()),
-                    fail_fast=True,
-                )
-                for each in some
-            ]
+        confirmed_partitions = [partition for partition in partitions if partition.watermark_epoch]
+        for chunk in split_into_chunks(confirmed_partitions, CONFIRMED_AT_ONCE):
+            calls = []
+            for partition in chunk:
+                keys = (partition.keys.state, partition.keys.epochs)
+                args = (partition.topic.hex, self.replicas(partition), *partition.pack_watermark())
+                calls.append(self._storage.run(store_watermark, keys, args, fail_fast=True))
             results = await asyncio.gather(*calls, return_exceptions=True)
-            self._moved.update(
-                each for each, result in zip(some, results, strict=True) if isinstance(result, KafkaError)
-            )
+            for partition, result in zip(chunk, results, strict=True):
+                if isinstance(result, KafkaError):
+                    self._moved.add(partition)
 
     # --- confirming the log end ----------------------------------------------------------------------------------
 
@@ -227,21 +266,25 @@ class Watermark:
         return await self._confirm(partition, self.replicas(partition)) is not None
 
     async def _confirm(self, partition: Partition, replicas: int) -> bytes | None:
-        """Confirm the log end of a partition. Returns the replication id of the master, or None without success."""
+        """Let `replicas` confirm the log end of a partition, and move its high watermark there.
+
+        Return the replication id of the master, or None if the call failed or too few replicas have confirmed in time.
+        """
         keys = partition.keys
-        least = self._copies(partition.topic, partition.slot) - 1  # with voters, 0 if the master may be the only copy
-        others = self._storage.non_replicas(partition.slot)
-        args = (partition.topic.hex, replicas, least, others, *partition.watermark())
+        # With voters, this is 0 if the master may be the only copy.
+        replicas_min = self._count_copies(partition.topic, partition.slot) - 1
+        non_replicas = self._storage.non_replicas(partition.slot)
+        args = (partition.topic.hex, replicas, replicas_min, non_replicas, *partition.pack_watermark())
         try:
             reply, acked = await self._storage.run_acked(
-                self._script, (keys.state, keys.epochs), args, replicas=least, timeout_ms=WAIT_MS
+                self._script, (keys.state, keys.epochs), args, replicas=replicas_min, timeout_ms=WAIT_MS
             )
         except KafkaError:
             return None
         if acked < replicas:
             return None
-        log_start_offset, epoch, end, written, replication_id = reply
-        self._confirmed(partition, log_start_offset, epoch, end, written)
+        log_start_offset, epoch, end_offset, written, replication_id = reply
+        self._accept_confirmed_end(partition, log_start_offset, epoch, end_offset, written)
         return bytes(replication_id)
 
     async def _confirm_all(self, partitions: Sequence[Partition]) -> list[Partition]:
@@ -251,29 +294,54 @@ class Watermark:
         id. Replicas receive all writes of a master in order. So if they confirm one partition, they have confirmed all
         earlier appends with the same replication id.
         """
-        calls: list[tuple[int, list[tuple[Partition, LogEnd | None]]]] = []
-        shared: dict[int, list[tuple[Partition, LogEnd | None]]] = {}
+        confirmations = self._group_confirmations(partitions)
+        calls = [self._confirm(confirmation.first_partition, confirmation.replicas) for confirmation in confirmations]
+        if len(calls) == 1:  # the usual case needs no task
+            replication_ids = [await calls[0]]
+        else:
+            replication_ids = await asyncio.gather(*calls)
+        failed = []
+        for confirmation, replication_id in zip(confirmations, replication_ids, strict=True):
+            failed += self._apply_confirmation(confirmation, replication_id)
+        return failed
+
+    def _group_confirmations(self, partitions: Sequence[Partition]) -> list[SharedConfirmation]:
+        """Group partitions that one call can confirm: this process knows their ends, and they need as many replicas.
+
+        Each other partition needs a call of its own.
+        """
+        confirmations = []
+        by_replicas: dict[int, list[tuple[Partition, LogEnd | None]]] = {}
         for partition in partitions:
             end = partition.unconfirmed
             replicas = self.replicas(partition)
             if end is None or end.log_end_offset < partition.log_end_offset:
-                calls.append((replicas, [(partition, None)]))
+                confirmations.append(SharedConfirmation(replicas, [(partition, None)]))
             else:
-                shared.setdefault(replicas, []).append((partition, end))
-        calls += shared.items()
-        if len(calls) == 1:  # the usual case needs no task
-            ids = [await self._confirm(calls[0][1][0][0], calls[0][0])]
-        else:
-            ids = await asyncio.gather(*(self._confirm(group[0][0], replicas) for replicas, group in calls))
+                by_replicas.setdefault(replicas, []).append((partition, end))
+        for replicas, members in by_replicas.items():
+            confirmations.append(SharedConfirmation(replicas, members))
+        return confirmations
+
+    def _apply_confirmation(self, confirmation: SharedConfirmation, replication_id: bytes | None) -> list[Partition]:
+        """Move the high watermarks of the partitions that a call has confirmed, and return the others.
+
+        `replication_id` is that of the master that has replied, or None if the call failed.
+        """
         failed = []
-        for replication_id, (_, group) in zip(ids, calls, strict=True):
-            for place, (partition, end) in enumerate(group):
-                if end is not None and end.replication_id == replication_id:
-                    self._confirmed(partition, end.log_start_offset, end.leader_epoch, end.log_end_offset, end.written)
-                elif replication_id is None or place:
-                    failed.append(partition)
-                    if replication_id is not None or not place:
-                        partition.unconfirmed = None  # of another master, or of a deleted log: ask Redis next time
+        for index, (partition, end) in enumerate(confirmation.members):
+            was_called = index == 0
+            if end is not None and end.replication_id == replication_id:
+                self._accept_confirmed_end(
+                    partition, end.log_start_offset, end.leader_epoch, end.log_end_offset, end.written
+                )
+            elif replication_id is None:
+                failed.append(partition)
+                if was_called:
+                    partition.unconfirmed = None  # its log may be deleted: ask Redis next time
+            elif not was_called:
+                failed.append(partition)
+                partition.unconfirmed = None  # another master has stored that end: ask Redis next time
         return failed
 
     def confirm_pending(self, partition: Partition) -> None:
@@ -283,32 +351,36 @@ class Watermark:
 
     def confirm_soon(self, partition: Partition) -> None:
         """Confirm the log end in the next round. While readers wait, it is tried until it succeeds."""
-        if self._closed or partition.confirm_due:
+        if self._closed or partition.confirmation_scheduled:
             return
-        partition.confirm_due = True
+        partition.confirmation_scheduled = True
         address = self._storage.master_of(partition.keys.state)
-        self._due.setdefault(address, []).append(partition)
-        rounds = self._rounds.get(address)
-        if rounds is None or rounds.done():
-            self._rounds[address] = asyncio.get_running_loop().create_task(self._run_rounds(address))
+        self._scheduled.setdefault(address, []).append(partition)
+        task = self._round_tasks.get(address)
+        if task is None or task.done():
+            self._round_tasks[address] = asyncio.get_running_loop().create_task(self._run_rounds(address))
 
     async def _run_rounds(self, address: Address) -> None:
-        """Confirm the due partitions of one Redis node. Each round takes a few scripts and one WAIT."""
+        """Confirm the scheduled partitions of one Redis node, in rounds, until none is left.
+
+        Each round takes a few scripts and one WAIT. A partition that fails is tried again while readers wait for it.
+        """
         clock = asyncio.get_running_loop().time
-        while address in self._due:
-            last = self._last_round.get(address, NO_ROUND)
-            if (pause_s := last.started_s + last.interval_s - clock()) > 0:
-                await asyncio.sleep(pause_s)  # more partitions may join this round
-            due = self._due.pop(address)
-            for partition in due:
-                partition.confirm_due = False
-            self._last_round[address] = last.next(clock(), self._appends)
-            for later in due[CONFIRMED_AT_ONCE:]:
-                self.confirm_soon(later)
-            failed = await self._confirm_all(due[:CONFIRMED_AT_ONCE])
+        while address in self._scheduled:
+            last_round = self._last_round.get(address, NO_ROUND)
+            delay_s = last_round.started_s + last_round.interval_s - clock()
+            if delay_s > 0:
+                await asyncio.sleep(delay_s)  # more partitions may join this round
+            partitions = self._scheduled.pop(address)
+            for partition in partitions:
+                partition.confirmation_scheduled = False
+            self._last_round[address] = last_round.next(clock(), self._unconfirmed_appends)
+            for postponed in partitions[CONFIRMED_AT_ONCE:]:
+                self.confirm_soon(postponed)
+            failed = await self._confirm_all(partitions[:CONFIRMED_AT_ONCE])
             retried = [partition for partition in failed if self._notifications.awaited(partition.keys.tail)]
             for partition in retried:
                 self.confirm_soon(partition)
             if retried:
                 await asyncio.sleep(RETRY_S)
-        self._rounds.pop(address, None)
+        self._round_tasks.pop(address, None)

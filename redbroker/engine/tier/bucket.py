@@ -62,7 +62,7 @@ _ENDPOINT = re.compile(r"AWS_ENDPOINT|AZURE_(STORAGE_)?ENDPOINT")
 _NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist", re.IGNORECASE)
 _NO_CREDENTIALS = re.compile(r"//169\.254\.|//metadata\.")
 _REFUSED = re.compile(r"status code: 4(?!04|08|16|29)\d\d|os error (1|13|20|30)\)")
-"""Answers that repeating does not change: client errors, and files that may not be written."""
+"""Responses that repeating does not change: client errors, and files that may not be written."""
 
 
 class MissingObject(KafkaError):
@@ -80,15 +80,19 @@ class Bucket:
         self._folder = Path(unquote(parts.path)) if parts.scheme == "file" else None
         self._stores: tuple[ObjectStore, ObjectStore] | None = None
         if parts.username or parts.password or parts.query or parts.fragment:
-            raise _wrong_url("tier_url has more than a bucket and a folder. fix: put credentials into the environment")
+            raise _build_url_error(
+                "tier_url has more than a bucket and a folder. fix: put credentials into the environment"
+            )
         if self._folder and (parts.netloc or len(self._folder.parts) < 2):
-            raise _wrong_url(f"tier_url={url} has no absolute path. fix: use three slashes, as in file:///mnt/records")
+            raise _build_url_error(
+                f"tier_url={url} has no absolute path. fix: use three slashes, as in file:///mnt/records"
+            )
         if not self._folder and (parts.scheme not in _CREDENTIALS or not parts.netloc):
-            raise _wrong_url(
+            raise _build_url_error(
                 f"tier_url={url} is no bucket. fix: use s3://BUCKET/FOLDER, gs://…, az://… or file:///FOLDER"
             )
         if importlib.util.find_spec("obstore") is None:
-            raise _wrong_url(f"tier_url needs the package obstore. fix: {install_fix('tier')}")
+            raise _build_url_error(f"tier_url needs the package obstore. fix: {install_fix('tier')}")
 
     async def check(self) -> bool:
         """Write, read, list and delete a small object. Return whether the bucket keeps old versions of objects.
@@ -98,35 +102,35 @@ class Bucket:
         path = f"check/{secrets.token_hex(8)}"
         data = secrets.token_bytes(64)
         version = await self.put(path, data)
-        found = await self.get(path, 0, len(data))
-        names = [name async for page in self.list("check") for name, _ in page]
+        read_back = await self.get(path, 0, len(data))
+        listed_paths = await self.list_sizes("check")
         await self.delete([path])
-        if found != data or path not in names:
-            raise _wrong(f"{self.url} does not return what was written to it. fix: use another tier_url")
-        return version not in (None, "null") and self._scheme != "gs"  # there, each object has one
+        if read_back != data or path not in listed_paths:
+            raise _build_setup_error(f"{self.url} does not return what was written to it. fix: use another tier_url")
+        return version not in (None, "null") and self._scheme != "gs"  # there, each object has a version
 
     async def put(self, path: str, data: Buffer) -> str | None:
         """Write an object, and return its version, if it has one. It is durable then. Do not change `data` before."""
-        async with self._call(path):
+        async with self._guard_call(path):
             _, store = self._open()
             written = await store.put_async(path, data, use_multipart=False)
             if self._folder:
-                await asyncio.to_thread(_sync, self._folder / path, self._folder)
+                await asyncio.to_thread(_sync_to_disk, self._folder / path, self._folder)
             return written["version"]
 
     async def get(self, path: str, start: int, end: int) -> memoryview:
         """Return the bytes from `start` to `end` (exclusive), or fewer if the object ends before."""
-        async with self._call(path):
+        async with self._guard_call(path):
             store, _ = self._open()
             return memoryview(await store.get_range_async(path, start=start, end=end))
 
     async def delete(self, paths: Sequence[str]) -> None:
         """Delete objects. Missing ones are ignored."""
-        for some in split_into_chunks(paths, PAGE):
+        for chunk in split_into_chunks(paths, PAGE):
             try:
-                await self._delete(some)
+                await self._delete(chunk)
             except MissingObject:  # only S3 ignores them
-                for path in some:
+                for path in chunk:
                     with suppress(MissingObject):
                         await self._delete([path])
 
@@ -137,12 +141,13 @@ class Bucket:
             await self.delete([path for path, _ in page])
             count += len(page)
         if self._folder:
-            async with self._call(prefix):
+            async with self._guard_call(prefix):
                 await asyncio.to_thread(shutil.rmtree, self._folder / prefix, ignore_errors=True)
         return count
 
     async def _delete(self, paths: Sequence[str]) -> None:
-        async with self._call(paths[0]):
+        """Delete objects with one request. Raises MissingObject if one is missing, except on S3."""
+        async with self._guard_call(paths[0]):
             store, _ = self._open()
             if self._folder:
                 await asyncio.to_thread(_delete_unfinished, [self._folder / path for path in paths])
@@ -150,40 +155,55 @@ class Bucket:
 
     async def list(self, prefix: str, after: str = "") -> AsyncIterator[Page]:
         """Yield pages of the objects in the folder `prefix` and below, sorted by path, that come after `after`."""
-        async with self._call(prefix):
+        async with self._guard_call(prefix):
             store, _ = self._open()
             pages = store.list(prefix or None, offset=after or None, chunk_size=PAGE)
-            files = sorted(_page(await pages.collect_async())) if self._folder else []  # obstore does not sort them
+            files: Page = []
+            if self._folder:  # obstore does not sort the files of a local folder
+                files = sorted(_build_page(await pages.collect_async()))
         for first in range(0, len(files), PAGE):
             yield files[first : first + PAGE]
         while not self._folder:
-            async with self._call(prefix):
-                found = await anext(pages, None)
-            if found is None:
+            async with self._guard_call(prefix):
+                objects = await anext(pages, None)
+            if objects is None:
                 return
-            yield [item for item in _page(found) if item[0] > after]  # Azure can return earlier ones, too
+            # Azure can return earlier paths, too.
+            yield [(path, size) for path, size in _build_page(objects) if path > after]
+
+    async def list_sizes(self, prefix: str) -> dict[str, int]:
+        """Return the size of each object in the folder `prefix` and below, by path, in the order of the paths."""
+        sizes: dict[str, int] = {}
+        async for page in self.list(prefix):
+            sizes.update(page)
+        return sizes
 
     async def folders(self) -> Sequence[str]:
-        """The names of the folders at the top."""
-        async with self._call(""):
+        """Return the names of the folders at the top."""
+        async with self._guard_call(""):
             store, _ = self._open()
-            return [*(await store.list_with_delimiter_async())["common_prefixes"]]
+            listing = await store.list_with_delimiter_async()
+            return list(listing["common_prefixes"])
 
     def _open(self) -> tuple[ObjectStore, ObjectStore]:
-        """Return the store for reads, and the one for uploads."""
+        """Return the store for reads, and the one for uploads. The first call creates them, or raises StorageError."""
         if self._stores is None:
             from obstore.exceptions import BaseError
 
             try:
-                self._stores = self._folder_stores(self._folder) if self._folder else self._cloud_stores()
+                self._stores = self._open_folder_stores(self._folder) if self._folder else self._open_cloud_stores()
             except (BaseError, OSError) as error:
                 credentials = _CREDENTIALS.get(self._scheme)
-                reason = _first_line(str(error))
+                reason = _extract_first_line(str(error))
                 fix = f"check {credentials}" if credentials else "change tier_url"
-                raise _wrong(f"{self.url} cannot be opened: {reason}. fix: {fix}") from None
+                raise _build_setup_error(f"{self.url} cannot be opened: {reason}. fix: {fix}") from None
         return self._stores
 
-    def _folder_stores(self, folder: Path) -> tuple[ObjectStore, ObjectStore]:
+    def _open_folder_stores(self, folder: Path) -> tuple[ObjectStore, ObjectStore]:
+        """Create a local folder if it is missing, and return its store, for reads and for uploads.
+
+        Warn if all users of the machine can read the folder.
+        """
         from obstore.store import LocalStore
 
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -192,28 +212,29 @@ class Bucket:
         store = LocalStore(folder, automatic_cleanup=True)
         return store, store
 
-    def _cloud_stores(self) -> tuple[ObjectStore, ObjectStore]:
+    def _open_cloud_stores(self) -> tuple[ObjectStore, ObjectStore]:
+        """Return the store for reads and the one for uploads of a cloud bucket. They have different timeouts."""
         from obstore.store import from_url
 
         endpoints = {name: value for name, value in os.environ.items() if _ENDPOINT.match(name)}
         for name, value in endpoints.items():
             if not value.startswith(("http://", "https://")):
-                raise _wrong(f"{name} is no URL. fix: begin it with https://")
-        client: ClientConfig = {
+                raise _build_setup_error(f"{name} is no URL. fix: begin it with https://")
+        client_options: ClientConfig = {
             "allow_http": any(value.startswith("http://") for value in endpoints.values()),
             "connect_timeout": timedelta(seconds=SILENCE_S),
             "timeout": timedelta(seconds=TIMEOUT_S),
         }
         retry: RetryConfig = {"max_retries": RETRIES, "retry_timeout": timedelta(seconds=TIMEOUT_S)}
-        # Uploads have no `read_timeout`: the first byte of the answer comes after the last one of the data. Their data
-        # is not signed, which saves a third of the CPU time: copies are read back anyway.
-        more: dict[str, Any] = {"unsigned_payload": True} if self._scheme == "s3" else {}
-        uploads = from_url(self.url, client_options=client, retry_config=retry, **more)
-        client = {**client, "read_timeout": timedelta(seconds=SILENCE_S)}
-        return from_url(self.url, client_options=client, retry_config=retry), uploads
+        # Uploads have no `read_timeout`: the first byte of the response comes after the last one of the data. Their
+        # data is not signed, which saves a third of the CPU time: copies are read back anyway.
+        upload_options: dict[str, Any] = {"unsigned_payload": True} if self._scheme == "s3" else {}
+        upload_store = from_url(self.url, client_options=client_options, retry_config=retry, **upload_options)
+        client_options = {**client_options, "read_timeout": timedelta(seconds=SILENCE_S)}
+        return from_url(self.url, client_options=client_options, retry_config=retry), upload_store
 
     @asynccontextmanager
-    async def _call(self, path: str) -> AsyncIterator[None]:
+    async def _guard_call(self, path: str) -> AsyncIterator[None]:
         """Limit the time of a call, and raise its errors as a `KafkaError`."""
         from obstore.exceptions import BaseError
 
@@ -221,55 +242,60 @@ class Bucket:
             async with timeout(TIMEOUT_S):
                 yield
         except (BaseError, OSError, ValueError) as error:
-            raise self._explain(error, path) from None
+            raise self._translate_error(error, path) from None
 
-    def _explain(self, error: Exception, path: str) -> KafkaError:
+    def _translate_error(self, error: Exception, path: str) -> KafkaError:
         """Return the error for callers. Its message has the reason, but no request: that can contain a signature."""
-        text = str(error)
+        message = str(error)
         if isinstance(error, TimeoutError):
             return KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{self.url} did not answer within {TIMEOUT_S:g} s.")
-        if _NO_BUCKET.search(text):
-            return _wrong(f"The bucket of {self.url} does not exist. fix: create it, or change tier_url")
+        if _NO_BUCKET.search(message):
+            return _build_setup_error(f"The bucket of {self.url} does not exist. fix: create it, or change tier_url")
         if isinstance(error, FileNotFoundError) and (self._folder is None or self._folder.is_dir()):
             return MissingObject(ErrorCode.KAFKA_STORAGE_ERROR, f"{self.url} does not have the object {path}.")
         credentials = _CREDENTIALS.get(self._scheme)
-        if credentials and _NO_CREDENTIALS.search(text):
-            return _wrong(f"There are no credentials for {self.url}. fix: set {credentials}")
-        if not _REFUSED.search(text):
-            server = "".join(f" at {name}={value}" for name, value in os.environ.items() if _ENDPOINT.match(name))
-            server = "" if self._folder else server
-            return KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{self.url} failed{server}: {_reason(text)}.")
+        if credentials and _NO_CREDENTIALS.search(message):
+            return _build_setup_error(f"There are no credentials for {self.url}. fix: set {credentials}")
+        if not _REFUSED.search(message):
+            server = ""
+            if not self._folder:
+                server = "".join(f" at {name}={value}" for name, value in os.environ.items() if _ENDPOINT.match(name))
+            return KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{self.url} failed{server}: {_extract_reason(message)}.")
         fix = f"check {credentials}, and allow" if credentials else "allow"
         fix += " reading, writing, listing and deleting"
-        return _wrong(f"{self.url} refused a request: {_reason(text)}. fix: {fix}")
+        return _build_setup_error(f"{self.url} refused a request: {_extract_reason(message)}. fix: {fix}")
 
 
-def _wrong(sentence: str) -> StorageError:
+def _build_setup_error(sentence: str) -> StorageError:
+    """Return an error that the user must correct: the credentials, the permissions or the bucket are wrong."""
     return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, sentence)
 
 
-def _wrong_url(sentence: str) -> StorageError:
-    """An error that waiting does not change: a worker does not try to start again."""
+def _build_url_error(sentence: str) -> StorageError:
+    """Return an error that waiting does not change: a worker does not try to start again."""
     return StorageError(ErrorCode.INVALID_CONFIG, sentence)
 
 
-def _reason(text: str) -> str:
+def _extract_reason(error_message: str) -> str:
     """Return the reason in an error of `obstore`: the service's own words, or the innermost error."""
-    message, code = (re.search(f"<{name}>([^<\n]+)", text) for name in ("Message", "Code"))
+    message = re.search("<Message>([^<\n]+)", error_message)
+    code = re.search("<Code>([^<\n]+)", error_message)
     if message and code:
         return f"{message[1].rstrip('.')} ({code[1]})"
-    if "TimedOut" in text:
+    if "TimedOut" in error_message:
         return f"no answer within {SILENCE_S:g} s"
-    inner = re.findall(r'(?:message|error): "([^"]+)"', text)
-    return inner[-1] if inner else _first_line(text).rpartition(" - ")[2]
+    inner_messages = re.findall(r'(?:message|error): "([^"]+)"', error_message)
+    return inner_messages[-1] if inner_messages else _extract_first_line(error_message).rpartition(" - ")[2]
 
 
-def _first_line(text: str) -> str:
-    return re.sub("^Generic .*? error: ", "", text.partition("\n")[0]).rstrip(".")
+def _extract_first_line(error_message: str) -> str:
+    """Return the first line of an error of `obstore`, without its generic prefix and the final period."""
+    first_line = error_message.partition("\n")[0]
+    return re.sub("^Generic .*? error: ", "", first_line).rstrip(".")
 
 
-def _page(found: Sequence[ObjectMeta]) -> Page:
-    return [(item["path"], item["size"]) for item in found]
+def _build_page(objects: Sequence[ObjectMeta]) -> Page:
+    return [(metadata["path"], metadata["size"]) for metadata in objects]
 
 
 def _delete_unfinished(paths: Iterable[Path]) -> None:
@@ -278,7 +304,7 @@ def _delete_unfinished(paths: Iterable[Path]) -> None:
         path.with_name(f"{path.name}#1").unlink(missing_ok=True)
 
 
-def _sync(file: Path, folder: Path) -> None:
+def _sync_to_disk(file: Path, folder: Path) -> None:
     """Write a file, and the directories between it and `folder`, to the disk. `obstore` does not."""
     for path in (file, *file.parents):
         descriptor = os.open(path, os.O_RDONLY)

@@ -39,34 +39,39 @@ class Chain(NamedTuple):
         return self.objects[-1].last_offset + 1 if self.objects else 0
 
     def since(self, offset: int) -> Chain:
-        """The chain without the objects that end before this offset. If it ends there or before, it stays whole."""
+        """Return the chain without the objects that end before this offset. If none would be left, it stays whole."""
         if offset >= self.end:
             return self
-        return self._replace(objects=[each for each in self.objects if each.last_offset >= offset])
+        return self._replace(objects=[log_object for log_object in self.objects if log_object.last_offset >= offset])
 
 
-def chain_of(found: Iterable[LogObject]) -> Chain:
-    """The chain in these objects of one partition, in any order."""
-    ordered = sorted(found, key=lambda each: (each.last_offset, each))
-    before: dict[LogObject, LogObject] = {}
-    start: dict[LogObject, int] = {}
-    ending: dict[int, list[LogObject]] = {}  # by the offset after the last record
-    for each in ordered:
-        candidates = [other for other in ending.get(each.first_offset, ()) if other.leader_epoch <= each.leader_epoch]
-        start[each] = each.first_offset
-        if candidates:  # of the same epoch, both have the same records: the one with the longer log counts
-            best = max(candidates, key=lambda other: (other.leader_epoch, -start[other], other))
-            before[each] = best
-            start[each] = start[best]
-        ending.setdefault(each.last_offset + 1, []).append(each)
+def build_chain(objects: Iterable[LogObject]) -> Chain:
+    """Select the objects that make up the log of a partition, from all its objects in any order.
+
+    The chain ends with the last object of the newest leader epoch, and continues backwards until there is a gap.
+    """
+    ordered = sorted(objects, key=lambda log_object: (log_object.last_offset, log_object))
     if not ordered:
-        return Chain((), ())
-    at: LogObject | None = max(ordered, key=lambda each: (each.leader_epoch, each.last_offset, -start[each], each))
-    objects = []
-    while at is not None:
-        objects.append(at)
-        at = before.get(at)
-    objects.reverse()
-    chain = Chain(objects, ())
-    outside = [each for each in ordered if each.first_offset < chain.start or each.last_offset >= chain.end]
-    return chain._replace(unused=outside)
+        return Chain(objects=(), unused=())
+    predecessors: dict[LogObject, LogObject] = {}
+    chain_starts: dict[LogObject, int] = {}  # the first offset of the chain that ends with an object
+    by_next_offset: dict[int, list[LogObject]] = {}
+    for log_object in ordered:
+        adjacent = by_next_offset.get(log_object.first_offset, ())
+        candidates = [other for other in adjacent if other.leader_epoch <= log_object.leader_epoch]
+        chain_starts[log_object] = log_object.first_offset
+        if candidates:
+            # Candidates of the same epoch have the same records: the one with the longer chain counts.
+            predecessor = max(candidates, key=lambda other: (other.leader_epoch, -chain_starts[other], other))
+            predecessors[log_object] = predecessor
+            chain_starts[log_object] = chain_starts[predecessor]
+        by_next_offset.setdefault(log_object.last_offset + 1, []).append(log_object)
+
+    last_object = max(ordered, key=lambda other: (other.leader_epoch, other.last_offset, -chain_starts[other], other))
+    linked = [last_object]
+    while linked[-1] in predecessors:
+        linked.append(predecessors[linked[-1]])
+    linked.reverse()
+    chain = Chain(linked, unused=())
+    unused = [other for other in ordered if other.first_offset < chain.start or other.last_offset >= chain.end]
+    return chain._replace(unused=unused)

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -21,7 +21,7 @@ from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import MetaKeys, PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.bucket import MissingObject
-from redbroker.engine.tier.objects import LogObject, partition_path, topics_path
+from redbroker.engine.tier.objects import LogObject, format_partition_path, format_topics_path
 from redbroker.engine.tier.parts import PART_BLOCKS
 from redbroker.engine.tier.reading import load_head
 from redbroker.engine.tier.restoring import add_names, parse_names
@@ -73,7 +73,7 @@ class Problem(NamedTuple):
     reason: str = ""
 
     def order(self) -> tuple[str, int, int, str]:
-        """The key to sort problems by place."""
+        """Return the key that sorts problems by topic, partition, offset and name."""
         return self.topic, self.partition or 0, self.first_offset or 0, self.name
 
 
@@ -87,14 +87,17 @@ class Checked:
     problems: list[Problem] = field(default_factory=list)
 
 
-class Known(NamedTuple):
-    """What Redis knows about a partition in the bucket. `others` are being written, or will be deleted."""
+class RedisView(NamedTuple):
+    """What Redis knows about a partition in the bucket.
+
+    `objects` make up its log, by name. `transient_names` are of objects that are being written, or will be deleted.
+    """
 
     log_start_offset: int
     local_start_offset: int
     copied_end_offset: int
     objects: dict[str, LogObject]
-    others: set[str]
+    transient_names: set[str]
 
 
 class Checking:
@@ -113,206 +116,271 @@ class Checking:
         copy_again: bool = False,
         progress: Callable[[int], None] = lambda _: None,
     ) -> None:
-        """What workers are to do then: `delete` the objects that are not needed, a day later, and `copy_again` records
-        whose object is missing or damaged.
+        """Prepare a check.
 
-        `read`: also read all objects. `progress` is called with the number of objects that were just checked.
+        With `read`, the bytes of all objects are read and checked, too. With `delete`, workers delete the objects that
+        are not needed, a day later. With `copy_again`, they copy records again whose object is missing or damaged.
+        `progress` is called with the number of objects that were just checked.
         """
         self._storage = storage
         self._prefix = settings.key_prefix
         self._topics = topics
         self._bucket = bucket
         self._cluster_id = cluster_id
-        self._read = read
-        self._delete = delete
+        self._reads_objects = read
+        self._deletes_unneeded = delete
         self._copies_again = copy_again
-        self._progress = progress
-        self._reads = asyncio.Semaphore(OBJECTS_AT_ONCE)
+        self._report_progress = progress
+        self._read_slots = asyncio.Semaphore(OBJECTS_AT_ONCE)
 
     async def run(self, topics: Sequence[Topic] = ()) -> Checked:
         """Check these topics, or the whole bucket."""
         checked = Checked()
         if not topics:
-            in_bucket = await self._topics_in_bucket()
+            object_counts = await self._count_objects_by_topic()
             await self._topics.reload()
-            topics = [each for each in self._topics.all().values() if each.tiered or each.id.hex in in_bucket]
-            checked.problems += await self._unknown_topics(in_bucket)
-        wanted = [(topic, number) for topic in topics for number in range(topic.partitions)]
-        for some in split_into_chunks(wanted, PARTITIONS_AT_ONCE):
-            for found in await asyncio.gather(*(self.check(*each) for each in some)):
-                checked.partitions += found.partitions
-                checked.objects += found.objects
-                checked.nbytes += found.nbytes
-                checked.problems += found.problems
+            topics = [topic for topic in self._topics.all().values() if topic.tiered or topic.id.hex in object_counts]
+            checked.problems += await self._find_unknown_topics(object_counts)
+        partitions = [(topic, index) for topic in topics for index in range(topic.partitions)]
+        for chunk in split_into_chunks(partitions, PARTITIONS_AT_ONCE):
+            results = await asyncio.gather(*(self.check(topic, index) for topic, index in chunk))
+            for result in results:
+                checked.partitions += result.partitions
+                checked.objects += result.objects
+                checked.nbytes += result.nbytes
+                checked.problems += result.problems
         checked.problems.sort(key=Problem.order)
         return checked
 
     async def watch(self, own_partitions: OwnPartitions, stats: TierStats) -> None:
-        """Check one partition after the other, each about once a day. Log what is lost. Never returns."""
+        """Check random tiered partitions that this worker leads, each about once a day. Log losses. Never returns."""
         while True:
             tiered = await own_partitions(lambda topic: topic.tiered)
-            await asyncio.sleep(min(max(DAY_S / max(1, len(tiered)), PAUSE_S_MIN), PAUSE_S_MAX))
+            interval_s = DAY_S / max(1, len(tiered))
+            await asyncio.sleep(min(max(interval_s, PAUSE_S_MIN), PAUSE_S_MAX))
             if tiered:
                 await self.watch_one(random.choice(tiered), stats)
 
     async def watch_one(self, partition: Partition, stats: TierStats) -> None:
         """Check a partition, and log what is lost."""
         try:
-            found = (await self.check(partition.topic, partition.name.partition)).problems
+            checked = await self.check(partition.topic, partition.name.partition)
         except KafkaError as error:
             log.debug("%s could not be compared with the bucket: %s", partition.name, error)
             return
-        if losses := [each for each in found if each.kind in LOSSES]:
+        losses = [problem for problem in checked.problems if problem.kind in LOSSES]
+        if losses:
             first = losses[0].first_offset
             last = losses[0].last_offset
             sentence = f"{partition.name}: the bucket lacks records, for example with the offsets {first} to {last}"
             stats.failed("check", sentence)
             log.error("%s. fix: `redbroker tier check %s` shows all of them.", sentence, partition.name.topic)
 
-    async def _topics_in_bucket(self) -> Counter[str]:
-        """The number of objects by topic id."""
-        found: Counter[str] = Counter()
-        prefix = topics_path(self._cluster_id)
+    async def _count_objects_by_topic(self) -> Counter[str]:
+        """Return the number of objects in the bucket by topic id."""
+        object_counts: Counter[str] = Counter()
+        prefix = format_topics_path(self._cluster_id)
         async for page in self._bucket.list(prefix):
-            found.update(path.removeprefix(prefix).partition("/")[0] for path, _ in page)
-        return found
+            object_counts.update(path.removeprefix(prefix).partition("/")[0] for path, _ in page)
+        return object_counts
 
-    async def _unknown_topics(self, in_bucket: Counter[str]) -> list[Problem]:
-        """The topics that Redis does not know. Workers delete the objects of those in `waste`."""
-        deleted = {entry.partition(" ")[0] for entry in await self._names(MetaKeys(self._prefix).waste)}
-        known = {each.id.hex for each in self._topics.all().values()}
+    async def _find_unknown_topics(self, object_counts: Counter[str]) -> list[Problem]:
+        """Return a problem for each topic id in the bucket that Redis knows neither as existing nor as deleted."""
+        waste_entries = await self._load_names(MetaKeys(self._prefix).waste)  # workers will delete the objects of these
+        deleted_ids = {entry.partition(" ")[0] for entry in waste_entries}
+        existing_ids = {topic.id.hex for topic in self._topics.all().values()}
+        unknown_ids = object_counts.keys() - existing_ids - deleted_ids
         return [
-            Problem("unknown topic", topic_id, reason=f"{in_bucket[topic_id]} objects")
-            for topic_id in in_bucket.keys() - known - deleted
+            Problem("unknown topic", topic_id, reason=f"{object_counts[topic_id]} objects") for topic_id in unknown_ids
         ]
 
-    async def check(self, topic: Topic, number: int) -> Checked:
-        """Check one partition."""
-        keys = PartitionKeys(self._prefix, TopicPartition(topic.name, number))
-        folder = partition_path(self._cluster_id, topic.id, number)
-        before = await self._known(topic, keys)
-        listed = {path.removeprefix(folder): size async for page in self._bucket.list(folder) for path, size in page}
-        if before is not None and any(lost(before, before)):
-            await add_names(self._storage, keys, topic.id, parse_names([*listed]))
-            before = await self._known(topic, keys)
-        after = await self._known(topic, keys)
+    async def check(self, topic: Topic, partition_index: int) -> Checked:
+        """Compare the objects of one partition with what Redis knows. Restore names that Redis has evicted.
+
+        Redis is read before and after the listing of the bucket, because workers copy and delete meanwhile. The result
+        is empty if the partition has no log.
+        """
+        keys = PartitionKeys(self._prefix, TopicPartition(topic.name, partition_index))
+        folder = format_partition_path(self._cluster_id, topic.id, partition_index)
+        before = await self._load_redis_view(topic, keys)
+        sizes_by_path = await self._bucket.list_sizes(folder)
+        sizes = {path.removeprefix(folder): size for path, size in sizes_by_path.items()}
+        if before is not None and any(find_gaps(before, before)):
+            await add_names(self._storage, keys, topic.id, parse_names(list(sizes)))
+            before = await self._load_redis_view(topic, keys)
+        after = await self._load_redis_view(topic, keys)
         if before is None or after is None:
             return Checked()
-        problems = [*lost(before, after)]
-        for missing in split_into_chunks([*absent(before, after, listed.keys())], PAGE):
-            exist = await asyncio.gather(*(self._exists(folder + each.name) for each in missing))
-            problems += [each for each, exists in zip(missing, exist, strict=True) if not exists]
-        if self._read:
-            present = [each for name, each in after.objects.items() if name in listed]
-            for some in split_into_chunks(present, PAGE):
-                problems += filter(None, await asyncio.gather(*(self._damage(topic, number, each) for each in some)))
+        problems = list(find_gaps(before, after))
+        problems += await self._confirm_absence(folder, list(find_unlisted_objects(before, after, sizes.keys())))
+        if self._reads_objects:
+            listed_objects = [log_object for name, log_object in after.objects.items() if name in sizes]
+            for chunk in split_into_chunks(listed_objects, PAGE):
+                damages = await asyncio.gather(
+                    *(self._find_damage(topic, partition_index, log_object) for log_object in chunk)
+                )
+                problems += [damage for damage in damages if damage]
         else:
-            self._progress(len(listed))
+            self._report_progress(len(sizes))
         if self._copies_again and problems:
-            problems = [each async for each in self._copy_again(topic, keys, problems)]
-        unknown = listed.keys() - before.objects.keys() - after.objects.keys() - before.others - after.others
-        problems += await self._unnamed(topic, keys, sorted(unknown), complete=not problems)
-        problems = [each._replace(topic=topic.name, partition=number) for each in problems]
-        return Checked(1, len(listed), sum(listed.values()), problems)
+            problems = await self._copy_again(topic, keys, problems)
+        known_names = {*before.objects, *after.objects, *before.transient_names, *after.transient_names}
+        unknown_names = sorted(sizes.keys() - known_names)
+        problems += await self._classify_unknown_objects(topic, keys, unknown_names, is_log_complete=not problems)
+        problems = [problem._replace(topic=topic.name, partition=partition_index) for problem in problems]
+        return Checked(partitions=1, objects=len(sizes), nbytes=sum(sizes.values()), problems=problems)
+
+    async def _confirm_absence(self, folder: str, unlisted: Sequence[Problem]) -> list[Problem]:
+        """Return those problems of unlisted objects whose object cannot be read either."""
+        confirmed = []
+        for chunk in split_into_chunks(unlisted, PAGE):
+            results = await asyncio.gather(*(self._exists(folder + problem.name) for problem in chunk))
+            confirmed += [problem for problem, exists in zip(chunk, results, strict=True) if not exists]
+        return confirmed
 
     async def _exists(self, path: str) -> bool:
-        """Some file systems list new files late, but can read them."""
-        async with self._reads:
+        """Return whether an object can be read. Some file systems list new files late, but can read them."""
+        async with self._read_slots:
             try:
                 await self._bucket.get(path, 0, 1)
             except MissingObject:
                 return False
         return True
 
-    async def _unnamed(
-        self, topic: Topic, keys: PartitionKeys, names: Sequence[str], *, complete: bool
+    async def _classify_unknown_objects(
+        self, topic: Topic, keys: PartitionKeys, names: Sequence[str], *, is_log_complete: bool
     ) -> list[Problem]:
-        """Objects that Redis does not know. If the log is not `complete`, they may help to restore it."""
-        found = []
-        for some in split_into_chunks(names, PAGE):
-            unneeded = [0] * len(some)
-            if complete:
-                unneeded = await self._storage.run(
+        """Return a problem for each object that Redis does not know: `unneeded` if it can be deleted, else `unknown`.
+
+        If the log is not complete, each is `unknown`, because it may help to restore the log. With the option `delete`,
+        unneeded objects are scheduled for deletion.
+        """
+        problems = []
+        for chunk in split_into_chunks(names, PAGE):
+            unneeded_flags = [0] * len(chunk)
+            if is_log_complete:
+                unneeded_flags = await self._storage.run(
                     script("tier_unneeded"),
                     (keys.log, keys.state, keys.epochs, *keys.tier),
-                    (topic.hex, int(self._delete), *some),
+                    (topic.hex, int(self._deletes_unneeded), *chunk),
                 )
-            for name, each in zip(some, unneeded, strict=True):
-                first, last, *_ = LogObject.read(name) or (None, None)
-                found.append(Problem("unneeded" if each else "unknown", "", 0, first, last, name))
-        return found
+            for name, is_unneeded in zip(chunk, unneeded_flags, strict=True):
+                kind: Kind = "unneeded" if is_unneeded else "unknown"
+                if log_object := LogObject.read(name):
+                    problems.append(_build_problem(kind, log_object.first_offset, log_object.last_offset, name=name))
+                else:
+                    problems.append(_build_problem(kind, first_offset=None, last_offset=None, name=name))
+        return problems
 
-    async def _copy_again(
-        self, topic: Topic, keys: PartitionKeys, problems: Iterable[Problem]
-    ) -> AsyncIterator[Problem]:
-        """Let workers copy the records of missing and damaged objects again, as far as Redis has them."""
-        done = 0
-        for each in sorted(problems, key=Problem.order):
-            if each.name and not done:
-                done = await self._storage.run(
-                    script("tier_copy_again"), (keys.state, *keys.tier), (topic.hex, each.name)
+    async def _copy_again(self, topic: Topic, keys: PartitionKeys, problems: Iterable[Problem]) -> list[Problem]:
+        """Let workers copy records again, from the first missing or damaged object whose records Redis still has.
+
+        Return the problems in order. From that object on, their reason says that the records will be copied again.
+        """
+        updated = []
+        is_scheduled = False
+        for problem in sorted(problems, key=Problem.order):
+            if problem.name and not is_scheduled:
+                is_scheduled = await self._storage.run(
+                    script("tier_copy_again"), (keys.state, *keys.tier), (topic.hex, problem.name)
                 )
-            yield each._replace(reason=f"{each.reason} (will be copied again)".strip()) if done else each
+            if is_scheduled:
+                problem = problem._replace(reason=f"{problem.reason} (will be copied again)".strip())
+            updated.append(problem)
+        return updated
 
-    async def _known(self, topic: Topic, keys: PartitionKeys) -> Known | None:
-        """What Redis knows now. None if the topic was just deleted, or the partition is not open yet."""
+    async def _load_redis_view(self, topic: Topic, keys: PartitionKeys) -> RedisView | None:
+        """Return what Redis knows about a partition now. None if the topic was just deleted, or the log is not open."""
         fields = ("id", "first", "start", "tiered", "copying")
         topic_id, first, start, copied, copying = await self._storage.call(keys.state, "HMGET", keys.state, *fields)
         if topic_id != topic.hex:
             return None
-        names = await self._names(keys.objects)
-        others = set(await self._names(keys.waste))
-        objects = {name: each for name in reversed(names) if (each := LogObject.read(name))}
+        names = await self._load_names(keys.objects)
+        transient_names = set(await self._load_names(keys.waste))
+        objects = {}
+        for name in reversed(names):
+            if log_object := LogObject.read(name):
+                objects[name] = log_object
         if copying:
-            others.add(copying.decode())
-        return Known(int(first or start), int(start), int(copied or 0), objects, others)
+            transient_names.add(copying.decode())
+        return RedisView(
+            log_start_offset=int(first or start),
+            local_start_offset=int(start),
+            copied_end_offset=int(copied or 0),
+            objects=objects,
+            transient_names=transient_names,
+        )
 
-    async def _names(self, key: bytes) -> list[str]:
-        """All names in a sorted set, the last ones first: meanwhile, others are removed at its beginning."""
+    async def _load_names(self, key: bytes) -> list[str]:
+        """Return all names in a sorted set, the last ones first: meanwhile, others are removed at its beginning."""
         names: list[str] = []
         while page := await self._storage.call(key, "ZRANGE", key, len(names), len(names) + PAGE - 1, "REV"):
             names += [name.decode() for name in page]
         return names
 
-    async def _damage(self, topic: Topic, number: int, named: LogObject) -> Problem | None:
-        """Read an object, and check all its bytes."""
-        path = partition_path(self._cluster_id, topic.id, number) + str(named)
-        async with self._reads:
+    async def _find_damage(self, topic: Topic, partition_index: int, log_object: LogObject) -> Problem | None:
+        """Read an object and check all its bytes. Return a problem if it is damaged; None if it is intact or gone."""
+        path = format_partition_path(self._cluster_id, topic.id, partition_index) + str(log_object)
+        async with self._read_slots:
             try:
                 head, _ = await load_head(self._bucket.get, path, HEAD_BYTES)
-                found = head.topic_id, head.partition, head.leader_epoch, head.next_offset
-                named_so = topic.id, number, named.leader_epoch, named.last_offset + 1
+                actual = head.topic_id, head.partition, head.leader_epoch, head.next_offset
+                expected = topic.id, partition_index, log_object.leader_epoch, log_object.last_offset + 1
                 # DeleteRecords may have deleted the first records of the first batch.
-                if found != named_so or head.blocks[0].first_offset > named.first_offset:
+                if actual != expected or head.blocks[0].first_offset > log_object.first_offset:
                     raise DamagedObject("it has other records than its name says")
                 for blocks in split_into_chunks(head.blocks, PART_BLOCKS):
                     check_blocks(blocks, await self._bucket.get(path, blocks[0].position, blocks[-1].end))
             except DamagedObject as error:
-                return Problem("damaged", "", 0, named.first_offset, named.last_offset, str(named), error.reason)
+                return _build_problem(
+                    "damaged",
+                    log_object.first_offset,
+                    log_object.last_offset,
+                    name=str(log_object),
+                    reason=error.reason,
+                )
             except MissingObject:  # deleted meanwhile
                 return None
             finally:
-                self._progress(1)
+                self._report_progress(1)
         return None
 
 
-def lost(before: Known, after: Known) -> Iterator[Problem]:
-    """The offsets that should be in the bucket, but Redis names no object with them."""
+def _build_problem(
+    kind: Kind, first_offset: int | None, last_offset: int | None, *, name: str = "", reason: str = ""
+) -> Problem:
+    """Return a problem without its topic and partition. `Checking.check` adds these at its end."""
+    return Problem(
+        kind, topic="", partition=0, first_offset=first_offset, last_offset=last_offset, name=name, reason=reason
+    )
+
+
+def find_gaps(before: RedisView, after: RedisView) -> Iterator[Problem]:
+    """Yield a problem for each range of offsets that should be in the bucket, but for which Redis names no object.
+
+    `before` and `after` are what Redis knew before and after the bucket was listed.
+    """
+    reason = "Redis names no object with them"
     offset = after.log_start_offset
-    for each in before.objects.values():
-        if each.first_offset > offset:
-            yield Problem("lost", "", 0, offset, each.first_offset - 1, reason="Redis names no object with them")
-        offset = max(offset, each.last_offset + 1)
+    for log_object in before.objects.values():
+        if log_object.first_offset > offset:
+            yield _build_problem("lost", offset, log_object.first_offset - 1, reason=reason)
+        offset = max(offset, log_object.last_offset + 1)
     if offset < before.copied_end_offset:
-        yield Problem("lost", "", 0, offset, before.copied_end_offset - 1, reason="Redis names no object with them")
+        yield _build_problem("lost", offset, before.copied_end_offset - 1, reason=reason)
 
 
-def absent(before: Known, after: Known, listed: Set[str]) -> Iterator[Problem]:
-    """The objects that the bucket should have."""
-    for name in before.objects.keys() & after.objects.keys() - listed:
-        each = after.objects[name]
-        if each.first_offset < after.local_start_offset:
-            last = min(each.last_offset, after.local_start_offset - 1)
-            yield Problem("lost", "", 0, each.first_offset, last, name, "the bucket does not have the object")
+def find_unlisted_objects(before: RedisView, after: RedisView, listed_names: Set[str]) -> Iterator[Problem]:
+    """Yield a problem for each object that Redis named before and after the bucket was listed, but that is not listed.
+
+    It is `lost` if some of its records have left Redis, and otherwise `missing`.
+    """
+    expected_names = before.objects.keys() & after.objects.keys()
+    for name in expected_names - listed_names:
+        log_object = after.objects[name]
+        if log_object.first_offset < after.local_start_offset:
+            last_lost_offset = min(log_object.last_offset, after.local_start_offset - 1)
+            reason = "the bucket does not have the object"
+            yield _build_problem("lost", log_object.first_offset, last_lost_offset, name=name, reason=reason)
         else:
-            yield Problem("missing", "", 0, each.first_offset, each.last_offset, name)
+            yield _build_problem("missing", log_object.first_offset, log_object.last_offset, name=name)

@@ -24,7 +24,7 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.scripts import script
-from redbroker.engine.tier.objects import partition_path, topic_path
+from redbroker.engine.tier.objects import format_partition_path, format_topic_path
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
@@ -45,7 +45,7 @@ DELETED_AT_ONCE = 500
 TOPICS_AT_ONCE = 100
 FAILURES_MAX = 3
 """After this number of errors, a round ends: the bucket may be unreachable."""
-CLOCKS_MAX_MS = 60_000
+CLOCK_SKEW_MS_MAX = 60_000
 """How much the clocks of Redis and of this worker may differ. If one of them is wrong, objects may be due too early."""
 LOOK_AGAIN_MS = 3_600_000
 
@@ -76,16 +76,20 @@ class Cleaning:
     async def run(self, own_partitions: OwnPartitions, is_controller: Callable[[], bool]) -> None:
         """Delete what is due, about once a minute. Never returns. One worker, the controller, deletes topics."""
         while True:
-            rarely = random.random() < UNTIERED_SHARE
-            partitions = await own_partitions((lambda _: True) if rarely else (lambda topic: topic.tiered))
-            await self._attempt(self.clean_all(partitions))
+            includes_untiered = random.random() < UNTIERED_SHARE
+            if includes_untiered:
+                partitions = await own_partitions(lambda _: True)
+            else:
+                partitions = await own_partitions(lambda topic: topic.tiered)
+            await self._try_deletion(self.clean_all(partitions))
             if is_controller():
-                await self._attempt(self.clean_topics())
+                await self._try_deletion(self.clean_topics())
             await asyncio.sleep(max(CHECK_S, len(partitions) / CHECKS_PER_S) * random.uniform(0.8, 1.2))
 
-    async def _attempt(self, work: Awaitable[None]) -> None:
+    async def _try_deletion(self, deletion: Awaitable[None]) -> None:
+        """Await a deletion. If it fails, count and log the error instead of raising it."""
         try:
-            await work
+            await deletion
         except KafkaError as error:
             self._stats.failed("delete", error)
             log.warning("Old objects were not deleted from the bucket, and will be later: %s", error)
@@ -97,28 +101,35 @@ class Cleaning:
         """Delete what is due in these partitions. Raises the last error, after at most `FAILURES_MAX`."""
         shuffled = list(partitions)
         random.shuffle(shuffled)  # errors of some partitions must not stop the others for ever
-        due: deque[Partition] = deque()
-        for some in split_into_chunks(shuffled, CHECKED_AT_ONCE):
-            due += await self._due(some)
+        queue: deque[Partition] = deque()
+        for chunk in split_into_chunks(shuffled, CHECKED_AT_ONCE):
+            queue += await self._select_due(chunk)
         failures: list[KafkaError] = []
-        while due and len(failures) < FAILURES_MAX and await self._may_write():
-            partition = due.popleft()
+        while queue and len(failures) < FAILURES_MAX and await self._may_write():
+            partition = queue.popleft()
             try:
                 if await self.clean(partition):
-                    due.append(partition)
+                    queue.append(partition)
             except KafkaError as error:
                 failures.append(error)
         if failures:
             raise failures[-1]
 
-    async def _due(self, partitions: Sequence[Partition]) -> list[Partition]:
-        """The partitions with objects that are due."""
-        calls = [
-            self._storage.run(script("tier_due"), (each.keys.state, *each.keys.tier), (each.topic.hex, 1))
-            for each in partitions
-        ]
-        replies = await asyncio.gather(*calls, return_exceptions=True)  # a topic may be new, or deleted just now
-        return [each for each, reply in zip(partitions, replies, strict=True) if isinstance(reply, list) and reply[1]]
+    async def _select_due(self, partitions: Sequence[Partition]) -> list[Partition]:
+        """Return the partitions that have at least one object whose deletion is due."""
+        calls = []
+        for partition in partitions:
+            keys = (partition.keys.state, *partition.keys.tier)
+            names_max = 1
+            calls.append(self._storage.run(script("tier_due"), keys, (partition.topic.hex, names_max)))
+        replies = await asyncio.gather(*calls, return_exceptions=True)
+        due_partitions = []
+        for partition, reply in zip(partitions, replies, strict=True):
+            if isinstance(reply, list):  # otherwise an error: the topic may be new, or deleted just now
+                _, due_names = reply
+                if due_names:
+                    due_partitions.append(partition)
+        return due_partitions
 
     async def clean(self, partition: Partition) -> bool:
         """Delete up to `DELETED_AT_ONCE` objects of a partition that are due. Returns whether there may be more."""
@@ -129,33 +140,46 @@ class Cleaning:
         )
         if names:
             self._check_clock(now_ms)
-            path = partition_path(self._cluster_id, topic.id, partition.name.partition)
+            path = format_partition_path(self._cluster_id, topic.id, partition.name.partition)
             await self._bucket.delete([path + name.decode() for name in names])
             self._stats.deleted_objects += len(names)
             await self._storage.call(keys.waste, "ZREM", keys.waste, *names)
         return len(names) == DELETED_AT_ONCE
 
     async def clean_topics(self) -> None:
-        """Delete the objects of deleted topics."""
-        key = self._keys.waste
-        args = ((self._keys.waste, self._keys.topics), (TOPICS_AT_ONCE,))
-        while (await self._storage.run(script("tier_due_topics"), *args))[1] and await self._may_write():
-            now_ms, entries = await self._durability.write(self._storage, "tier_due_topics", *args, required=True)
+        """Delete the objects of the deleted topics that are due, after replicas have confirmed their deletion."""
+        keys = (self._keys.waste, self._keys.topics)
+        args = (TOPICS_AT_ONCE,)
+        while True:
+            _, due_entries = await self._storage.run(script("tier_due_topics"), keys, args)
+            if not due_entries or not await self._may_write():
+                return
+            now_ms, entries = await self._durability.write(self._storage, "tier_due_topics", keys, args, required=True)
             self._check_clock(now_ms)
-            random.shuffle(entries)  # as above
+            random.shuffle(entries)  # errors of some topics must not stop the others for ever
             for entry in entries:
-                topic_id, _, name = entry.decode().partition(" ")
-                if count := await self._bucket.delete_folder(topic_path(self._cluster_id, UUID(topic_id))):
-                    self._stats.deleted_objects += count
-                    log.info("The %d objects of the deleted topic %s were deleted from the bucket.", count, name)
-                    await self._storage.call(key, "ZADD", key, "XX", now_ms + LOOK_AGAIN_MS, entry)
-                else:
-                    await self._storage.call(key, "ZREM", key, entry)
+                await self._clean_topic(entry, now_ms)
 
-    def _check_clock(self, now_ms: int) -> None:
-        """Raise an error if the clocks of Redis and of this worker differ."""
-        ahead_s = now_ms / 1000 - self._now_s()
-        if abs(ahead_s) * 1000 > CLOCKS_MAX_MS:
+    async def _clean_topic(self, entry: bytes, now_ms: int) -> None:
+        """Delete the objects of the topic in an entry of `waste`, which is `<topic id> <name>`.
+
+        The entry is removed only if there was no object. Otherwise it is due again later, because an upload may still
+        end.
+        """
+        key = self._keys.waste
+        topic_id, _, name = entry.decode().partition(" ")
+        deleted_count = await self._bucket.delete_folder(format_topic_path(self._cluster_id, UUID(topic_id)))
+        if deleted_count:
+            self._stats.deleted_objects += deleted_count
+            log.info("The %d objects of the deleted topic %s were deleted from the bucket.", deleted_count, name)
+            await self._storage.call(key, "ZADD", key, "XX", now_ms + LOOK_AGAIN_MS, entry)
+        else:
+            await self._storage.call(key, "ZREM", key, entry)
+
+    def _check_clock(self, redis_now_ms: int) -> None:
+        """Raise KafkaError if the time of Redis differs from this worker's by more than `CLOCK_SKEW_MS_MAX`."""
+        ahead_s = redis_now_ms / 1000 - self._now_s()
+        if abs(ahead_s) * 1000 > CLOCK_SKEW_MS_MAX:
             raise KafkaError(
                 ErrorCode.KAFKA_STORAGE_ERROR,
                 f"The clocks of Redis and of this worker differ by {abs(ahead_s):.0f} s; fix: synchronize them, for"

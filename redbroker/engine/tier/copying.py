@@ -28,11 +28,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.engine.log.partitions import stored
+from redbroker.engine.log.partitions import parse_entry
 from redbroker.engine.log.reading import parse_aborted
 from redbroker.engine.scripts import script
-from redbroker.engine.tier.objects import LogObject, new_token, partition_path
-from redbroker.engine.tier.status import upload_ms
+from redbroker.engine.tier.objects import LogObject, create_token, format_partition_path
+from redbroker.engine.tier.status import compute_upload_ms
 from redbroker.wire.log_object import HEAD_BYTES, AbortedRange, ObjectWriter
 from redbroker.wire.records import crc32c
 
@@ -51,8 +51,8 @@ CHECK_S = 5.0
 CHECKS_PER_S = 200
 FILLING_CHECK_S = 0.5
 RETRY_S_MAX = 300.0
-FILLING_PART = 32
-"""While Redis fills up, this part of `tier_object_bytes` is enough for an object."""
+FILLING_DIVISOR = 32
+"""While Redis fills up, `tier_object_bytes` is divided by this, so that smaller objects are written."""
 AT_ONCE = 2
 """How many objects a worker writes at the same time. Each needs `tier_object_bytes` of memory."""
 GONE = (ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
@@ -62,14 +62,17 @@ VERIFIED_BYTES = 4 * 1024 * 1024
 ABORTED_PAGE = 1_000
 
 
-class Begun(NamedTuple):
-    """The reply of tier_begin.lua: where to begin, and where to end at most."""
+class CopyRange(NamedTuple):
+    """The reply of tier_begin.lua if it has taken the lease: where the copy begins, and where it ends at most."""
 
-    held: int
+    has_unconfirmed: int
     replication_id: bytes
-    copied: int
-    copied_written: int
-    ready: int
+    first_offset: int
+    """The first offset that is not in the bucket."""
+    first_written: int
+    """The bytes that were ever appended before that offset."""
+    end_offset: int
+    """Replicas have all records before it, and their transactions have ended."""
 
 
 class Copying:
@@ -100,13 +103,16 @@ class Copying:
         self._buffers: list[bytearray] = []  # of finished objects, for the next ones
 
     async def run(self, own_partitions: OwnPartitions) -> None:
-        """Check the partitions that this process leads, again and again. Never returns."""
+        """Copy the tiered partitions that this process leads, at intervals. Never returns.
+
+        While Redis fills up, the interval is shorter, and copied records are removed from Redis after each round.
+        """
         while True:
-            due = await own_partitions(lambda topic: topic.tiered and topic.copying)
-            next_check_s = time.monotonic() + max(CHECK_S, len(due) / CHECKS_PER_S) * random.uniform(0.8, 1.2)
-            await self.copy_all(due, next_check_s)
+            partitions = await own_partitions(lambda topic: topic.tiered and topic.copying)
+            next_check_s = time.monotonic() + max(CHECK_S, len(partitions) / CHECKS_PER_S) * random.uniform(0.8, 1.2)
+            await self.copy_all(partitions, next_check_s)
             if self._pressure.filling.is_set():
-                await self._trim(due)
+                await self._trim(partitions)
                 next_check_s = min(next_check_s, time.monotonic() + FILLING_CHECK_S)
                 await asyncio.sleep(next_check_s - time.monotonic())
             else:
@@ -119,42 +125,56 @@ class Copying:
 
         No copy begins after `end_s`, because other partitions may be due by then.
         """
-        due = deque(partitions)
+        queue = deque(partitions)
 
-        async def copy_next() -> None:
-            while due and time.monotonic() < end_s:
-                partition = due.popleft()
-                failures, again_s = self._failures.get(partition, (0, 0.0))
-                if time.monotonic() < again_s:
-                    continue
-                try:
-                    if await self.copy(partition):
-                        due.append(partition)
-                    self._failures.pop(partition, None)
-                    continue
-                except KafkaError as error:
-                    if error.code in GONE:
-                        continue
-                    self._stats.failed("copy", error)
-                    log.warning("%s was not copied to the bucket, and will be soon: %s", partition.name, error)
-                except Exception as error:
-                    self._stats.failed("copy", error)
-                    log.exception("%s was not copied to the bucket", partition.name)
-                # The first retry is at the next check. Later ones are rarer, because each may upload an object.
-                delay_s = min(CHECK_S * 2**failures, RETRY_S_MAX) if failures else 0.0
-                self._failures[partition] = failures + 1, time.monotonic() + delay_s
+        async def copy_from_queue() -> None:
+            while queue and time.monotonic() < end_s:
+                partition = queue.popleft()
+                if await self._copy_with_backoff(partition):
+                    queue.append(partition)
 
-        written = self._stats.copied_objects
-        await asyncio.gather(*(copy_next() for _ in range(min(AT_ONCE, len(due)))))
-        if written == self._stats.copied_objects:
-            self._buffers.clear()
+        objects_before = self._stats.copied_objects
+        await asyncio.gather(*(copy_from_queue() for _ in range(min(AT_ONCE, len(queue)))))
+        if self._stats.copied_objects == objects_before:
+            self._buffers.clear()  # an idle worker needs no buffers
+
+    async def _copy_with_backoff(self, partition: Partition) -> bool:
+        """Write the next object of a partition, unless it must wait after a failure. Return whether one was written.
+
+        Errors are counted and logged, not raised.
+        """
+        failure_count, retry_at_s = self._failures.get(partition, (0, 0.0))
+        if time.monotonic() < retry_at_s:
+            return False
+        try:
+            has_written = await self.copy(partition)
+        except KafkaError as error:
+            if error.code in GONE:
+                return False
+            self._stats.failed("copy", error)
+            log.warning("%s was not copied to the bucket, and will be soon: %s", partition.name, error)
+        except Exception as error:
+            self._stats.failed("copy", error)
+            log.exception("%s was not copied to the bucket", partition.name)
+        else:
+            self._failures.pop(partition, None)
+            return has_written
+        # The first retry is at the next check. Later ones are rarer, because each may upload an object.
+        delay_s = min(CHECK_S * 2**failure_count, RETRY_S_MAX) if failure_count else 0.0
+        self._failures[partition] = (failure_count + 1, time.monotonic() + delay_s)
+        return False
 
     async def copy(self, partition: Partition) -> bool:
-        """Write the next object if it is due. Returns whether it did."""
+        """Write the next object of a partition under a lease, if it is due. Return whether one was written.
+
+        If Redis has lost the log, restore it instead. If records wait for replicas, ask these to confirm them.
+        """
         keys = partition.keys
         topic = partition.topic
         holder = secrets.token_hex(16)
-        smaller = FILLING_PART if self._pressure.filling.is_set() else 1
+        bytes_min = self._settings.tier_object_bytes
+        if self._pressure.filling.is_set():
+            bytes_min //= FILLING_DIVISOR
         taken, *reply = await self._storage.run(
             script("tier_begin"),
             (keys.state, keys.janitor, keys.waste, keys.objects, keys.log),
@@ -163,60 +183,71 @@ class Copying:
                 holder,
                 self._settings.janitor_lease_ms,
                 *self._partitions.watermark(partition),
-                self._settings.tier_object_bytes // smaller,
-                upload_ms(topic, self._settings),
+                bytes_min,
+                compute_upload_ms(topic, self._settings),
             ),
         )
         if not taken:
-            if reply[0] < 0:
+            held = reply[0]
+            if held < 0:  # the log is missing
                 await self._partitions.tier.restore(partition)
-            elif reply[0]:
+            elif held:  # there are records that replicas have not confirmed
                 await self._partitions.confirm(partition)
             return False
         try:
-            return await self._may_write() and await self._copy(partition, holder, Begun._make(reply))
+            return await self._may_write() and await self._write_object(partition, holder, CopyRange._make(reply))
         finally:
             await self._storage.run(script("release_lease"), keys.compaction, (holder,))
 
-    async def _copy(self, partition: Partition, holder: str, begun: Begun) -> bool:
+    async def _write_object(self, partition: Partition, holder: str, copy_range: CopyRange) -> bool:
+        """Build one object from the records in `copy_range`, upload it, read it back, and record it in Redis.
+
+        Return False if there are no records, or if `holder` has lost the lease.
+        """
         topic = partition.topic
         keys = partition.keys
+        first_offset = copy_range.first_offset
         started_s = time.monotonic()
-        fence = (topic.hex, holder, self._settings.janitor_lease_ms, begun.replication_id)
-        await self._partitions.load_epochs(partition, begun.copied)
-        epoch = partition.epoch_of(begun.copied)
+        lease_args = (topic.hex, holder, self._settings.janitor_lease_ms, copy_range.replication_id)
+        await self._partitions.load_epochs(partition, first_offset)
+        epoch = partition.get_epoch(first_offset)
         # The operating system provides this memory only when it is used.
         buffer = self._buffers.pop() if self._buffers else bytearray(HEAD_BYTES + self._settings.tier_object_bytes)
         writer = ObjectWriter(topic.id, partition.name.partition, epoch, buffer)
-        last = await self._read(partition, writer, f"{epoch}-{begun.copied}", f"{epoch}-{begun.ready - 1}")
-        if last < 0:
-            log.warning("%s: Redis has no records from offset %d on to copy.", partition.name, begun.copied)
+        start_id = f"{epoch}-{first_offset}"
+        end_id = f"{epoch}-{copy_range.end_offset - 1}"
+        last_offset = await self._add_batches(partition, writer, start_id, end_id)
+        if last_offset is None:
+            log.warning("%s: Redis has no records from offset %d on to copy.", partition.name, first_offset)
             return False
-        aborted = await self._aborted(partition, begun.copied, last)
+        aborted = await self._load_aborted(partition, first_offset, last_offset)
         batches_bytes = writer.nbytes
         data, head = writer.finish(aborted)
-        newest_ms = max(block.max_timestamp for block in head.blocks)
-        written = LogObject(
-            begun.copied,
-            last,
-            newest_ms if newest_ms >= 0 else int(time.time() * 1000),
-            epoch,
-            begun.copied_written + batches_bytes,
-            new_token(),
-            newest_ms >= 0,
+        max_timestamp = max(block.max_timestamp for block in head.blocks)
+        has_timestamps = max_timestamp >= 0
+        log_object = LogObject(
+            first_offset=first_offset,
+            last_offset=last_offset,
+            max_timestamp=max_timestamp if has_timestamps else int(time.time() * 1000),
+            leader_epoch=epoch,
+            written=copy_range.first_written + batches_bytes,
+            token=create_token(),
+            timed=has_timestamps,
         )
-        name = str(written)
-        path = partition_path(self._cluster_id, topic.id, partition.name.partition) + name
-        if not await self._storage.run(script("tier_write"), (keys.state, keys.janitor), (*fence, name)):
+        name = str(log_object)
+        path = format_partition_path(self._cluster_id, topic.id, partition.name.partition) + name
+        has_lease = await self._storage.run(script("tier_write"), (keys.state, keys.janitor), (*lease_args, name))
+        if not has_lease:
             return False
         await self._bucket.put(path, data)
         await self._verify(path, data)
         data.release()
         self._buffers.append(buffer)  # not after an error: the upload may still use it
+        has_more_records = last_offset + 1 < copy_range.end_offset
         recorded = await self._storage.run(
             script("tier_record"),
             (keys.state, keys.janitor, keys.objects),
-            (*fence, name, written.first_offset, last, written.written, int(last + 1 < begun.ready)),
+            (*lease_args, name, first_offset, last_offset, log_object.written, int(has_more_records)),
         )
         if not recorded:
             log.warning("%s: another worker copies this partition, or its records were deleted.", partition.name)
@@ -224,42 +255,48 @@ class Copying:
         self._stats.copied_objects += 1
         self._stats.copied_bytes += batches_bytes
         self._stats.copy_seconds += time.monotonic() - started_s
-        log.debug("%s: offsets %d to %d are in the bucket.", partition.name, written.first_offset, last)
+        log.debug("%s: offsets %d to %d are in the bucket.", partition.name, first_offset, last_offset)
         return True
 
-    async def _read(self, partition: Partition, writer: ObjectWriter, start: str, end: str) -> int:
-        """Add batches up to `tier_object_bytes`. Returns the last offset, or -1 without any."""
+    async def _add_batches(self, partition: Partition, writer: ObjectWriter, start_id: str, end_id: str) -> int | None:
+        """Add the batches between two stream IDs to `writer`, until it has `tier_object_bytes`.
+
+        Return the last offset that was added, or None if there is no batch.
+        """
         key = partition.keys.log
-        last = -1
+        last_offset = None
         while writer.nbytes < self._settings.tier_object_bytes:
-            count = partition.entry_count(READ_BYTES, self._settings.read_overshoot_bytes, time.monotonic())
-            entries = await self._storage.call(key, "XRANGE", key, start, end, "COUNT", count)
+            count = partition.estimate_entry_count(READ_BYTES, self._settings.read_overshoot_bytes, time.monotonic())
+            entries = await self._storage.call(key, "XRANGE", key, start_id, end_id, "COUNT", count)
             if not entries:
                 break
-            for id_, fields in entries:
-                each = stored(id_, fields)
-                writer.add(each.batch, each.base_offset, each.next_offset)
-                last = each.next_offset - 1
-                start = f"({id_.decode()}"
+            for entry_id, fields in entries:
+                stored_batch = parse_entry(entry_id, fields)
+                writer.add(stored_batch.batch, stored_batch.base_offset, stored_batch.next_offset)
+                last_offset = stored_batch.next_offset - 1
+                start_id = f"({entry_id.decode()}"
                 if writer.nbytes >= self._settings.tier_object_bytes:
                     break
-        return last
+        return last_offset
 
-    async def _aborted(self, partition: Partition, first: int, last: int) -> list[AbortedRange]:
-        """The aborted transactions with records from `first` to `last`. All of them have ended."""
-        found: list[AbortedRange] = []
-        while page := parse_aborted(await self._partitions.aborted(partition, first, ABORTED_PAGE)):
-            found += [AbortedRange(*each[:3]) for each in page if each.first_offset <= last]
-            if page[-1].last_stable_offset > last:
-                break
-            first = page[-1].marker + 1
-        return found
+    async def _load_aborted(self, partition: Partition, first_offset: int, last_offset: int) -> list[AbortedRange]:
+        """Return the aborted transactions with records from `first_offset` to `last_offset`. All of them have ended."""
+        ranges: list[AbortedRange] = []
+        while page := parse_aborted(await self._partitions.aborted(partition, first_offset, ABORTED_PAGE)):
+            for transaction in page:
+                if transaction.first_offset > last_offset:
+                    continue
+                ranges.append(AbortedRange(transaction.producer_id, transaction.first_offset, transaction.marker))
+            if page[-1].last_stable_offset > last_offset:
+                break  # all later transactions begin after `last_offset`
+            first_offset = page[-1].marker + 1
+        return ranges
 
     async def _verify(self, path: str, data: memoryview) -> None:
-        """Read the object back, and compare it."""
+        """Read an object back from the bucket. Raise KafkaError if it differs from `data`."""
         for start in range(0, len(data), VERIFIED_BYTES):
-            found = await self._bucket.get(path, start, min(start + VERIFIED_BYTES, len(data)))
-            if crc32c(found) != crc32c(data[start : start + VERIFIED_BYTES]):
+            read_back = await self._bucket.get(path, start, min(start + VERIFIED_BYTES, len(data)))
+            if crc32c(read_back) != crc32c(data[start : start + VERIFIED_BYTES]):
                 raise KafkaError(
                     ErrorCode.KAFKA_STORAGE_ERROR, f"The bucket returned other bytes of {path} than were written."
                 )

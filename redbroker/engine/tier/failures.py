@@ -21,34 +21,35 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
-FIELD = b"failure:"
+FIELD_PREFIX = b"failure:"
 RECENT_S = 600.0
 """What fails is tried again at least every five minutes. So an older failure is over."""
 
 
 async def share_failures(storage: Storage, keys: MetaKeys, workers: Workers, stats: TierStats) -> None:
-    """Store each new failure of this worker. Never returns."""
-    shared = None
+    """Store the last failure of this worker in Redis whenever there is a new one. Never returns."""
+    stored_failure = None
     while True:
-        if stats.last_failure is not None and stats.last_failure is not shared and workers.node_id >= 0:
+        if stats.last_failure is not None and stats.last_failure is not stored_failure and workers.node_id >= 0:
             try:
-                field = b"%b%d" % (FIELD, workers.node_id)
+                field = b"%b%d" % (FIELD_PREFIX, workers.node_id)
                 await storage.call(keys.tier, "HSET", keys.tier, field, orjson.dumps(tuple(stats.last_failure)))
-                shared = stats.last_failure
+                stored_failure = stats.last_failure
             except KafkaError as error:
                 log.debug("The last failure with the bucket was not stored: %s", error)
         await asyncio.sleep(CHECK_S)
 
 
 async def read_tier(storage: Storage, keys: MetaKeys) -> tuple[str, dict[int, Failure]]:
-    """The URL of the bucket, or an empty string, and the last failure of each worker by node id, if it is recent."""
-    found = await storage.call(keys.tier, "HGETALL", keys.tier)
-    fields = dict(zip(found[::2], found[1::2], strict=True))
-    failures = {
-        int(name.removeprefix(FIELD)): Failure(*orjson.loads(value)[:3])
-        for name, value in fields.items()
-        if name.startswith(FIELD)
-    }
+    """Return the URL of the bucket (or an empty string), and the recent failures of workers by node id."""
+    reply = await storage.call(keys.tier, "HGETALL", keys.tier)
+    fields = dict(zip(reply[::2], reply[1::2], strict=True))
     since_ms = (time.time() - RECENT_S) * 1000
-    recent = {node_id: each for node_id, each in failures.items() if each.at_ms > since_ms}
-    return fields.get(b"url", b"").decode(), recent
+    recent_failures = {}
+    for name, value in fields.items():
+        if name.startswith(FIELD_PREFIX):
+            node_id = int(name.removeprefix(FIELD_PREFIX))
+            failure = Failure(*orjson.loads(value)[:3])  # a later version may add values
+            if failure.at_ms > since_ms:
+                recent_failures[node_id] = failure
+    return fields.get(b"url", b"").decode(), recent_failures

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.tier.objects import LogObject
-from redbroker.engine.tier.recently import Recently
+from redbroker.engine.tier.recently import LruCache
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -22,26 +22,31 @@ if TYPE_CHECKING:
 
 PAGE = 64
 Restore: TypeAlias = "Callable[[Partition], Awaitable[bool]]"
-"""See `Tier.restore`."""
-KNOWN_MAX = 50_000
-"""About 20 MB."""
+"""Restores the log of a partition, or the names of its objects, if Redis has lost them."""
+CACHED_MAX = 50_000
+"""How many names of objects a process keeps: about 20 MB."""
 
 
-async def objects_from(
+async def load_objects(
     storage: Storage, partition: Partition, offset: int, count: int, restore: Restore
 ) -> list[LogObject]:
-    """The next `count` objects of a partition, from the one with this offset on.
+    """Return up to `count` objects of a partition, from the one with this offset on.
 
-    If Redis does not have this one, `restore` is called first.
+    If Redis does not know that object, call `restore` and read once more. The result may then still begin later.
     """
+    objects = await _read_objects(storage, partition, offset, count)
+    if objects and objects[0].first_offset <= offset:
+        return objects
+    await restore(partition)
+    return await _read_objects(storage, partition, offset, count)
+
+
+async def _read_objects(storage: Storage, partition: Partition, offset: int, count: int) -> list[LogObject]:
+    """Return up to `count` objects that Redis names for a partition, and that end at or after this offset."""
     key = partition.keys.objects
-    for restored in (False, True):
-        names = await storage.call(key, "ZRANGE", key, offset, "+inf", "BYSCORE", "LIMIT", 0, count)
-        found = [each for name in names if (each := LogObject.read(name.decode())) is not None]
-        if restored or (found and found[0].first_offset <= offset):
-            break
-        await restore(partition)
-    return found
+    names = await storage.call(key, "ZRANGE", key, offset, "+inf", "BYSCORE", "LIMIT", 0, count)
+    objects = [LogObject.read(name.decode()) for name in names]
+    return [log_object for log_object in objects if log_object is not None]
 
 
 class Listing:
@@ -50,27 +55,28 @@ class Listing:
     def __init__(self, storage: Storage, restore: Restore) -> None:
         self._storage = storage
         self._restore = restore
-        self._known: Recently[tuple[Partition, int], list[LogObject]] = Recently(KNOWN_MAX, len)  # sorted, with gaps
+        # By partition and leader epoch. Each list is sorted, and can have gaps.
+        self._cache: LruCache[tuple[Partition, int], list[LogObject]] = LruCache(CACHED_MAX, len)
 
     def find(self, partition: Partition, offset: int) -> LogObject | None:
-        """The object that has this offset, if it is known."""
-        known = self._known.use((partition, partition.leader_epoch)) or []
-        at = bisect_right(known, offset, key=attrgetter("first_offset")) - 1
-        return known[at] if at >= 0 and offset <= known[at].last_offset else None
+        """Return the object that has this offset if it is cached, without asking Redis; otherwise None."""
+        cached = self._cache.use((partition, partition.leader_epoch)) or []
+        index = bisect_right(cached, offset, key=attrgetter("first_offset")) - 1
+        return cached[index] if index >= 0 and offset <= cached[index].last_offset else None
 
     async def look_up(self, partition: Partition, offset: int) -> LogObject:
-        """Ask Redis for the object with this offset, and remember the next ones, too."""
+        """Ask Redis for the object with this offset, and cache it with the next ones. Raises KafkaError without one."""
         epoch = partition.leader_epoch
-        found = await objects_from(self._storage, partition, offset, PAGE, self._restore)
-        if not found or found[0].first_offset > offset:
+        objects = await load_objects(self._storage, partition, offset, PAGE, self._restore)
+        if not objects or objects[0].first_offset > offset:
             raise KafkaError(
                 ErrorCode.KAFKA_STORAGE_ERROR,
                 f"{partition.name}: Redis knows no object in the bucket with offset {offset}; fix: run `redbroker tier"
                 " check`.",
             )
-        known = list(self._known.use((partition, epoch)) or [])
-        start = bisect_left(known, found[0].first_offset, key=attrgetter("first_offset"))
-        end = bisect_right(known, found[-1].last_offset, key=attrgetter("first_offset"))
-        known[start:end] = found
-        self._known.keep((partition, epoch), known)
-        return found[0]
+        cached = list(self._cache.use((partition, epoch)) or [])
+        start = bisect_left(cached, objects[0].first_offset, key=attrgetter("first_offset"))
+        end = bisect_right(cached, objects[-1].last_offset, key=attrgetter("first_offset"))
+        cached[start:end] = objects
+        self._cache.keep((partition, epoch), cached)
+        return objects[0]

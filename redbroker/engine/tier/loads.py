@@ -26,8 +26,8 @@ class Loads(Generic[K, V]):
         self._tasks: dict[K, asyncio.Task[V]] = {}
         self.running = 0
 
-    def outcome(self, key: K) -> V | KafkaError | None:
-        """The result or error of a task that has just ended."""
+    def get_outcome(self, key: K) -> V | KafkaError | None:
+        """Return the result or KafkaError of a task that has just ended; otherwise None. Raise its other errors."""
         task = self._tasks.get(key)
         if task is None or not task.done() or task.cancelled():
             return None
@@ -43,22 +43,23 @@ class Loads(Generic[K, V]):
 
     def start(self, key: K, work: Coroutine[Any, Any, V]) -> None:
         """Begin to load something that is not loading yet."""
-        task = self._tasks[key] = asyncio.create_task(work)
+        task = asyncio.create_task(work)
+        self._tasks[key] = task
         self.running += 1
-        task.add_done_callback(lambda task: self._ended(key, task))
+        task.add_done_callback(lambda task: self._handle_end(key, task))
 
-    def ended(self, key: K) -> asyncio.Future[None]:
-        """A future that ends when the task does. Cancelling it does not stop the task."""
-        end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    def watch_end(self, key: K) -> asyncio.Future[None]:
+        """Return a future that ends when the task does. Cancelling it does not stop the task."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def ended(_: object) -> None:
-            if not end.done():
-                end.set_result(None)
+        def resolve(_task: object) -> None:
+            if not future.done():
+                future.set_result(None)
 
-        self._tasks[key].add_done_callback(ended)
-        return end
+        self._tasks[key].add_done_callback(resolve)
+        return future
 
-    async def result(self, key: K) -> V:
+    async def wait_for_result(self, key: K) -> V:
         """Wait for a task, and return its result or raise its error. Cancelling this does not stop the task."""
         return await shielded(self._tasks[key])
 
@@ -66,7 +67,8 @@ class Loads(Generic[K, V]):
         """Stop all tasks."""
         await stop(*self._tasks.values())
 
-    def _ended(self, key: K, task: asyncio.Task[V]) -> None:
+    def _handle_end(self, key: K, task: asyncio.Task[V]) -> None:
+        """Count a task as ended, and forget its outcome a moment later. An error stays longer than a result."""
         self.running -= 1
         failed = not task.cancelled() and task.exception() is not None
         asyncio.get_running_loop().call_later(ERROR_KEPT_S if failed else RESULT_KEPT_S, self._forget, key, task)

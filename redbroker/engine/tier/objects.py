@@ -40,41 +40,50 @@ class LogObject(NamedTuple):
 
     @classmethod
     def read(cls, name: str) -> LogObject | None:
-        """The object of this name; None if it is no such name."""
-        found = NAME.fullmatch(name)
-        if found is None:
+        """Parse the name of an object. Return None if it is no such name."""
+        match = NAME.fullmatch(name)
+        if match is None:
             return None
-        first, last, time, copied, epoch, written, token = found.groups()
-        return cls(int(first), int(last), int(time), int(epoch), int(written), token, not copied)
+        first_offset, last_offset, time_ms, copy_time_mark, epoch, written, token = match.groups()
+        return cls(
+            first_offset=int(first_offset),
+            last_offset=int(last_offset),
+            max_timestamp=int(time_ms),
+            leader_epoch=int(epoch),
+            written=int(written),
+            token=token,
+            timed=not copy_time_mark,
+        )
 
     def __str__(self) -> str:
+        """Return the name of the object in the bucket."""
+        copy_time_mark = "" if self.timed else "c"
         return (
-            f"{self.first_offset:016d}-{self.last_offset:016d}-{self.max_timestamp}{'' if self.timed else 'c'}"
-            f"-{self.leader_epoch}"
-            f"-{self.written}-{self.token}"
+            f"{self.first_offset:016d}-{self.last_offset:016d}-{self.max_timestamp}{copy_time_mark}"
+            f"-{self.leader_epoch}-{self.written}-{self.token}"
         )
 
 
-def new_token() -> str:
-    """A token for one attempt to write an object."""
+def create_token() -> str:
+    """Return a random token for one attempt to write an object."""
     return secrets.token_hex(4)
 
 
-def meta_path(cluster_id: str) -> str:
-    """Where the snapshots of a cluster are."""
+def format_meta_path(cluster_id: str) -> str:
+    """Return the folder with the snapshots of a cluster."""
     return f"{cluster_id}/meta/"
 
 
-def topics_path(cluster_id: str) -> str:
-    """Where the objects with records are."""
+def format_topics_path(cluster_id: str) -> str:
+    """Return the folder with the records of all topics of a cluster."""
     return f"{cluster_id}/log/"
 
 
-def topic_path(cluster_id: str, topic_id: UUID) -> str:
-    """Where the objects of a topic are."""
-    return f"{topics_path(cluster_id)}{topic_id.hex}/"
+def format_topic_path(cluster_id: str, topic_id: UUID) -> str:
+    """Return the folder with the objects of a topic."""
+    return f"{format_topics_path(cluster_id)}{topic_id.hex}/"
 
 
-def partition_path(cluster_id: str, topic_id: UUID, partition: int) -> str:
-    """Where the objects of a partition are."""
-    return f"{topic_path(cluster_id, topic_id)}{partition}/"
+def format_partition_path(cluster_id: str, topic_id: UUID, partition: int) -> str:
+    """Return the folder with the objects of a partition."""
+    return f"{format_topic_path(cluster_id, topic_id)}{partition}/"

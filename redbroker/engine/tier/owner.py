@@ -29,7 +29,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
 from redbroker.engine.tier.bucket import MissingObject
-from redbroker.engine.tier.objects import OWNERS, meta_path
+from redbroker.engine.tier.objects import OWNERS, format_meta_path
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
@@ -40,18 +40,22 @@ log = logging.getLogger(__name__)
 
 CHECK_S = 60.0
 VALID_S = 3 * CHECK_S
-"""How long the last answer is used if the bucket cannot be read. Without the bucket, there is nothing to write."""
+"""How long the last result is used if the bucket cannot be read. Without the bucket, there is nothing to write."""
 TOKEN_BYTES_MAX = 64
+
+# Results of `Owner.compare`. Besides these, 0 means another owner, and -1 that Redis has lost its data.
+OWNED = 1
+"""This cluster owns its records in the bucket."""
 EMPTY = -2
-"""A result of `Owner.compare`: the bucket has lost all data, or it is a folder that is not mounted."""
+"""The bucket has lost all data, or it is a folder that is not mounted."""
 WAITING = 2
-"""The same: Redis has a new master, and is compared for some minutes."""
+"""Redis has a new master. It may be a copy, so the tokens are compared for some minutes."""
 ONLY_READ = -3
-"""The same: it was restored for a test, and another cluster owns the bucket."""
+"""This cluster was restored for a test, and another cluster owns the bucket."""
 
 
 class Owner:
-    """Whether this cluster owns its records in the bucket."""
+    """Checks whether this cluster owns its records in the bucket."""
 
     def __init__(
         self,
@@ -63,32 +67,34 @@ class Owner:
         wait_s: float = CHECK_S,
         failed: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        """`replaces`: whether this process replaces the token now. `wait_s`: the time from Redis to the bucket.
+        """Prepare the checks.
 
-        `failed` is called with the reason after each check that has found another owner.
+        `replaces` returns whether this process is the one that replaces the token now. A new token is in Redis for
+        `wait_s` before it is written to the bucket. `failed` is called with the reason after each check that has found
+        another owner.
         """
         self._storage = storage
         self._keys = keys
         self._bucket = bucket
         self._cluster_id = cluster_id
-        self._replaces = replaces
+        self._replaces_token = replaces
         self._wait_ms = round(wait_s * 1000)
         self._path = OWNERS + cluster_id
-        self._failed = failed
+        self._report_failure = failed
         self._checked_s = float("-inf")
-        self._checking = asyncio.Lock()
+        self._check_lock = asyncio.Lock()
         self.owned = True
-        """The last answer."""
+        """The result of the last check."""
         self.pauses = False
         """It does not own them now, as planned: Redis has a new master, or this is a test cluster."""
 
     async def may_write(self) -> bool:
-        """Whether this process may copy records to the bucket, and delete objects. Call it before each of both.
+        """Return whether this process may copy records to the bucket, and delete objects. Call it before each.
 
         It reads the bucket once a minute. Raises StorageError if this worker must restart, because Redis has another
         cluster id since a recovery.
         """
-        async with self._checking:
+        async with self._check_lock:
             age_s = time.monotonic() - self._checked_s
             if age_s < CHECK_S:
                 return self.owned
@@ -100,43 +106,48 @@ class Owner:
             return self.owned
 
     async def check(self) -> None:
-        """Compare the tokens now, and replace them if it is time. Logs a change."""
-        owned = await self.compare()
-        if owned in (WAITING, ONLY_READ):
+        """Compare the tokens now, and replace them if it is time. Update `owned` and `pauses`, and log a change."""
+        ownership = await self.compare()
+        is_planned_pause = ownership in (WAITING, ONLY_READ)
+        if is_planned_pause:
             if self.owned:
-                log.info("%s %s", *self.reason(owned))
-        elif owned != 1:
-            reason, fix = self.reason(owned)
-            self._failed(f"{reason} {fix}")
+                log.info("%s %s", *self.reason(ownership))
+        elif ownership != OWNED:
+            reason, fix = self.reason(ownership)
+            self._report_failure(f"{reason} {fix}")
             if self.owned:
                 log.error("%s Nothing is copied to the bucket or deleted there. Reads continue. %s", reason, fix)
         elif not self.owned:
             log.info("This cluster owns its records in %s again.", self._bucket.url)
-        self.owned = owned == 1
-        self.pauses = owned in (WAITING, ONLY_READ)
+        self.owned = ownership == OWNED
+        self.pauses = is_planned_pause
         self._checked_s = time.monotonic()
 
     async def compare(self) -> int:
-        """The same without the log. Returns `owned` of tier_own.lua."""
-        new_token = new_owner_token() if self._replaces() else ""
-        owned, write, cluster_id = await self._storage.run(
+        """Compare the token in the bucket with those in Redis, and replace it if it is time.
+
+        Return `OWNED`, or another result that `reason` explains. Nothing is logged, and `ownership` does not change.
+        Raises StorageError if Redis has another cluster id than this process.
+        """
+        new_token = create_owner_token() if self._replaces_token() else ""
+        ownership, token_to_write, cluster_id = await self._storage.run(
             script("tier_own"),
             (self._keys.tier, self._keys.cluster),
-            (await self._token(), new_token, self._wait_ms),
+            (await self._read_token(), new_token, self._wait_ms),
         )
-        if write:
-            await self._bucket.put(self._path, bytes(write))
+        if token_to_write:
+            await self._bucket.put(self._path, bytes(token_to_write))
         if cluster_id and cluster_id.decode() != self._cluster_id:
             raise StorageError(
                 ErrorCode.INCONSISTENT_CLUSTER_ID,
                 f"The cluster id in Redis is {cluster_id.decode()}, and was {self._cluster_id} when this worker"
                 " started; fix: restart the worker.",
             )
-        return int(owned)
+        return int(ownership)
 
     async def claim(self) -> None:
         """Make this cluster the owner. Others with the same id stop writing within a minute."""
-        token = new_owner_token()
+        token = create_owner_token()
         await self._storage.call(self._keys.tier, "HSET", self._keys.tier, "tokens", f"0 {token}")
         await self._storage.call(self._keys.tier, "HDEL", self._keys.tier, "run")
         await self._bucket.put(self._path, token.encode())
@@ -149,40 +160,42 @@ class Owner:
         self.owned = False
 
     async def written_ms(self) -> int:
-        """When the newest token in the bucket was created; 0 without one. A living cluster replaces it."""
-        created = (await self._token()).partition(b"-")[0]
-        return int(created) if created.isdigit() else 0
+        """Return when the token in the bucket was created, or 0 without one. A living cluster keeps replacing it."""
+        token = await self._read_token()
+        created_ms = token.partition(b"-")[0]
+        return int(created_ms) if created_ms.isdigit() else 0
 
     async def is_own_token(self) -> bool:
-        """Whether Redis knows the token in the bucket."""
-        known = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "tokens") or b""
-        return await self._token() in known.split()[1:]
+        """Return whether the token in the bucket is one of those that Redis has."""
+        stored = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "tokens") or b""
+        tokens = stored.split()[1:]  # the first word is the time of the last change
+        return await self._read_token() in tokens
 
-    async def _token(self) -> bytes:
-        """The token in the bucket; empty if there is none."""
+    async def _read_token(self) -> bytes:
+        """Return the token in the bucket, or empty bytes if there is none."""
         try:
             return bytes(await self._bucket.get(self._path, 0, TOKEN_BYTES_MAX))
         except MissingObject:
             return b""
 
-    def reason(self, owned: int) -> tuple[str, str]:
-        """What has happened if `compare` does not return 1, and the fix."""
-        if owned == EMPTY:
+    def reason(self, ownership: int) -> tuple[str, str]:
+        """Return what has happened and the fix, for a result of `compare` other than `OWNED`."""
+        if ownership == EMPTY:
             return (
                 f"{self._bucket.url} is empty, but had records of this cluster.",
                 "fix: mount the folder on this machine. If the records were deleted, run `redbroker tier claim`.",
             )
-        if owned == WAITING:
+        if ownership == WAITING:
             return (
                 "Redis was restarted, or has another master.",
                 f"Copies to {self._bucket.url} continue in some minutes, if no other cluster uses it.",
             )
-        if owned == ONLY_READ:
+        if ownership == ONLY_READ:
             return (
                 f"This is a test cluster, restored with --only-read. Another one owns {self._bucket.url}.",
                 "fix: none. Delete this cluster after the test.",
             )
-        if owned < 0:
+        if ownership < 0:
             return (
                 f"Redis has lost its data, but {self._bucket.url} has records of this cluster.",
                 "fix: redbroker tier recover",
@@ -194,15 +207,17 @@ class Owner:
         )
 
 
-def new_owner_token() -> str:
-    """The time in ms, and a random part."""
+def create_owner_token() -> str:
+    """Return a new token: the time in milliseconds, and a random part."""
     return f"{time.time() * 1000:.0f}-{secrets.token_hex(8)}"
 
 
-async def clusters(bucket: Bucket) -> list[str]:
-    """The ids of the clusters that have written to a bucket."""
-    found = {path.removeprefix(OWNERS) async for page in bucket.list(OWNERS) for path, _ in page}
-    for each in set(await bucket.folders()) - found:  # the first token follows after the first snapshot
-        if [page async for page in bucket.list(meta_path(each)) if page]:
-            found.add(each)
-    return sorted(found)
+async def list_clusters(bucket: Bucket) -> list[str]:
+    """Return the sorted ids of the clusters that have an owner token or a snapshot in the bucket."""
+    token_paths = await bucket.list_sizes(OWNERS)
+    cluster_ids = {path.removeprefix(OWNERS) for path in token_paths}
+    other_folders = set(await bucket.folders()) - cluster_ids
+    for folder in other_folders:  # the first token follows after the first snapshot
+        if await bucket.list_sizes(format_meta_path(folder)):
+            cluster_ids.add(folder)
+    return sorted(cluster_ids)

@@ -12,44 +12,56 @@ PART_BLOCKS = 16
 
 
 class Part(NamedTuple):
-    """Neighbouring blocks of an object, from index `first` on: up to `PART_BLOCKS`, which are about 4 MiB."""
+    """Neighbouring blocks of an object, from the index `first_block` on: up to `PART_BLOCKS`, about 4 MiB."""
 
     head: Head
-    first: int
+    first_block: int
     data: memoryview
+
+    @property
+    def end_block(self) -> int:
+        """The index after the last block."""
+        return min(self.first_block + PART_BLOCKS, len(self.head.blocks))
 
     @property
     def next_offset(self) -> int:
         """The offset after the last record."""
-        return self.head.end_of(min(self.first + PART_BLOCKS, len(self.head.blocks)) - 1)
+        return self.head.end_of(self.end_block - 1)
 
     def read(self, offset: int, nbytes: int) -> Slice:
-        """The batches from `offset` on: up to `nbytes`, but at least one."""
+        """Return the batches from `offset` on: up to `nbytes`, but at least one."""
         blocks = self.head.blocks
-        shift = self.head.blocks[self.first].position
+        data_position = blocks[self.first_block].position  # where `data` begins in the object
         index = self.head.block_of(offset)
-        start = blocks[index].position - shift
+        start = blocks[index].position - data_position
         if blocks[index].first_offset < offset:
-            start = self._batch_of(start, offset)
+            start = self._find_batch(start, offset)
         end = start
-        while index < min(self.first + PART_BLOCKS, len(blocks)) and blocks[index].end - shift - start <= nbytes:
-            end = blocks[index].end - shift
+        end_block = self.end_block
+        while index < end_block:
+            block_end = blocks[index].end - data_position
+            if block_end - start > nbytes:
+                break
+            end = block_end
             next_offset = self.head.end_of(index)
-            index = index + 1
-        if end == start:  # less than a block
-            end, next_offset = self._batches(start, blocks[index].end - shift, nbytes)
-        return Slice(self.data[start:end], next_offset, next_offset - offset)
+            index += 1
+        if end == start:  # not even the rest of the first block fits
+            end, next_offset = self._fit_batches(start, blocks[index].end - data_position, nbytes)
+        return Slice(self.data[start:end], next_offset, records=next_offset - offset)
 
-    def _batch_of(self, at: int, offset: int) -> int:
-        """The position of the batch with this offset, or of the first one after it."""
+    def _find_batch(self, position: int, offset: int) -> int:
+        """Return the position of the first batch, from `position` on, that ends at or after this offset."""
         while True:
-            header = read_header(self.data[at:])
+            header = read_header(self.data[position:])
             if header.base_offset + header.last_offset_delta >= offset:
-                return at
-            at += header.nbytes
+                return position
+            position += header.nbytes
 
-    def _batches(self, start: int, limit: int, nbytes: int) -> tuple[int, int]:
-        """The position and the offset after as many batches as fit, but at least one."""
+    def _fit_batches(self, start: int, limit: int, nbytes: int) -> tuple[int, int]:
+        """Return the position and the offset after the batches from `start` on that fit into `nbytes`.
+
+        At least one batch counts, and none after the position `limit`.
+        """
         end = start
         next_offset = -1
         while end < limit:
@@ -61,16 +73,16 @@ class Part(NamedTuple):
         return end, next_offset
 
 
-def number_of(head: Head, offset: int) -> int:
-    """The number of the part with this offset, from 0 on."""
+def find_part_index(head: Head, offset: int) -> int:
+    """Return the index of the part of an object that has this offset."""
     return head.block_of(offset) // PART_BLOCKS
 
 
-def part_of(head: Head, number: int, data: memoryview) -> Part:
-    """A part that was read."""
-    return Part(head, number * PART_BLOCKS, data)
+def build_part(head: Head, part_index: int, data: memoryview) -> Part:
+    """Return the part of an object with this index, from the bytes of its blocks."""
+    return Part(head, part_index * PART_BLOCKS, data)
 
 
-def blocks_of(head: Head, number: int) -> list[Block]:
-    """The blocks of a part, by its number."""
-    return list(head.blocks[number * PART_BLOCKS : (number + 1) * PART_BLOCKS])
+def get_part_blocks(head: Head, part_index: int) -> list[Block]:
+    """Return the blocks of the part with this index."""
+    return list(head.blocks[part_index * PART_BLOCKS : (part_index + 1) * PART_BLOCKS])

@@ -7,8 +7,8 @@ A part is what one request to the bucket returns: neighbouring blocks, about 4 M
 memory at once. Otherwise it loads their part, which others that need it share. So a consumer gets nothing in its first
 Fetch, and the records in a later one, even if loading takes longer than its client waits.
 
-Who reads on finds the next parts in memory, because they are loaded ahead. The parts that were not used for the longest
-time are deleted first. A small object has a single part, which the first request returns, too.
+A reader that continues finds the next parts in memory, because they are loaded ahead. The parts that were not used for
+the longest time are deleted first. A small object has a single part, which the first request returns, too.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from redbroker.engine.log.partitions import TierRecords
 from redbroker.engine.tier.bucket import MissingObject
 from redbroker.engine.tier.listing import Listing
 from redbroker.engine.tier.loads import Loads
-from redbroker.engine.tier.objects import LogObject, partition_path
-from redbroker.engine.tier.parts import Part, blocks_of, number_of, part_of
-from redbroker.engine.tier.recently import Recently
+from redbroker.engine.tier.objects import LogObject, format_partition_path
+from redbroker.engine.tier.parts import Part, build_part, find_part_index, get_part_blocks
+from redbroker.engine.tier.recently import LruCache
 from redbroker.engine.tier.searching import SearchedTier
 from redbroker.wire.log_object import DamagedObject, Head, check_blocks, read_head
 
@@ -73,15 +73,15 @@ class TierReader(SearchedTier):
         self._stats = stats
         self._restoring = restoring
         self._listing = Listing(storage, restoring.restore)
-        self._heads: Recently[str, Head] = Recently(HEADS_MAX, lambda head: len(head.blocks) + len(head.aborted))
-        self._parts: Recently[tuple[str, int], Part] = Recently(
+        self._heads: LruCache[str, Head] = LruCache(HEADS_MAX, lambda head: len(head.blocks) + len(head.aborted))
+        self._parts: LruCache[tuple[str, int], Part] = LruCache(
             settings.tier_cache_bytes, lambda part: memoryview(part.data.obj).nbytes
         )
-        # By partition, leader epoch and the offset that a reader needs; and by path and number of the part.
-        self._loading: Loads[tuple[Partition, int, int], Part] = Loads()
-        self._requests: Loads[tuple[str, int], Part] = Loads()
+        # By partition, leader epoch and the offset that a reader needs.
+        self._offset_loads: Loads[tuple[Partition, int, int], Part] = Loads()
+        self._part_requests: Loads[tuple[str, int], Part] = Loads()  # by path and index of the part
         self._head_requests: Loads[str, Head] = Loads()
-        self._free = asyncio.Semaphore(REQUESTS_MAX)
+        self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
         self._warned_s: dict[Partition, float] = {}
 
     @property
@@ -92,85 +92,96 @@ class TierReader(SearchedTier):
     async def close(self) -> None:
         """Stop all requests."""
         await self._restoring.close()
-        await self._loading.close()
-        await self._requests.close()
+        await self._offset_loads.close()
+        await self._part_requests.close()
         await self._head_requests.close()
 
     async def restore(self, partition: Partition) -> bool:
-        """See `Tier.restore`."""
+        """Restore what Redis has lost of a partition. Return False if neither Redis nor the bucket has its log."""
         return await self._restoring.restore(partition)
 
     # --- for readers ---------------------------------------------------------------------------------------------
 
     def read(self, partition: Partition, offset: int, nbytes: int) -> TierRecords | asyncio.Future[None] | KafkaError:
-        """See `Tier.read`."""
+        """Return the records from `offset` on if they are in memory: up to `nbytes`, but at least one batch.
+
+        Otherwise begin to load them, and return a future that ends when the next call will have a result. The error of
+        a failed load is returned, not raised.
+        """
         key = partition, partition.leader_epoch, offset
-        loaded = self._loading.outcome(key)
+        loaded = self._offset_loads.get_outcome(key)
         if isinstance(loaded, KafkaError):
             return loaded
-        part = self._find(partition, offset) or loaded
+        part = self._find_cached_part(partition, offset) or loaded
         if part is not None:
             self._stats.cache_hits += 1
             if nbytes > 1:  # otherwise the reader wants a single record
                 self._read_ahead(partition, part.next_offset)
             return TierRecords(part.read(offset, nbytes), part.head.aborted)
-        if key not in self._loading:
-            if self._loading.running >= LOADING_MAX:
+        if key not in self._offset_loads:
+            if self._offset_loads.running >= LOADING_MAX:
                 return KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Too many readers need records from the bucket.")
             self._stats.cache_misses += 1
-            self._loading.start(key, self._load(partition, offset))
-        return self._loading.ended(key)
+            self._offset_loads.start(key, self._load(partition, offset))
+        return self._offset_loads.watch_end(key)
 
-    def _find(self, partition: Partition, offset: int) -> Part | None:
-        """The part with this offset, if it is in memory."""
-        found = self._listing.find(partition, offset)
-        path = self._path(partition, found) if found is not None else ""
+    def _find_cached_part(self, partition: Partition, offset: int) -> Part | None:
+        """Return the part with this offset if it is in memory; otherwise None."""
+        log_object = self._listing.find(partition, offset)
+        if log_object is None:
+            return None
+        path = self._format_path(partition, log_object)
         head = self._heads.use(path)
-        return self._parts.use((path, number_of(head, offset))) if head is not None else None
+        if head is None:
+            return None
+        return self._parts.use((path, find_part_index(head, offset)))
 
     def _read_ahead(self, partition: Partition, offset: int) -> None:
-        """Load the records from this offset on, unless other readers use all requests."""
-        missing = AHEAD_BYTES
-        while missing > 0 and offset < partition.local_start_offset and self._loading.running < REQUESTS_MAX:
-            part = self._find(partition, offset)
+        """Begin to load about `AHEAD_BYTES` of records from this offset on, unless other readers use all requests."""
+        bytes_left = AHEAD_BYTES
+        while bytes_left > 0 and offset < partition.local_start_offset and self._offset_loads.running < REQUESTS_MAX:
+            part = self._find_cached_part(partition, offset)
             if part is not None:
-                missing = missing - len(part.data)
+                bytes_left -= len(part.data)
                 offset = part.next_offset
                 continue
             key = partition, partition.leader_epoch, offset
-            if key not in self._loading:
-                self._loading.start(key, self._load(partition, offset))
-            found = self._listing.find(partition, offset)
-            if found is None or found.first_offset != offset:
+            if key not in self._offset_loads:
+                self._offset_loads.start(key, self._load(partition, offset))
+            log_object = self._listing.find(partition, offset)
+            if log_object is None or log_object.first_offset != offset:
                 return
             # Where the next part begins is only known if this is a small object. Then the next object follows.
-            before = self._listing.find(partition, offset - 1)
-            nbytes = found.written - before.written if before is not None else AHEAD_BYTES
-            if nbytes > FIRST_BYTES:
+            previous = self._listing.find(partition, offset - 1)
+            object_bytes = log_object.written - previous.written if previous is not None else AHEAD_BYTES
+            if object_bytes > FIRST_BYTES:
                 return
-            missing = missing - nbytes
-            offset = found.last_offset + 1
+            bytes_left -= object_bytes
+            offset = log_object.last_offset + 1
 
     # --- loading -------------------------------------------------------------------------------------------------
 
     async def _load(self, partition: Partition, offset: int) -> Part:
         """Load the part with this offset. If its object is missing, retention may have deleted it: look again once."""
         try:
-            found = self._listing.find(partition, offset) or await self._listing.look_up(partition, offset)
+            log_object = self._listing.find(partition, offset) or await self._listing.look_up(partition, offset)
             try:
-                return await self._part_of(self._path(partition, found), offset)
+                return await self._load_part_of_object(self._format_path(partition, log_object), offset)
             except MissingObject:
-                found = await self._listing.look_up(partition, offset)
-                return await self._part_of(self._path(partition, found), offset)
+                log_object = await self._listing.look_up(partition, offset)
+                return await self._load_part_of_object(self._format_path(partition, log_object), offset)
         except KafkaError as error:
             self._stats.failed("read", error)
             self._warn(partition, offset, error)
             raise
 
     def _warn(self, partition: Partition, offset: int, error: KafkaError) -> None:
+        """Log that a partition cannot be read from the bucket, at most once in `WARN_AGAIN_S`."""
         now_s = time.monotonic()
         if now_s - self._warned_s.get(partition, -WARN_AGAIN_S) >= WARN_AGAIN_S:
-            self._warned_s = {each: at for each, at in self._warned_s.items() if now_s - at < WARN_AGAIN_S}
+            self._warned_s = {
+                other: warned_s for other, warned_s in self._warned_s.items() if now_s - warned_s < WARN_AGAIN_S
+            }
             self._warned_s[partition] = now_s
             log.warning(
                 "%s: offset %d cannot be read from the bucket, so its consumers wait: %s",
@@ -179,43 +190,48 @@ class TierReader(SearchedTier):
                 error.message,
             )
 
-    async def _part_of(self, path: str, offset: int) -> Part:
+    async def _load_part_of_object(self, path: str, offset: int) -> Part:
+        """Return the part of an object with this offset. Load what is not in memory; readers share these requests."""
         head = self._heads.use(path)
         if head is None:
             if path not in self._head_requests:
-                self._head_requests.start(path, self._head(path))
-            head = await self._head_requests.result(path)
-        number = number_of(head, offset)
-        if (part := self._parts.use((path, number))) is not None:
+                self._head_requests.start(path, self._fetch_head(path))
+            head = await self._head_requests.wait_for_result(path)
+        part_index = find_part_index(head, offset)
+        key = (path, part_index)
+        part = self._parts.use(key)
+        if part is not None:
             return part
-        if (path, number) not in self._requests:
-            self._requests.start((path, number), self._request(path, head, number))
-        return await self._requests.result((path, number))
+        if key not in self._part_requests:
+            self._part_requests.start(key, self._fetch_part(path, head, part_index))
+        return await self._part_requests.wait_for_result(key)
 
-    async def _head(self, path: str) -> Head:
-        """Load the head of an object, and also its records if it is small."""
-        head, data = await load_head(self._get, path, FIRST_BYTES)
-        if len(blocks_of(head, 0)) == len(head.blocks) and head.blocks[-1].end <= len(data):
+    async def _fetch_head(self, path: str) -> Head:
+        """Load and cache the head of an object, and also its records if the same request has returned them all."""
+        head, data = await load_head(self._fetch_bytes, path, FIRST_BYTES)
+        has_one_part = len(get_part_blocks(head, part_index=0)) == len(head.blocks)
+        if has_one_part and head.blocks[-1].end <= len(data):
             records = data[head.blocks[0].position :]
             check_blocks(head.blocks, records)
-            self._parts.keep((path, 0), part_of(head, 0, records))
+            self._parts.keep((path, 0), build_part(head, 0, records))
         return self._heads.keep(path, head)
 
-    async def _request(self, path: str, head: Head, number: int) -> Part:
-        """Load a part and check it. If it is damaged, load it once more."""
-        blocks = blocks_of(head, number)
+    async def _fetch_part(self, path: str, head: Head, part_index: int) -> Part:
+        """Load a part, check it, and cache it. If it is damaged, load it once more before raising KafkaError."""
+        blocks = get_part_blocks(head, part_index)
         for attempt in range(ATTEMPTS):
-            data = await self._get(path, blocks[0].position, blocks[-1].end)
+            data = await self._fetch_bytes(path, blocks[0].position, blocks[-1].end)
             try:
                 check_blocks(blocks, data)
                 break
             except KafkaError as error:
                 if attempt == ATTEMPTS - 1:
                     raise KafkaError(error.code, f"{path}: {error.message}") from None
-        return self._parts.keep((path, number), part_of(head, number, data))
+        return self._parts.keep((path, part_index), build_part(head, part_index, data))
 
-    async def _get(self, path: str, start: int, end: int) -> memoryview:
-        async with self._free:
+    async def _fetch_bytes(self, path: str, start: int, end: int) -> memoryview:
+        """Read a range of bytes from the bucket when a request slot is free, and count it in the statistics."""
+        async with self._request_slots:
             started_s = time.monotonic()
             data = await self._bucket.get(path, start, end)
             self._stats.fetches += 1
@@ -223,17 +239,21 @@ class TierReader(SearchedTier):
             self._stats.fetched_bytes += len(data)
             return data
 
-    def _path(self, partition: Partition, found: LogObject) -> str:
-        return f"{partition_path(self._cluster_id, partition.topic.id, partition.name.partition)}{found}"
+    def _format_path(self, partition: Partition, log_object: LogObject) -> str:
+        folder = format_partition_path(self._cluster_id, partition.topic.id, partition.name.partition)
+        return f"{folder}{log_object}"
 
 
 async def load_head(
     get: Callable[[str, int, int], Awaitable[memoryview]], path: str, nbytes: int
 ) -> tuple[Head, memoryview]:
-    """The head of an object, and the first bytes that were read for it: usually `nbytes`."""
+    """Return the head of an object, and the first bytes that were read for it: `nbytes`, or more for a long head.
+
+    Raises DamagedObject if the object ends in its head.
+    """
     data = await get(path, 0, nbytes)
     head = read_head(data)
-    if isinstance(head, int):
+    if isinstance(head, int):  # the number of bytes that the head needs
         data = await get(path, 0, head)
         head = read_head(data)
     if isinstance(head, int):

@@ -1,17 +1,17 @@
 """Records from the bucket for processes that have no access to it: apps with the SDK, the console, and commands.
 
-    app  ── SPUBLISH reads "<answers> <token> <topic id> <partition> <offset> <bytes> <position>" ──►  each worker
-    app  ◄── SPUBLISH answers "<token> <size> " and up to `PIECE_BYTES` from this position ──  the partition's worker
+    app  ── SPUBLISH reads "<channel> <token> <topic id> <partition> <offset> <bytes> <position>" ──►  each worker
+    app  ◄── SPUBLISH channel "<token> <size> " and up to `PIECE_BYTES` from this position ──  the partition's worker
 
-So apps need only Redis. `answers` is a channel of the app. A larger answer, with a single large batch, is asked for
-piece by piece.
+So apps need only Redis. Each app has its own `channel` for responses. A larger response, with a single large batch, is
+requested piece by piece.
 
 Redis keeps messages in memory until a slow link has transmitted them. It disconnects an app for which it keeps 32 MB,
 or 8 MB for a minute (`client-output-buffer-limit`). So less than 8 MB are on their way, whatever the link: `AT_ONCE`
-pieces. If no answer comes, for example because the worker has just stopped, the app asks again. But first it sends
-itself an empty answer, which arrives after all that were on their way.
+pieces. If no response comes, for example because the worker has just stopped, the app asks again. But first it sends
+itself an empty response, which arrives after all that were on their way.
 
-An answer is "R", aborted u32, the aborted transactions as in an object, and then batches; or "E" and the reason.
+A response is "R", aborted u32, the aborted transactions as in an object, and then batches; or "E" and the reason.
 """
 
 from __future__ import annotations
@@ -48,19 +48,21 @@ log = logging.getLogger(__name__)
 ASK_AGAIN_S = 2.0
 WAIT_S = 30.0
 AT_ONCE = 3
-"""How many questions a process asks at the same time."""
+"""How many requests a process has on their way at the same time."""
 PIECE_BYTES = 1280 * 1024
 BYTES_MAX = 1024 * 1024
-"""An answer has at most so many bytes of batches, or one batch."""
+"""A response has at most this many bytes of batches, or one batch."""
+NO_CHANNEL = "-"
+"""A request with this channel gets no response. It only makes the worker restore the partition."""
 WAITING_MAX = 256
 """How many reads a process waits for, and how many a worker serves, at the same time."""
 
 
-class Question(NamedTuple):
-    """What an app has asked for, and its answer: its size, and a piece of it."""
+class Request(NamedTuple):
+    """A request of an app, and the future of its response: the size of the whole response, and one piece of it."""
 
     message: str
-    answer: asyncio.Future[tuple[int, memoryview]]
+    response: asyncio.Future[tuple[int, memoryview]]
 
 
 class RelayedTier(SearchedTier):
@@ -72,58 +74,74 @@ class RelayedTier(SearchedTier):
         self._notifications = notifications
         self._prefix = settings.key_prefix
         self._reads_channel = MetaKeys(settings.key_prefix).reads
-        self._reads: Loads[tuple[Partition, int, int, int], TierRecords] = Loads()  # … leader epoch, offset, bytes
-        self._channel = b""  # where the answers arrive
-        self._questions: dict[bytes, Question] = {}  # by token
-        self._free = asyncio.Semaphore(AT_ONCE)
-        self._own: dict[bytes, asyncio.Future[None]] = {}  # empty answers that this process sends itself, by token
+        # By partition, leader epoch, offset and number of bytes.
+        self._reads: Loads[tuple[Partition, int, int, int], TierRecords] = Loads()
+        self._channel = b""  # where the responses arrive
+        self._requests: dict[bytes, Request] = {}  # by token
+        self._request_slots = asyncio.Semaphore(AT_ONCE)
+        self._echoes: dict[bytes, asyncio.Future[None]] = {}  # empty responses that this process sends itself, by token
 
     async def close(self) -> None:
         """Stop waiting."""
         await self._reads.close()
 
     def read(self, partition: Partition, offset: int, nbytes: int) -> TierRecords | asyncio.Future[None] | KafkaError:
-        """See `Tier.read`."""
-        key = partition, partition.leader_epoch, offset, min(nbytes, BYTES_MAX)
-        if (outcome := self._reads.outcome(key)) is not None:
+        """Return the records from `offset` on, or the error, if a worker has just sent them.
+
+        Otherwise ask for them, and return a future that ends when the next call will have a result.
+        """
+        nbytes = min(nbytes, BYTES_MAX)
+        key = (partition, partition.leader_epoch, offset, nbytes)
+        outcome = self._reads.get_outcome(key)
+        if outcome is not None:
             return outcome
         if key not in self._reads:
             if self._reads.running >= WAITING_MAX:
                 return KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Too many reads wait for records from the bucket.")
-            self._reads.start(key, self._read(partition, offset, min(nbytes, BYTES_MAX)))
-        return self._reads.ended(key)
+            self._reads.start(key, self._fetch_records(partition, offset, nbytes))
+        return self._reads.watch_end(key)
 
     async def restore(self, partition: Partition) -> bool:
-        """See `Tier.restore`. A worker restores a partition when it is asked for its records."""
-        await self._send(self._question(partition, secrets.token_hex(8), 0, 1, 0))
+        """Make a worker restore a partition that Redis has lost, and always raise a retriable KafkaError.
+
+        This process has no access to the bucket. A worker restores a partition when it is asked for its records.
+        """
+        await self._send(self._format_request(partition, secrets.token_hex(8), offset=0, nbytes=1, position=0))
         raise KafkaError(
             ErrorCode.KAFKA_STORAGE_ERROR,
             f"{partition.name} is missing in Redis. A worker with the setting tier_url restores it now. Retry later.",
         )
 
-    async def _read(self, partition: Partition, offset: int, nbytes: int) -> TierRecords:
+    async def _fetch_records(self, partition: Partition, offset: int, nbytes: int) -> TierRecords:
+        """Get records from a worker, piece by piece if the response is large. Raises KafkaError."""
         if not self._channel:
             self._channel = answers_channel(self._prefix, secrets.token_hex(8))
-            await self._notifications.listen(self._channel, self._received)
-        async with self._free:
-            size, answer = await self._ask(partition, offset, nbytes, 0)
-            if len(answer) < size:
-                pieces = bytearray(answer)
+            await self._notifications.listen(self._channel, self._handle_response)
+        async with self._request_slots:
+            size, response = await self._request_piece(partition, offset, nbytes, position=0)
+            if len(response) < size:
+                pieces = bytearray(response)
                 while len(pieces) < size:
-                    size_now, piece = await self._ask(partition, offset, nbytes, len(pieces))
+                    size_now, piece = await self._request_piece(partition, offset, nbytes, position=len(pieces))
                     if size_now != size or not piece:
-                        decode(piece, partition, offset)
+                        decode_response(piece, partition, offset)  # raises the worker's error if it has sent one
                         raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{partition.name}: the records were moved.")
                     pieces += piece
-                answer = memoryview(pieces)
-            return decode(answer, partition, offset)
+                response = memoryview(pieces)
+            return decode_response(response, partition, offset)
 
-    async def _ask(self, partition: Partition, offset: int, nbytes: int, position: int) -> tuple[int, memoryview]:
-        """Ask for a piece of an answer until it is here. Returns the size of the whole answer, and the piece."""
+    async def _request_piece(
+        self, partition: Partition, offset: int, nbytes: int, position: int
+    ) -> tuple[int, memoryview]:
+        """Request the piece of a response that begins at `position`. Return the whole size, and the piece.
+
+        The request is repeated until a worker responds. Raises KafkaError after `WAIT_S`, or if no worker can read the
+        bucket.
+        """
         token = secrets.token_hex(8)
-        answer: asyncio.Future[tuple[int, memoryview]] = asyncio.get_running_loop().create_future()
-        question = Question(self._question(partition, token, offset, nbytes, position), answer)
-        self._questions[token.encode()] = question
+        response: asyncio.Future[tuple[int, memoryview]] = asyncio.get_running_loop().create_future()
+        request = Request(self._format_request(partition, token, offset, nbytes, position), response)
+        self._requests[token.encode()] = request
         try:
             for attempt in range(int(WAIT_S / ASK_AGAIN_S)):
                 if not self._workers.any_tiered():
@@ -134,57 +152,70 @@ class RelayedTier(SearchedTier):
                         f"{partition.name}: offset {offset} is in the bucket, and no worker runs that can read it; fix:"
                         " start a worker with the setting tier_url.",
                     )
-                await self._send(question.message)
-                await asyncio.wait([answer], timeout=ASK_AGAIN_S)
-                if not answer.done():
-                    await self._receive_all(answer)
-                if answer.done():
-                    return answer.result()
+                await self._send(request.message)
+                await asyncio.wait([response], timeout=ASK_AGAIN_S)
+                if not response.done():
+                    await self._drain_channel(response)
+                if response.done():
+                    return response.result()
         finally:
-            del self._questions[token.encode()]
+            del self._requests[token.encode()]
         raise KafkaError(
             ErrorCode.KAFKA_STORAGE_ERROR,
             f"{partition.name}: offset {offset} is in the bucket, and no worker has returned it for {WAIT_S:.0f} s.",
         )
 
-    async def _receive_all(self, answer: asyncio.Future[Any]) -> None:
-        """Return when all that was sent until now is here, or lost with the subscription."""
+    async def _drain_channel(self, response: asyncio.Future[Any]) -> None:
+        """Wait until all messages that were sent to this process have arrived, or are lost with the subscription.
+
+        For that, send an empty message to the own channel, which arrives after them. Return earlier if `response`
+        arrives.
+        """
         subscription = self._notifications.subscription(self._channel)
         token = secrets.token_hex(8).encode()
-        own = self._own[token] = asyncio.get_running_loop().create_future()
+        echo = asyncio.get_running_loop().create_future()
+        self._echoes[token] = echo
         try:
             await self._storage.call(self._channel, "SPUBLISH", self._channel, token + b" 0 ")
             while subscription and subscription == self._notifications.subscription(self._channel):
-                done, _ = await asyncio.wait([answer, own], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
+                done, _ = await asyncio.wait([response, echo], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     return
         finally:
-            del self._own[token]
+            del self._echoes[token]
 
-    def _question(self, partition: Partition, token: str, offset: int, nbytes: int, position: int) -> str:
-        place = f"{partition.topic.id.hex} {partition.name.partition} {offset} {nbytes} {position}"
-        return f"{self._channel.decode() or '-'} {token} {place}"
+    def _format_request(self, partition: Partition, token: str, offset: int, nbytes: int, position: int) -> str:
+        """Return the message that asks workers for the piece of a response that begins at `position`."""
+        channel = self._channel.decode() or NO_CHANNEL
+        return f"{channel} {token} {partition.topic.id.hex} {partition.name.partition} {offset} {nbytes} {position}"
 
-    def _send(self, question: str) -> asyncio.Future[Any]:
-        return self._storage.call(self._reads_channel, "SPUBLISH", self._reads_channel, question)
+    def _send(self, message: str) -> asyncio.Future[Any]:
+        return self._storage.call(self._reads_channel, "SPUBLISH", self._reads_channel, message)
 
-    def _received(self, message: bytes) -> None:
-        """An answer has arrived. An empty message means that some may be missing: ask again if they can arrive now."""
+    def _handle_response(self, message: bytes) -> None:
+        """Pass a response, `<token> <size> <piece>`, to the request that waits for it.
+
+        An empty message means that responses may have been missed. Then repeat all requests, if the subscription is
+        active.
+        """
         if not message:
             if self._notifications.subscription(self._channel):
-                for question in self._questions.values():
-                    self._send(question.message).add_done_callback(lambda call: call.exception())
+                for pending in self._requests.values():
+                    # Errors are retrieved and ignored: `_request_piece` repeats the request anyway.
+                    self._send(pending.message).add_done_callback(lambda call: call.exception())
             return
         token, size, _ = message[:64].split(b" ", 2)
-        if (own := self._own.get(token)) is not None and not own.done():
-            own.set_result(None)
-        asked = self._questions.get(token)
-        if asked is not None and not asked.answer.done():
-            asked.answer.set_result((int(size), memoryview(message)[len(token) + len(size) + 2 :]))
+        echo = self._echoes.get(token)
+        if echo is not None and not echo.done():
+            echo.set_result(None)
+        request = self._requests.get(token)
+        if request is not None and not request.response.done():
+            piece_start = len(token) + len(size) + 2
+            request.response.set_result((int(size), memoryview(message)[piece_start:]))
 
 
 class Relay:
-    """Answers such questions, in a worker."""
+    """Serves the requests of other processes for records from the bucket. It runs in a worker."""
 
     def __init__(
         self,
@@ -201,46 +232,64 @@ class Relay:
         self._topics = topics
         self._workers = workers
         self._reader = reader
-        self._answers: dict[str, asyncio.Task[None]] = {}  # by token
+        self._response_tasks: dict[str, asyncio.Task[None]] = {}  # by token
 
     async def start(self, notifications: Notifications) -> None:
-        """Answer questions until `close`."""
-        await notifications.listen(self._keys.reads, self._asked)
+        """Begin to serve requests, until `close`."""
+        await notifications.listen(self._keys.reads, self._handle_request)
 
     async def close(self) -> None:
-        """Stop answering."""
-        await stop(*self._answers.values())
+        """Stop the responses that are in progress."""
+        await stop(*self._response_tasks.values())
 
-    def _asked(self, message: bytes) -> None:
+    def _handle_request(self, message: bytes) -> None:
+        """Start a task that responds to a request, if this worker leads its partition.
+
+        Ignore the request if it is malformed or in progress already, or if too many are in progress. Its sender repeats
+        it.
+        """
         try:
-            channel, token, topic_id, number, offset, nbytes, position, *_ = message.decode().split()
+            channel, token, topic_id, partition_index, offset, nbytes, position, *_ = message.decode().split()
             topic = self._topics.by_id(UUID(topic_id))
-            if topic is None or token in self._answers or len(self._answers) >= WAITING_MAX:
+            if topic is None or token in self._response_tasks or len(self._response_tasks) >= WAITING_MAX:
                 return
-            if self._workers.leader(topic.name, int(number)).node_id != self._workers.node_id:
+            if self._workers.leader(topic.name, int(partition_index)).node_id != self._workers.node_id:
                 return
-            partition = self._partitions.get(topic, int(number))
-            answer = self._answer(partition, channel, token, int(offset), min(int(nbytes), BYTES_MAX), int(position))
+            partition = self._partitions.get(topic, int(partition_index))
+            responding = self._respond(
+                partition,
+                channel,
+                token,
+                offset=int(offset),
+                nbytes=min(int(nbytes), BYTES_MAX),
+                position=int(position),
+            )
         except (ValueError, KafkaError):  # an empty message: some may be missing
             return
-        task = self._answers[token] = asyncio.create_task(answer)
-        task.add_done_callback(lambda _: self._answers.pop(token, None))
+        task = asyncio.create_task(responding)
+        self._response_tasks[token] = task
+        task.add_done_callback(lambda _: self._response_tasks.pop(token, None))
 
-    async def _answer(
+    async def _respond(
         self, partition: Partition, channel: str, token: str, offset: int, nbytes: int, position: int
     ) -> None:
+        """Read records from the bucket, and publish the piece of the response from `position` on to `channel`.
+
+        With `NO_CHANNEL`, only restore the partition. Errors of Redis are logged, not raised.
+        """
         try:
             await self._partitions.state(partition)
-            if channel == "-":
+            if channel == NO_CHANNEL:
                 await self._reader.restore(partition)
                 return
-            found = self._reader.read(partition, offset, nbytes)
-            while isinstance(found, asyncio.Future):
-                await found
-                found = self._reader.read(partition, offset, nbytes)
-            answer = encode(found)
-            position = 0 if isinstance(found, KafkaError) else position
-            piece = b"%s %d %s" % (token.encode(), len(answer), answer[position : position + PIECE_BYTES])
+            records = self._reader.read(partition, offset, nbytes)
+            while isinstance(records, asyncio.Future):
+                await records
+                records = self._reader.read(partition, offset, nbytes)
+            response = encode_response(records)
+            if isinstance(records, KafkaError):
+                position = 0
+            piece = b"%s %d %s" % (token.encode(), len(response), response[position : position + PIECE_BYTES])
             await self._storage.run(script("tier_answer"), (channel.encode(),), (piece,))
         except KafkaError as error:  # the other process asks again
             log.debug("%s: records from the bucket were not returned: %s", partition.name, error)
@@ -248,22 +297,23 @@ class Relay:
             log.exception("%s: records from the bucket were not returned", partition.name)
 
 
-def encode(found: TierRecords | KafkaError) -> bytes:
-    """An answer."""
-    if isinstance(found, KafkaError):
-        return b"E" + str(found.message).encode()
-    packed = b"".join(ABORTED.pack(*each) for each in found.aborted)
-    return b"".join((b"R", len(found.aborted).to_bytes(4, "big"), packed, found.slice.batches))
+def encode_response(records: TierRecords | KafkaError) -> bytes:
+    """Encode records, or an error, as a response."""
+    if isinstance(records, KafkaError):
+        return b"E" + str(records.message).encode()
+    packed_aborted = b"".join(ABORTED.pack(*transaction) for transaction in records.aborted)
+    return b"".join((b"R", len(records.aborted).to_bytes(4, "big"), packed_aborted, records.slice.batches))
 
 
-def decode(answer: memoryview, partition: Partition, offset: int) -> TierRecords:
-    """The records in an answer. Raises the error that it has instead."""
-    if answer[0] != ord("R"):
-        reason = bytes(answer[1:]).decode(errors="replace")
+def decode_response(response: memoryview, partition: Partition, offset: int) -> TierRecords:
+    """Return the records in the response to a read from `offset`. Raise its error instead if it has one."""
+    if response[0] != ord("R"):
+        reason = bytes(response[1:]).decode(errors="replace")
         raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{partition.name}: {reason}")
-    start = 5 + ABORTED.size * int.from_bytes(answer[1:5], "big")
-    aborted = [AbortedRange(*each) for each in ABORTED.iter_unpack(answer[5:start])]
-    batches = answer[start:]
+    aborted_count = int.from_bytes(response[1:5], "big")
+    batches_start = 5 + ABORTED.size * aborted_count
+    aborted = [AbortedRange(*fields) for fields in ABORTED.iter_unpack(response[5:batches_start])]
+    batches = response[batches_start:]
     next_offset = offset
     for header in read_headers(batches):
         next_offset = header.base_offset + header.last_offset_delta + 1

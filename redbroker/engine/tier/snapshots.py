@@ -8,7 +8,7 @@ A snapshot is compressed with gzip. Each line is a JSON object, and its first ke
 
     {"format": 1, "cluster_id": "…", "time_ms": 1767225600000}
     {"needs": "<as in rb:{meta}:needs>"}                                     only if it exists
-    {"topic": "orders", "value": <as in rb:{meta}:topics>, "logs": [[<as in Logged>], …]}
+    {"topic": "orders", "value": <as in rb:{meta}:topics>, "logs": [[<as in SavedLog>], …]}
     {"configs": {"message.max.bytes": "…"}}
     {"group_configs": {"<config>:<group>": "…"}}
     {"acls": {…}}                                                            as in rb-security:{meta}:acls
@@ -36,7 +36,7 @@ from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys, SecurityKe
 from redbroker.engine.metadata.level import LEVEL
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
-from redbroker.engine.tier.objects import meta_path
+from redbroker.engine.tier.objects import format_meta_path
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
@@ -44,20 +44,20 @@ if TYPE_CHECKING:
     from redbroker.engine.tier.owner import Owner
 
 RECOVERY = "recovery"
-UNFINISHED = b"unfinished "
 """A field of `rb:{meta}:tier`. While Redis has only some of the data, it is `UNFINISHED` and the cluster id."""
+UNFINISHED = b"unfinished "
 FORMAT = 1
 AT_ONCE = 50
 """So many groups, or partitions, are read together."""
 PAUSE_S = 0.02
 """After each of these steps, so that 10,000 groups take some seconds, and a small part of the worker's time."""
 CHUNK_BYTES = 1024 * 1024
-GZIP = 31
+GZIP_WBITS = 31
 HOUR_MS = 3_600_000
 DAY_MS = 86_400_000
 
 
-class Logged(NamedTuple):
+class SavedLog(NamedTuple):
     """What a snapshot has of one partition. `log_end` is -1 if Redis had no log."""
 
     log_start: int
@@ -77,7 +77,7 @@ class Snapshot:
     cluster_id: str
     time_ms: int
     topics: dict[str, bytes] = field(default_factory=dict)
-    logs: dict[str, list[Logged]] = field(default_factory=dict)
+    logs: dict[str, list[SavedLog]] = field(default_factory=dict)
     """By topic id, for each partition."""
     hashes: dict[str, dict[str, str]] = field(default_factory=dict)
     """configs, group_configs, acls and quotas."""
@@ -90,24 +90,25 @@ class Snapshot:
 
     @classmethod
     def read(cls, data: bytes) -> Snapshot:
-        """The snapshot in an object. Raises ValueError if it is damaged or has a newer format."""
+        """Parse the bytes of a snapshot. Raises ValueError if it is damaged or has a newer format."""
         try:
-            lines = zlib.decompress(data, GZIP).splitlines()
+            lines = zlib.decompress(data, GZIP_WBITS).splitlines()
             head = orjson.loads(lines[0])
             if head["format"] > FORMAT:
                 raise ValueError(f"it has format {head['format']}, and this version reads up to {FORMAT}")
-            found = cls(head["cluster_id"], head["time_ms"])
+            snapshot = cls(head["cluster_id"], head["time_ms"])
             for line in lines[1:]:
-                found._add(orjson.loads(line))
+                snapshot._add_line(orjson.loads(line))
         except (zlib.error, KeyError, IndexError, TypeError) as error:
             raise ValueError(f"it is damaged: {error}") from None
-        return found
+        return snapshot
 
-    def _add(self, line: dict[str, Any]) -> None:
+    def _add_line(self, line: dict[str, Any]) -> None:
+        """Add the content of a line, unless its kind is unknown. Raises ValueError if the data is too new."""
         kind = next(iter(line))
         if kind == "topic":
             self.topics[line["topic"]] = orjson.dumps(line["value"])
-            self.logs[line["value"]["id"]] = [Logged(*each[:5]) for each in line["logs"]]
+            self.logs[line["value"]["id"]] = [SavedLog(*values[:5]) for values in line["logs"]]
         elif kind == "group":
             self.groups[line["group"]] = {name: orjson.dumps(entry) for name, entry in line["offsets"].items()}
         elif kind == "waste":
@@ -131,42 +132,49 @@ class Snapshots:
         self._cluster_id = cluster_id
         self.owner = owner
         self._keys = MetaKeys(prefix)
-        self._folder = meta_path(cluster_id)
-        self._written = b""  # the digest of the last snapshot
+        self._folder = format_meta_path(cluster_id)
+        self._last_digest = b""  # the digest of the last snapshot
 
     async def write(self, now_ms: int) -> bool:
-        """Write a snapshot if something has changed, and delete old ones. Returns whether it was written."""
+        """Write a snapshot if something has changed, and delete old ones. Return whether it was written.
+
+        Only the owner of the bucket writes. Raises KafkaError during a recovery, because Redis then has only some of
+        the data.
+        """
         times = await self.find()
-        time_ms = max(now_ms, *(each + 1 for each in times)) if times else now_ms  # a clock may have been ahead
-        recovery = await self._last_recovery()
+        time_ms = now_ms
+        if times:  # a clock may have been ahead
+            time_ms = max(now_ms, max(times) + 1)
+        recovery = await self._read_recovery_mark()
         data, digest = await self._collect(time_ms)
-        if digest == self._written:
+        if digest == self._last_digest:
             return False
         await self.owner.check()  # only now: Redis may have been emptied meanwhile
         if not self.owner.owned:
             return False
-        if (recovery or b"").startswith(UNFINISHED) or recovery != await self._last_recovery():
+        if (recovery or b"").startswith(UNFINISHED) or recovery != await self._read_recovery_mark():
             raise KafkaError(
                 ErrorCode.KAFKA_STORAGE_ERROR,
                 "A recovery has not ended; fix: run `redbroker tier recover` again, unless it still runs.",
             )
         await self._bucket.put(f"{self._folder}{time_ms}", data)
-        self._written = digest
-        await self._bucket.delete([f"{self._folder}{each}" for each in superfluous([*times, time_ms])])
+        self._last_digest = digest
+        await self._bucket.delete([f"{self._folder}{old_ms}" for old_ms in select_superfluous([*times, time_ms])])
         return True
 
-    def _last_recovery(self) -> Awaitable[bytes | None]:
+    def _read_recovery_mark(self) -> Awaitable[bytes | None]:
+        """Return the mark of the last recovery: its time, or `UNFINISHED` and the cluster id. None without one."""
         return self._storage.call(self._keys.tier, "HGET", self._keys.tier, RECOVERY)
 
     async def find(self) -> dict[int, int]:
-        """When the snapshots in the bucket were written, the newest first, and their sizes."""
-        found = {}
+        """Return the size of each snapshot in the bucket, by the time when it was written. The newest is first."""
+        sizes_by_time = {}
         async for page in self._bucket.list(self._folder):
             for path, nbytes in page:
                 name = path.rpartition("/")[2]
                 if name.isdecimal():
-                    found[int(name)] = nbytes
-        return dict(sorted(found.items(), reverse=True))
+                    sizes_by_time[int(name)] = nbytes
+        return dict(sorted(sizes_by_time.items(), reverse=True))
 
     async def read(self, time_ms: int, nbytes: int) -> Snapshot:
         """Read a snapshot that `find` has returned. Raises KafkaError if it is damaged or too new."""
@@ -178,99 +186,131 @@ class Snapshots:
             raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{path} cannot be used: {error}.") from None
 
     async def _collect(self, time_ms: int) -> tuple[bytes, bytes]:
-        """Read everything. Returns the compressed snapshot, and a digest that changes only with the rest."""
-        packer = zlib.compressobj(wbits=GZIP)
+        """Read a snapshot from Redis. Return it compressed, and a digest of all its lines except the first.
+
+        The first line has the time. So the digest changes only if the cluster does.
+        """
+        compressor = zlib.compressobj(wbits=GZIP_WBITS)
         digest = hashlib.blake2b(digest_size=16)
-        packed = bytearray()
+        compressed = bytearray()
 
         def pack(lines: Sequence[bytes]) -> None:
-            text = b"".join(lines)
-            digest.update(text)
-            packed.extend(packer.compress(text))
+            chunk = b"".join(lines)
+            digest.update(chunk)
+            compressed.extend(compressor.compress(chunk))
 
-        packed += packer.compress(_line({"format": FORMAT, "cluster_id": self._cluster_id, "time_ms": time_ms}))
-        waiting: list[bytes] = []
-        nbytes = 0
-        async for line in self._lines():
-            waiting.append(line)
-            nbytes += len(line)
-            if nbytes > CHUNK_BYTES:
-                await asyncio.to_thread(pack, waiting)
-                waiting = []
-                nbytes = 0
-        await asyncio.to_thread(pack, waiting)
-        return bytes(packed + packer.flush()), digest.digest()
+        compressed += compressor.compress(
+            _encode_line({"format": FORMAT, "cluster_id": self._cluster_id, "time_ms": time_ms})
+        )
+        pending_lines: list[bytes] = []
+        pending_bytes = 0
+        async for line in self._read_lines():
+            pending_lines.append(line)
+            pending_bytes += len(line)
+            if pending_bytes > CHUNK_BYTES:
+                await asyncio.to_thread(pack, pending_lines)
+                pending_lines = []
+                pending_bytes = 0
+        await asyncio.to_thread(pack, pending_lines)
+        return bytes(compressed + compressor.flush()), digest.digest()
 
-    async def _lines(self) -> AsyncIterator[bytes]:
+    async def _read_lines(self) -> AsyncIterator[bytes]:
+        """Read the cluster from Redis, and yield the lines of its snapshot after the first one."""
         keys = self._keys
         security = SecurityKeys(self._prefix)
-        names = (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs)
-        loaded = await self._storage.run(script("load_topics"), (*names, keys.journal), ("", 1, LEVEL))
+        topic_keys = (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs)
+        loaded = await self._storage.run(script("load_topics"), (*topic_keys, keys.journal), ("", 1, LEVEL))
         _, _, topics, _, configs, group_configs = loaded
         if needs := await self._storage.call(keys.needs, "GET", keys.needs):
-            yield _line({"needs": needs.decode()})
+            yield _encode_line({"needs": needs.decode()})
         for name, stored in sorted(parse_hash(topics).items()):
-            logs = await self._logs(name, orjson.loads(stored)["partitions"])
-            yield _line({"topic": name, "value": orjson.Fragment(stored), "logs": [*map(tuple, logs)]})
-        yield _line({"configs": _text(configs)})
-        yield _line({"group_configs": _text(group_configs)})
+            logs = await self._read_logs(name, orjson.loads(stored)["partitions"])
+            yield _encode_line({"topic": name, "value": orjson.Fragment(stored), "logs": [*map(tuple, logs)]})
+        yield _encode_line({"configs": _decode_hash(configs)})
+        yield _encode_line({"group_configs": _decode_hash(group_configs)})
         for kind, key in (("acls", security.acls), ("quotas", security.quotas)):
-            yield _line({kind: _text(await self._storage.call(key, "HGETALL", key))})
+            yield _encode_line({kind: _decode_hash(await self._storage.call(key, "HGETALL", key))})
         waste = await self._storage.call(keys.waste, "ZRANGE", keys.waste, 0, -1, "WITHSCORES")
-        yield _line({"waste": {name: int(due) for name, due in parse_hash(waste).items()}})
+        yield _encode_line({"waste": {name: int(due_ms) for name, due_ms in parse_hash(waste).items()}})
         groups = sorted(name.decode() for name in await self._storage.call(keys.groups, "HKEYS", keys.groups))
-        for some in split_into_chunks(groups, AT_ONCE):
-            stored_offsets = [GroupKeys(self._prefix, name).offsets for name in some]
-            replies = await asyncio.gather(*(self._storage.call(key, "HGETALL", key) for key in stored_offsets))
-            for name, reply in zip(some, replies, strict=True):
-                offsets = {each: orjson.Fragment(entry) for each, entry in sorted(parse_hash(reply).items())}
-                yield _line({"group": name, "offsets": offsets})
+        for chunk in split_into_chunks(groups, AT_ONCE):
+            offset_keys = [GroupKeys(self._prefix, name).offsets for name in chunk]
+            replies = await asyncio.gather(*(self._storage.call(key, "HGETALL", key) for key in offset_keys))
+            for name, reply in zip(chunk, replies, strict=True):
+                commits = sorted(parse_hash(reply).items())
+                offsets = {partition: orjson.Fragment(entry) for partition, entry in commits}
+                yield _encode_line({"group": name, "offsets": offsets})
             await asyncio.sleep(PAUSE_S)
 
-    async def _logs(self, topic: str, partitions: int) -> list[Logged]:
-        keys = PartitionKeys.states(self._prefix, topic)
-        found = []
-        names = ("lost", "first", "start", "next", "written", "batches", "largest")
-        for some in split_into_chunks(range(partitions), AT_ONCE):
-            states = await asyncio.gather(
-                *(self._storage.call(key, "HMGET", key, *names) for key in (keys % number for number in some))
+    async def _read_logs(self, topic: str, partition_count: int) -> list[SavedLog]:
+        """Read the state of each partition of a topic from Redis, with the progress of its share groups."""
+        key_pattern = PartitionKeys.states(self._prefix, topic)
+        fields = ("lost", "first", "start", "next", "written", "batches", "largest")
+        logs = []
+        for indexes in split_into_chunks(range(partition_count), AT_ONCE):
+            state_keys = [key_pattern % index for index in indexes]
+            states = await asyncio.gather(*(self._storage.call(key, "HMGET", key, *fields) for key in state_keys))
+            shares = await asyncio.gather(
+                *(self._read_share_progress(TopicPartition(topic, index)) for index in indexes)
             )
-            shares = await asyncio.gather(*(self._shares(TopicPartition(topic, number)) for number in some))
-            for (lost, first, *rest), progress in zip(states, shares, strict=True):
-                start, end, written, batches, largest = (int(each or -1) for each in rest)
-                found.append(Logged(int(lost or first or start), end, written // max(1, batches), largest, progress))
-            if len(found) < partitions:
+            for state, share_progress in zip(states, shares, strict=True):
+                lost, first, *counters = state
+                start, end, written, batches, largest = (int(counter or -1) for counter in counters)
+                logs.append(
+                    SavedLog(
+                        log_start=int(lost or first or start),
+                        log_end=end,
+                        batch_bytes=written // max(1, batches),
+                        batch_bytes_max=largest,
+                        shares=share_progress,
+                    )
+                )
+            if len(logs) < partition_count:
                 await asyncio.sleep(PAUSE_S)
-        return found
+        return logs
 
-    async def _shares(self, name: TopicPartition) -> dict[str, int]:
-        """The first offset that each share group has not finished. Jobs that finish meanwhile may run again."""
-        key = PartitionKeys(self._prefix, name).shares
-        found = {}
-        for group, stored in sorted(parse_hash(await self._storage.call(key, "HGETALL", key)).items()):
+    async def _read_share_progress(self, partition: TopicPartition) -> dict[str, int]:
+        """Return the first offset that each share group has not finished. Jobs that finish meanwhile may run again."""
+        key = PartitionKeys(self._prefix, partition).shares
+        stored_groups = parse_hash(await self._storage.call(key, "HGETALL", key))
+        first_unfinished = {}
+        for group, stored in sorted(stored_groups.items()):
             offset, in_flight = map(int, stored.split()[:2])
-            held = ShareKeys(self._prefix, name, group).held
-            first = await self._storage.call(held, "ZRANGE", held, 0, 0) if in_flight else []
-            found[group] = min([offset, *(int(each.split()[0]) for each in first)])
-        return found
+            if in_flight:
+                held_key = ShareKeys(self._prefix, partition, group).held
+                first_held_ranges = await self._storage.call(held_key, "ZRANGE", held_key, 0, 0)
+                if first_held_ranges:
+                    offset = min(offset, int(first_held_ranges[0].split()[0]))
+            first_unfinished[group] = offset
+        return first_unfinished
 
 
-def superfluous(times: Iterable[int]) -> Iterator[int]:
-    """The snapshots to delete. All of the last hour stay, one of each hour of a day, one of each day of a week."""
-    kept: set[tuple[int, int]] = set()
+def select_superfluous(times: Iterable[int]) -> Iterator[int]:
+    """Yield the times of the snapshots to delete.
+
+    All of the last hour stay, one of each hour of the last day, and one of each day of the last week. Ages count from
+    the newest snapshot.
+    """
+    filled_slots: set[tuple[int, int]] = set()
     newest_first = sorted(times, reverse=True)
     for time_ms in newest_first:
         age_ms = newest_first[0] - time_ms
-        slot_ms = 1 if age_ms < HOUR_MS else HOUR_MS if age_ms < DAY_MS else DAY_MS
+        if age_ms < HOUR_MS:
+            slot_ms = 1
+        elif age_ms < DAY_MS:
+            slot_ms = HOUR_MS
+        else:
+            slot_ms = DAY_MS
         slot = slot_ms, time_ms // slot_ms
-        if slot in kept or age_ms > 7 * DAY_MS:
+        if slot in filled_slots or age_ms > 7 * DAY_MS:
             yield time_ms
-        kept.add(slot)
+        filled_slots.add(slot)
 
 
-def _line(value: dict[str, Any]) -> bytes:
+def _encode_line(value: dict[str, Any]) -> bytes:
     return orjson.dumps(value, option=orjson.OPT_APPEND_NEWLINE)
 
 
-def _text(reply: Sequence[bytes]) -> dict[str, str]:
+def _decode_hash(reply: Sequence[bytes]) -> dict[str, str]:
+    """Return a reply to HGETALL as a dictionary of strings, sorted by name."""
     return {name: value.decode() for name, value in sorted(parse_hash(reply).items())}

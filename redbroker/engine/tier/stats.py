@@ -45,7 +45,9 @@ class TierStats:
     last_failure: Failure | None = None
 
     def failed(self, what: str, reason: Exception | str) -> None:
-        """Count a failure."""
+        """Count a failure and remember it as the last one. `what` is a key of `FAILURES`."""
         self.failures[what] += 1
-        text = reason.message if isinstance(reason, KafkaError) else str(reason) or repr(reason)
-        self.last_failure = Failure(int(time.time() * 1000), what, text[:REASON_LENGTH_MAX])
+        message = str(reason) or repr(reason)  # some exceptions have no message
+        if isinstance(reason, KafkaError):
+            message = reason.message
+        self.last_failure = Failure(int(time.time() * 1000), what, message[:REASON_LENGTH_MAX])

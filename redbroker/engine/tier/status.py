@@ -34,14 +34,14 @@ class TierOffsets(NamedTuple):
 
 
 async def tier_offsets(
-    storage: Storage, settings: Settings, wanted: Sequence[tuple[Topic, int]]
+    storage: Storage, settings: Settings, partitions: Sequence[tuple[Topic, int]]
 ) -> list[TierOffsets | KafkaError]:
-    """The offsets of each partition. Its log must have been opened."""
+    """Return where the records of each partition begin in Redis and end in the bucket. Its log must be open."""
 
-    async def one(topic: Topic, number: int) -> TierOffsets:
-        return TierOffsets._make(await _run("tier_offsets", storage, settings, topic, number))
+    async def load_one(topic: Topic, partition_index: int) -> TierOffsets:
+        return TierOffsets._make(await _run_status_script("tier_offsets", storage, settings, topic, partition_index))
 
-    return await values(one(topic, number) for topic, number in wanted)
+    return await values(load_one(topic, index) for topic, index in partitions)
 
 
 class TierStatus(NamedTuple):
@@ -57,15 +57,26 @@ class TierStatus(NamedTuple):
 
 
 async def tier_status(
-    storage: Storage, settings: Settings, wanted: Sequence[tuple[Topic, int]]
+    storage: Storage, settings: Settings, partitions: Sequence[tuple[Topic, int]]
 ) -> list[TierStatus | KafkaError]:
-    """The status of each partition. Its log must have been opened."""
+    """Return how much each partition has in Redis, in the bucket, and waiting to be copied. Its log must be open."""
 
-    async def one(topic: Topic, number: int) -> TierStatus:
-        *sizes, oldest, waiting_bytes, waiting_ms = await _run("tier_status", storage, settings, topic, number)
-        return TierStatus._make((*sizes, LogObject.read(oldest.decode()), waiting_bytes, waiting_ms / 1000))
+    async def load_one(topic: Topic, partition_index: int) -> TierStatus:
+        reply = await _run_status_script("tier_status", storage, settings, topic, partition_index)
+        local_bytes, objects, bucket_bytes, oldest_name, waiting_bytes, waiting_ms = reply
+        return TierStatus(
+            local_bytes=local_bytes,
+            objects=objects,
+            bucket_bytes=bucket_bytes,
+            oldest=LogObject.read(oldest_name.decode()),
+            waiting_bytes=waiting_bytes,
+            waiting_s=waiting_ms / 1000,
+        )
 
-    return [each for some in split_into_chunks(wanted, AT_ONCE) for each in await values(one(*each) for each in some)]
+    statuses: list[TierStatus | KafkaError] = []
+    for chunk in split_into_chunks(partitions, AT_ONCE):
+        statuses += await values(load_one(topic, index) for topic, index in chunk)
+    return statuses
 
 
 class Overdue(NamedTuple):
@@ -76,27 +87,30 @@ class Overdue(NamedTuple):
 
 
 def overdue(status: TierStatus, topic: Topic, settings: Settings) -> Overdue:
-    """How far copying is behind. This is Kafka's RemoteCopyLag: records that only wait for more do not count.
+    """Return how far copying is behind. This is Kafka's RemoteCopyLag: records that only wait for more do not count.
 
-    An object is due when `tier_object_bytes` have collected, or after `upload_ms`.
+    An object is due when `tier_object_bytes` have collected, or after `compute_upload_ms`.
     """
-    waiting = status.waiting_bytes
+    waiting_bytes = status.waiting_bytes
     waited_s = status.waiting_s
-    complete = settings.tier_object_bytes
-    late_s = max(0.0, waited_s - upload_ms(topic, settings) / 1000)
-    if not topic.copying or (not late_s and waiting <= complete):
-        return Overdue(0, 0.0)
-    if waiting > complete:  # the first object was complete when this share of the time was over
-        late_s = max(late_s, waited_s * (1 - complete / waiting))
-    return Overdue(waiting, late_s)
+    object_bytes = settings.tier_object_bytes
+    late_s = max(0.0, waited_s - compute_upload_ms(topic, settings) / 1000)
+    if not topic.copying or (not late_s and waiting_bytes <= object_bytes):
+        return Overdue(nbytes=0, seconds=0.0)
+    if waiting_bytes > object_bytes:  # the first object was complete when this share of the time was over
+        late_s = max(late_s, waited_s * (1 - object_bytes / waiting_bytes))
+    return Overdue(waiting_bytes, late_s)
 
 
-def upload_ms(topic: Topic, settings: Settings) -> int:
-    """How long records may wait until they are copied: at most half the time that Redis keeps them."""
+def compute_upload_ms(topic: Topic, settings: Settings) -> int:
+    """Return how long records may wait until they are copied: at most half the time that Redis keeps them."""
     local_ms = topic.local_retention_ms
     return settings.tier_upload_ms if local_ms < 0 else min(settings.tier_upload_ms, local_ms // 2)
 
 
-async def _run(name: str, storage: Storage, settings: Settings, topic: Topic, number: int) -> Any:
-    keys = PartitionKeys(settings.key_prefix, TopicPartition(topic.name, number))
-    return await storage.run(script(name), (keys.log, keys.state, keys.epochs, keys.objects), (topic.hex,))
+async def _run_status_script(
+    script_name: str, storage: Storage, settings: Settings, topic: Topic, partition_index: int
+) -> Any:
+    """Run a script that reads the tiering state of a partition, and return its reply."""
+    keys = PartitionKeys(settings.key_prefix, TopicPartition(topic.name, partition_index))
+    return await storage.run(script(script_name), (keys.log, keys.state, keys.epochs, keys.objects), (topic.hex,))

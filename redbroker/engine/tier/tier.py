@@ -21,7 +21,7 @@ from redbroker.engine.tier.checking import Checking
 from redbroker.engine.tier.cleaning import Cleaning
 from redbroker.engine.tier.copying import Copying
 from redbroker.engine.tier.failures import share_failures
-from redbroker.engine.tier.owner import CHECK_S, Owner, clusters
+from redbroker.engine.tier.owner import CHECK_S, Owner, list_clusters
 from redbroker.engine.tier.reading import TierReader
 from redbroker.engine.tier.relay import Relay
 from redbroker.engine.tier.restoring import Restoring
@@ -85,33 +85,40 @@ class WorkerTier:
         self._snapshots: Snapshots | None = None
 
     async def find_bucket(self) -> Bucket | None:
-        """The bucket of this cluster, or the one of `tier_url` if it has none.
+        """Return the bucket of this cluster, or else the one of `tier_url`, or None.
 
         Raises StorageError if topics use another one than `tier_url`.
         """
-        url = await self._stored_url() or self._settings.tier_url
+        url = await self._load_stored_url() or self._settings.tier_url
         return Bucket(url) if url else None
 
-    async def _stored_url(self) -> str:
-        """The URL in Redis, which all workers use. It can be changed while no topic and no worker needs it."""
-        stored = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url")
-        url = self._settings.tier_url
-        if not stored or not url or stored.decode().rstrip("/") == url.rstrip("/"):
-            return (stored or b"").decode()
+    async def _load_stored_url(self) -> str:
+        """Return the URL that Redis has for all workers, or an empty string if there is none or it may be replaced.
+
+        The setting `tier_url` may replace it while no topic and no worker needs it. Otherwise a different `tier_url`
+        raises StorageError.
+        """
+        reply = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url")
+        stored_url = (reply or b"").decode()
+        configured_url = self._settings.tier_url
+        if not stored_url or not configured_url or stored_url.rstrip("/") == configured_url.rstrip("/"):
+            return stored_url
         if self._workers.any_tiered() or any(topic.tiered for topic in self._topics.all().values()):
             raise StorageError(
                 ErrorCode.INVALID_CONFIG,
-                f"tier_url is {url}, but this cluster uses {stored.decode()}; fix: use that one.",
+                f"tier_url is {configured_url}, but this cluster uses {stored_url}; fix: use that one.",
             )
         return ""
 
     async def open(self) -> None:
-        """Find the bucket. Raises StorageError if it cannot be used, or is not the one of this cluster.
+        """Find and check the bucket, if there is one, and begin to serve its records.
+
+        Raises StorageError if it cannot be used, or is not the one of this cluster.
 
         If the cluster uses the bucket already, an error of the bucket is only logged: this worker is needed for the
         records in Redis, too.
         """
-        stored = await self._stored_url()
+        stored_url = await self._load_stored_url()
         bucket = await self.find_bucket()
         if bucket is None:
             return
@@ -120,12 +127,16 @@ class WorkerTier:
             if not self._topics.all():
                 await self._warn_of_loss(bucket)
         except KafkaError as error:
-            if not stored:
+            if not stored_url:
                 raise
             log.error("Records in the bucket cannot be read or copied until this is fixed: %s", error.message)
-        if not stored:  # a wrong URL is not stored, so that it can be corrected
-            before = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url") or b""
-            await self._storage.run(script("tier_open"), (self._keys.tier,), (bucket.url, before))
+        if not stored_url:  # a wrong URL is not stored, so that it can be corrected
+            replaced_url = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url") or b""
+            await self._storage.run(script("tier_open"), (self._keys.tier,), (bucket.url, replaced_url))
+        await self._start_parts(bucket)
+
+    async def _start_parts(self, bucket: Bucket) -> None:
+        """Create the parts that use the bucket, start the relay, and let the log read from the bucket."""
         storage = self._storage
         partitions = self._partitions
         settings = self._settings
@@ -133,34 +144,42 @@ class WorkerTier:
         self.owner = Owner(storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, failed=failed)
         self._snapshots = Snapshots(storage, settings.key_prefix, bucket, self._cluster_id, self.owner)
         restoring = Restoring(storage, settings.key_prefix, bucket, self._cluster_id, self._snapshots)
-        self.reader = TierReader(storage, bucket, self._cluster_id, settings, self.stats, restoring)
+        self.reader = TierReader(storage, bucket, self._cluster_id, settings, stats=self.stats, restoring=restoring)
         self.copying = Copying(
-            storage,
-            partitions,
-            bucket,
-            self._cluster_id,
-            settings,
-            self._pressure,
-            self.stats,
-            self.owner.may_write,
-            self._trim,
+            storage=storage,
+            partitions=partitions,
+            bucket=bucket,
+            cluster_id=self._cluster_id,
+            settings=settings,
+            pressure=self._pressure,
+            stats=self.stats,
+            may_write=self.owner.may_write,
+            trim=self._trim,
         )
         self.cleaning = Cleaning(
-            storage, self._keys, self._durability, bucket, self._cluster_id, self.stats, self.owner.may_write
+            storage=storage,
+            keys=self._keys,
+            durability=self._durability,
+            bucket=bucket,
+            cluster_id=self._cluster_id,
+            stats=self.stats,
+            may_write=self.owner.may_write,
         )
-        self._relay = Relay(storage, self._keys, partitions, self._topics, self._workers, self.reader)
+        self._relay = Relay(storage, self._keys, partitions, self._topics, self._workers, reader=self.reader)
         await self._relay.start(self._notifications)
-        self.bucket, partitions.tier, self._workers.tiered = bucket, self.reader, crc32c(bucket.url.encode())
+        self.bucket = bucket
+        partitions.tier = self.reader
+        self._workers.tiered = crc32c(bucket.url.encode())
 
     async def _warn_of_loss(self, bucket: Bucket) -> None:
         """Warn if Redis may have been emptied before this worker started. The bucket can also have other clusters."""
-        others = [each for each in await clusters(bucket) if each != self._cluster_id]
-        if others:
+        other_ids = [cluster_id for cluster_id in await list_clusters(bucket) if cluster_id != self._cluster_id]
+        if other_ids:
             log.warning(
                 "Redis has no topics, but %s has records of the cluster %s. If Redis has lost its data, stop all"
                 " workers and run `redbroker tier recover` before clients write.",
                 bucket.url,
-                " and ".join(others[:3]),
+                " and ".join(other_ids[:3]),
             )
 
     async def run(self) -> None:
@@ -176,7 +195,7 @@ class WorkerTier:
             )
 
     async def may_write(self) -> bool:
-        """Whether this process may copy records to the bucket, and delete objects. See `Owner.may_write`."""
+        """Return whether this process may copy records to the bucket, and delete objects: its cluster must own them."""
         return self.owner is not None and await self.owner.may_write()
 
     async def _write_snapshots(self) -> None:

@@ -10,7 +10,7 @@ import pytest
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.audit import stored_audit
-from redbroker.engine.audit.stored_audit import BYTES_MAX, DROPPED, Line, Part, memory
+from redbroker.engine.audit.stored_audit import BYTES_MAX, DROPPED, Line, Part, estimate_memory
 from redbroker.engine.keys import SecurityKeys
 from redbroker.engine.redis.permissions import acl_rules
 from redbroker.settings.config import Settings
@@ -58,7 +58,7 @@ async def flood(engine: Engine, server: Server, size: int) -> None:
     stored = engine.stored_audit
     limit = BYTES_MAX[Part.LOGINS]
     stored.add(Part.CLIENTS, line(7))
-    count = 2 * limit // memory(line(10_000, size).pack())
+    count = 2 * limit // estimate_memory(line(10_000, size).pack())
     for number in range(10_000, 10_000 + count):
         stored.add(Part.LOGINS, line(number, size))
         if number % 20 == 0:
@@ -82,7 +82,7 @@ async def test_all_parts_and_writers_need_less_than_5_mib(engine: Engine, valkey
 
 def test_the_largest_line_is_far_smaller_than_each_part() -> None:
     huge = Line(1, 1, {chr(1 + number) + "\0" * 1_000: "\0" * 10_000 for number in range(100)})
-    assert memory(huge.pack()) < min(BYTES_MAX.values()) / 3
+    assert estimate_memory(huge.pack()) < min(BYTES_MAX.values()) / 3
 
 
 async def test_lost_replies_and_repeated_scripts_double_no_line(engine: Engine) -> None:

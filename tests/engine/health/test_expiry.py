@@ -111,7 +111,7 @@ async def test_what_an_earlier_version_has_changed_stays(engine: Engine, server:
 async def test_a_change_during_a_look_is_not_forgotten(engine: Engine, server: Server) -> None:
     expiry = Expiry(engine.storage, engine.pressure, "rb")
     server.command("ZADD", DEADLINES, 0, "rb:{r:j}:result")
-    claim, name = await expiry._change(1)
+    claim, name = await expiry._change_deadlines(claim_max=1)
     await engine.results.store("j", b"=")
-    await expiry._change(0, name, claim, 0)
+    await expiry._change_deadlines(name, claim, 0)
     assert server.command("ZRANGE", DEADLINES, 0, -1) == [name]

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.janitor.compaction import Compaction, digest
+from redbroker.engine.janitor.compaction import Compaction, digest_key
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Log, Read, ReadResult
@@ -225,7 +225,7 @@ async def test_a_compaction_amid_a_read_does_not_reveal_aborted_records(
     await writer.write((b"a", b"committed"))
     await writer.end(commit=True)
     await compacted.put([(b"z", b"end")])
-    monkeypatch.setattr(Partition, "entry_count", lambda *_: 1)
+    monkeypatch.setattr(Partition, "estimate_entry_count", lambda *_: 1)
     call = compacted.storage.call
     rounds = 0
 
@@ -439,9 +439,9 @@ async def test_records_without_a_key_are_deleted_and_undecodable_batches_are_kep
 
 
 def test_only_long_keys_are_hashed() -> None:
-    assert digest(b"short") == b"short"
-    assert len({digest(b"x" * n) for n in range(40)}) == 40
-    assert len(digest(b"x" * 1000)) == 16
+    assert digest_key(b"short") == b"short"
+    assert len({digest_key(b"x" * n) for n in range(40)}) == 40
+    assert len(digest_key(b"x" * 1000)) == 16
 
 
 @pytest.mark.parametrize("after_wait", [False, True], ids=["with a request", "right after an append"])

@@ -83,22 +83,22 @@ async def test_a_compaction_is_due_by_dirty_ratio_or_age_but_not_for_the_last_ba
     async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1, compaction_dirty_bytes_min=0)) as engine:
         topic = await engine.topics.create("t", configs={"cleanup.policy": "compact"})
         partition = engine.log.partitions.get(topic, 0)
-        assert await engine.janitor.dirty_ratio(partition) is None
+        assert await engine.janitor.check_dirty_ratio(partition) is None
         await put(engine, topic, 1)
-        assert await engine.janitor.dirty_ratio(partition) is None, "only the last batch is dirty"
+        assert await engine.janitor.check_dirty_ratio(partition) is None, "only the last batch is dirty"
         await put(engine, topic, 100)
-        assert await engine.janitor.dirty_ratio(partition) == 1
+        assert await engine.janitor.check_dirty_ratio(partition) == 1
         await engine.janitor.compact()
         assert await entries(engine, topic) == 11
-        assert await engine.janitor.dirty_ratio(partition) is None
+        assert await engine.janitor.check_dirty_ratio(partition) is None
         await put(engine, topic, 5)
-        assert await engine.janitor.dirty_ratio(partition) is None, "only a third is dirty"
+        assert await engine.janitor.check_dirty_ratio(partition) is None, "only a third is dirty"
         await engine.topics.configure("t", {"min.cleanable.dirty.ratio": "0.1"})
         await engine.janitor.own_partitions()
-        assert await engine.janitor.dirty_ratio(partition) is not None
+        assert await engine.janitor.check_dirty_ratio(partition) is not None
         await engine.topics.configure("t", {"min.cleanable.dirty.ratio": "1", "max.compaction.lag.ms": "1"})
         await engine.janitor.own_partitions()
-        assert await engine.janitor.dirty_ratio(partition) is not None, "older than max.compaction.lag.ms"
+        assert await engine.janitor.check_dirty_ratio(partition) is not None, "older than max.compaction.lag.ms"
 
 
 async def test_the_rest_of_an_unfinished_compaction_is_deleted(valkey: Any) -> None:

@@ -160,7 +160,7 @@ async def test_a_batch_may_follow_a_failed_one_even_if_its_reply_is_late(
 ) -> None:
     monkeypatch.setattr(appends, "FAILED_S", 0.1)
     await put(log, topic, produced(0))
-    log._appends.failed(log.partitions.get(topic, 0))
+    log._appends.note_failure(log.partitions.get(topic, 0))
     valkey.stop()
     late = asyncio.ensure_future(put(log, topic, produced(2)))
     await asyncio.sleep(0.2)
@@ -201,9 +201,9 @@ async def test_close_fails_batches_that_wait_to_be_sent_again(
     topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await put(log, topic, produced(0))
-    monkeypatch.setattr(log._appends, "_send_early", lambda partition: None)
+    monkeypatch.setattr(log._appends, "_resend_out_of_order", lambda partition: None)
     waiting = asyncio.ensure_future(append_while_first_fails(storage, log, topic, produced(1), produced(2)))
-    await until(lambda: log._appends._early)
+    await until(lambda: log._appends._out_of_order)
     await log.close()
     assert outcomes(await waiting) == [1, ErrorCode.NOT_LEADER_OR_FOLLOWER]
 

@@ -17,9 +17,9 @@ def test_batches_that_do_not_shrink_are_tried_less_often() -> None:
     for number in range(200):
         if compression.should_try(10_000):
             tried.append(number)
-            assert not compression.pays(10_000, 9_500)
+            assert not compression.judge_result(10_000, 9_500)
     assert tried == [0, 5, 22, 87, 152]
     left = SKIPPED_MAX - 47
     assert [compression.should_try(10_000) for _ in range(left + 1)] == [False] * left + [True]
-    assert compression.pays(10_000, 2_000)
+    assert compression.judge_result(10_000, 2_000)
     assert compression.should_try(10_000)

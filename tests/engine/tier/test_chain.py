@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.engine.tier.chain import chain_of
+from redbroker.engine.tier.chain import build_chain
 from redbroker.engine.tier.objects import LogObject
 
 
@@ -16,25 +16,25 @@ def made(first: int, last: int, epoch: int = 1, token: str = "") -> LogObject:
 def test_the_newer_epoch_wins_and_the_chain_has_no_gap() -> None:
     old = [made(0, 99), made(100, 199), made(200, 299)]
     new = [made(100, 149, 1, "again000"), made(150, 320, 5)]
-    assert chain_of([*old, *new]).objects == [old[0], *new]
-    assert chain_of(old).objects == old
-    assert chain_of([]).end == 0
+    assert build_chain([*old, *new]).objects == [old[0], *new]
+    assert build_chain(old).objects == old
+    assert build_chain([]).end == 0
 
 
 def test_after_a_gap_the_newest_records_are_kept_and_the_others_reported() -> None:
-    chain = chain_of([made(0, 99), made(200, 299), made(300, 399)])
+    chain = build_chain([made(0, 99), made(200, 299), made(300, 399)])
     assert (chain.start, chain.end) == (200, 400)
     assert chain.unused == [made(0, 99)]
 
 
 def test_a_log_that_began_again_replaces_the_old_one() -> None:
-    chain = chain_of([made(0, 99), made(100, 199), made(0, 20, 9)])
+    chain = build_chain([made(0, 99), made(100, 199), made(0, 20, 9)])
     assert (chain.start, chain.end) == (0, 21)
     assert chain.unused == [made(0, 99), made(100, 199)]
 
 
 def test_deleted_records_stay_deleted() -> None:
-    chain = chain_of([made(0, 99), made(100, 199), made(200, 299)])
+    chain = build_chain([made(0, 99), made(100, 199), made(200, 299)])
     assert chain.since(150).objects == [made(100, 199), made(200, 299)]
     assert chain.since(300) == chain.since(0) == chain
 
@@ -75,7 +75,7 @@ def test_every_recorded_object_is_found(steps: list[tuple[str, int]], random: ob
             recorded.pop(0)
     mixed = [*recorded, *left]
     random.shuffle(mixed)  # type: ignore[attr-defined]
-    chain = chain_of(mixed)
+    chain = build_chain(mixed)
     for one, other in zip(chain.objects, chain.objects[1:], strict=False):
         assert one.last_offset + 1 == other.first_offset
         assert one.leader_epoch <= other.leader_epoch

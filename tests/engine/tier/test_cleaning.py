@@ -15,8 +15,8 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.tier.cleaning import CLOCKS_MAX_MS
-from redbroker.engine.tier.objects import LogObject, partition_path
+from redbroker.engine.tier.cleaning import CLOCK_SKEW_MS_MAX
+from redbroker.engine.tier.objects import LogObject, format_partition_path
 from tests.support.servers import Server
 from tests.support.tiered import (
     LOCAL_NOTHING,
@@ -74,7 +74,7 @@ async def test_nothing_is_deleted_if_the_clocks_differ(engine: Engine) -> None:
     before = await in_bucket(engine)
     own = engine.tier.cleaning
     assert own is not None
-    own._now_s = lambda: time.time() + 2 * CLOCKS_MAX_MS / 1000
+    own._now_s = lambda: time.time() + 2 * CLOCK_SKEW_MS_MAX / 1000
     with pytest.raises(KafkaError, match="differ by 120 s; fix: synchronize them"):
         await clean(engine, topic)
     assert await in_bucket(engine) == before
@@ -102,7 +102,7 @@ async def test_an_upload_that_ends_after_its_topic_was_deleted_leaves_nothing(en
     await engine.topics.delete("t")
     await clean(engine)
     assert await in_bucket(engine) == []
-    await bucket.put(partition_path(engine.cluster_id, topic.id, 0) + late[0].rpartition("/")[2], b"late")
+    await bucket.put(format_partition_path(engine.cluster_id, topic.id, 0) + late[0].rpartition("/")[2], b"late")
     await clean(engine)
     assert await in_bucket(engine) == []
     await clean(engine)
@@ -114,7 +114,7 @@ async def test_thousands_of_objects_are_deleted_in_steps(valkey: Any, tmp_path: 
     async with tiered_engine(valkey.url, tmp_path) as engine:
         topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
         keys = engine.log.partitions.get(topic, 0).keys
-        folder = tmp_path / partition_path(engine.cluster_id, topic.id, 0)
+        folder = tmp_path / format_partition_path(engine.cluster_id, topic.id, 0)
         folder.mkdir(parents=True)
         objects = [LogObject(10 * i, 10 * i + 9, 1_000, 1, 100 * i + 100, "0" * 8) for i in range(1_750)]
         for each in objects:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from redbroker.engine.tier.recently import Recently
+from redbroker.engine.tier.recently import LruCache
 
 
 def test_the_least_recently_used_entries_leave_first() -> None:
-    kept: Recently[str, bytes] = Recently(10, len)
+    kept: LruCache[str, bytes] = LruCache(10, len)
     for key in "abc":
         kept.keep(key, bytes(3))
     assert kept.use("a") == bytes(3)
@@ -18,7 +18,7 @@ def test_the_least_recently_used_entries_leave_first() -> None:
 
 
 def test_one_entry_may_exceed_the_limit() -> None:
-    kept: Recently[str, bytes] = Recently(10, len)
+    kept: LruCache[str, bytes] = LruCache(10, len)
     kept.keep("a", bytes(5))
     assert kept.keep("b", bytes(50)) == bytes(50)
     assert (kept.use("a"), kept.weight) == (None, 50)

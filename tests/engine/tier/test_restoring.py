@@ -15,8 +15,8 @@ from redbroker.engine import Engine
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.checking import Checking
 from redbroker.engine.tier.objects import LogObject
-from redbroker.engine.tier.restoring import UNKNOWN, first_written, restored, store
-from redbroker.engine.tier.snapshots import Logged
+from redbroker.engine.tier.restoring import UNKNOWN_LOG, estimate_first_written, plan_restore, store_restored_log
+from redbroker.engine.tier.snapshots import SavedLog
 from redbroker.engine.tier.status import TierStatus, tier_status
 from redbroker.settings.config import Settings
 from tests.support.errors import raises_code
@@ -195,9 +195,12 @@ async def test_a_long_list_of_objects_is_stored_once_also_by_several_processes(e
     await lose(engine, topic)
     names = [LogObject(10 * n, 10 * n + 9, n, 1 + n // 1000, n * 100, f"{n:08x}") for n in range(2_500)]
     name = TopicPartition("t", 0)
-    before = Logged(5, -1, 10, 10)
+    before = SavedLog(5, -1, 10, 10)
     results = await asyncio.gather(
-        *(store(engine.storage, "rb", name, topic.id, 0, restored(names, before), before) for _ in range(3))
+        *(
+            store_restored_log(engine.storage, "rb", name, topic.id, 0, plan_restore(names, before), before)
+            for _ in range(3)
+        )
     )
     assert set(results) <= {"done", "exists"}
     keys = engine.log.partitions.get(topic, 0).keys
@@ -210,7 +213,7 @@ async def test_a_long_list_of_objects_is_stored_once_also_by_several_processes(e
 
 def test_the_size_of_the_first_object_is_estimated() -> None:
     def of(*sizes: tuple[int, int, int]) -> int:
-        return first_written([LogObject(first, last, 1, 1, written, "a") for first, last, written in sizes])
+        return estimate_first_written([LogObject(first, last, 1, 1, written, "a") for first, last, written in sizes])
 
     assert of() == of((0, 99, 5_000)) == 0
     assert of((100, 199, 10_000)) == 5_000
@@ -219,9 +222,9 @@ def test_the_size_of_the_first_object_is_estimated() -> None:
 
 
 def test_a_log_without_objects_begins_where_the_lost_one_ended() -> None:
-    what = restored([], Logged(100, 500, 1, 1))
+    what = plan_restore([], SavedLog(100, 500, 1, 1))
     assert (what.log_start, what.log_end) == (500, 500)
     old = [LogObject(0, 99, 1, 1, 1, "a")]
-    what = restored(old, Logged(100, 100, 1, 1))
+    what = plan_restore(old, SavedLog(100, 100, 1, 1))
     assert (what.log_start, what.log_end, what.chain.objects) == (100, 100, ())
-    assert restored(old, UNKNOWN).chain.objects == old
+    assert plan_restore(old, UNKNOWN_LOG).chain.objects == old

@@ -13,7 +13,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.tier.owner import Owner
-from redbroker.engine.tier.snapshots import DAY_MS, HOUR_MS, Snapshot, Snapshots, superfluous
+from redbroker.engine.tier.snapshots import DAY_MS, HOUR_MS, Snapshot, Snapshots, select_superfluous
 from tests.support.tiered import TIERED, put, snapshots
 
 NOW_MS = 1_800_000_000_000
@@ -95,13 +95,13 @@ def test_old_snapshots_are_thinned_out_and_the_newest_stays() -> None:
     kept: list[int] = []
     for minute in range(9 * 24 * 60):
         kept.append(NOW_MS + 60_000 * minute)
-        old = set(superfluous(kept))
+        old = set(select_superfluous(kept))
         kept = [each for each in kept if each not in old]
     ages = [kept[-1] - each for each in kept]
     assert 85 <= len(kept) <= 95
     assert ages[0] > 6 * DAY_MS
     assert sum(age < HOUR_MS for age in ages) == 60
-    assert list(superfluous([5])) == []
+    assert list(select_superfluous([5])) == []
 
 
 async def test_a_damaged_snapshot_is_an_error_with_its_path(engine: Engine, tmp_path: Path) -> None:
