@@ -379,7 +379,7 @@ async def test_read_committed_waits_for_the_end_of_a_transaction(server: Server,
 async def test_an_notification_before_the_reply_of_the_append_needs_no_read(
     server: Server, short: list[bool], monkeypatch: Any
 ) -> None:
-    ended = Appends._ended
+    ended = Appends._handle_reply
 
     def announced_first(*words: Any) -> None:
         _, _, end, written, *_ = words[-1].result()
@@ -389,7 +389,7 @@ async def test_an_notification_before_the_reply_of_the_append_needs_no_read(
     async with Both(server) as both:
         received = server.engine.notifications.received
         monkeypatch.setattr(server.engine.notifications, "received", lambda channel, message: None)
-        monkeypatch.setattr(Appends, "_ended", announced_first)
+        monkeypatch.setattr(Appends, "_handle_reply", announced_first)
         await both.ask(both.append)
         assert short == [True]
 
