@@ -7,7 +7,6 @@ from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.storage import Storage
 from redbroker.settings.config import Settings
 
-KEY_PREFIX = Settings().key_prefix
 SAVE = """
 for i = 1, 3 do
   redis.call('DEL', KEYS[i + 3])
@@ -36,11 +35,16 @@ async def truncate_log(storage: Storage, partition: TopicPartition) -> None:
 
 async def start_epoch(storage: Storage, partition: TopicPartition) -> None:
     """Move the whole log to another master: the next access starts a new leader epoch."""
-    state = PartitionKeys(KEY_PREFIX, partition).state
+    state = _keys_of(storage, partition).state
     await storage.call(state, "HSET", state, "rid", "f" * 40)
 
 
+def _keys_of(storage: Storage, partition: TopicPartition) -> PartitionKeys:
+    settings = getattr(storage, "settings", Settings())  # a storage in memory has none
+    return PartitionKeys(settings.key_prefix, partition)
+
+
 async def _run(storage: Storage, partition: TopicPartition, source: str) -> None:
-    keys = PartitionKeys(KEY_PREFIX, partition)
+    keys = _keys_of(storage, partition)
     names = (keys.log, keys.state, keys.epochs)
     await storage.call(keys.log, "EVAL", source, 6, *names, *(name + b":saved" for name in names))
