@@ -53,17 +53,18 @@ if TYPE_CHECKING:
 
 __all__ = ["RedBroker", "TypedTopic"]
 
-RETRY_JOBS = Retry()
+DEFAULT_JOB_RETRY = Retry()
 H = TypeVar("H", bound=Callable[..., Any])
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
 
 
 class RedBroker(StreamSources):
-    """One service: its topics, handlers and connection.
+    """One service: you declare its topics, handlers, job queues and streams on this object, and then run it.
 
-    It accepts the settings of its producer, its consumers and the storage. `topic.subscribe` accepts settings for one
-    consumer. Nothing connects before `async with`, `run` or `test`. Everything it can do:
+    `storage` is the URL of Redis, a `kafka://` URL, or a `Connection` to share. The keywords are the settings of the
+    app's producer, its consumers and the storage; an unknown or invalid one raises `SettingsError`. `topic.subscribe`
+    accepts settings for one consumer. Nothing connects before `async with`, `run` or `test`. Everything it can do:
 
         app = RedBroker("redis://localhost:6379", session_timeout_ms=10_000, application_id="shop")
         lines = app.topic("lines", value=str, partitions=4)
@@ -102,7 +103,8 @@ class RedBroker(StreamSources):
         from redbroker.app.hosting.host import Host  # a module that only names `RedBroker` needs no runners
 
         wrap_logging()
-        self._host = Host(self, *configure_client(AppConfig, storage, None, settings))
+        config, connection, is_shared = configure_client(AppConfig, storage, None, settings)
+        self._host = Host(self, config, connection, is_shared)
         self._declared = self._host.declared
         self._calls = self._host.calls
         self._sender = self._host.declared.sender
@@ -168,16 +170,33 @@ class RedBroker(StreamSources):
         key_schema: Schema | None = None,
         value_schema: Schema | None = None,
     ) -> TypedTopic[K, V]:
-        """Declare a topic. If it does not exist, the app creates it at the start, with `partitions` and `configs`.
-
-        An existing topic is not changed. If it differs, a warning names the command that changes it.
-        `value_serializer` and `value_deserializer` or `value_schema` replace JSON; keys alike: docs/guides/schemas.md.
+        """Declare a topic with the types of its keys and values, and return it for `send` and `subscribe`.
 
         orders = app.topic("orders", key=str, value=Order, partitions=12)
+
+        key, value  their types. `bytes` are stored unchanged, a `str` as UTF-8, and other types as JSON
+        partitions  the number of partitions, if the app creates the topic. Default: the setting of the cluster
+        configs     the configs of the topic, if the app creates it, such as `{"retention.ms": "7d"}`
+
+        If the topic does not exist, the app creates it at the start. An existing topic is not changed. If it differs
+        from its declaration, a warning names the command that changes it.
+
+        To replace JSON, pass either `value_serializer` and `value_deserializer`, or `value_schema`. The arguments that
+        begin with `key_` do this for keys. See docs/guides/schemas.md.
+
+        Raises ValueError if the name is invalid or already declared. Raises TypeError if a type cannot be encoded, or
+        if keys or values have both a schema and serializers.
         """
-        keys = Encoding(key_serializer, key_deserializer, key_schema)
-        values = Encoding(value_serializer, value_deserializer, value_schema)
-        topic = TypedTopic[K, V](self._declared, name, key, value, partitions, configs or {}, keys, values)
+        topic = TypedTopic[K, V](
+            self._declared,
+            name,
+            key=key,
+            value=value,
+            partitions=partitions,
+            configs=configs or {},
+            key_encoding=Encoding(key_serializer, key_deserializer, key_schema),
+            value_encoding=Encoding(value_serializer, value_deserializer, value_schema),
+        )
         self._declared.add_topic(topic)
         return topic
 
@@ -187,7 +206,7 @@ class RedBroker(StreamSources):
         *,
         value: type[V] = bytes,  # type: ignore[assignment]
         lock: Duration = "1m",
-        retry: Retry = RETRY_JOBS,
+        retry: Retry = DEFAULT_JOB_RETRY,
         dlq: bool | str | None = True,
         keep: Duration = "1d",
         partitions: int | None = None,
@@ -195,91 +214,148 @@ class RedBroker(StreamSources):
         concurrency: int | None = None,
         drain_s: Duration | None = None,
     ) -> Queue[V]:
-        """Declare a job queue. Its jobs are records of a topic with this name, which the app creates at the start.
-
-        value       the type of the jobs' values, as for `topic`. A queue with functions has none
-        lock        how long a job is locked for one process. The app renews the locks of running jobs. If a process
-                    dies, another one can run its jobs after this time
-        retry       when to run a failed job again. An attempt also counts if the process died. Default: 5 attempts
-        dlq         the dead-letter topic for jobs that failed for the last time. True: `<name>.dlq`. None: they are
-                    logged and counted. The queue counts all letters in this topic as its own
-        keep        how long finished jobs stay in the topic after they were sent. Others are never deleted
-        partitions  of a new topic. Default: 1, which any number of processes can share. More are useful if a single
-                    Redis master of a cluster cannot store so many jobs
-        priorities  accept `send(priority="high")` and "low". These jobs are in topics of their own, `<name>.high` and
-                    `<name>.low`
-        concurrency, drain_s  for all its functions together, as for `Queue.worker`
+        """Declare a job queue, and return it. Its jobs are records of a topic with this name.
 
         emails = app.queue("emails", value=Email, lock="2m", retry=Retry(attempts=3))
+
+        value        the type of the jobs' values, such as a dataclass. A queue with functions has none
+        lock         how long a job is locked for one process. The app renews the locks of running jobs. If a process
+                     dies, another one can run its jobs after this time
+        retry        when to run a failed job again. An attempt also counts if the process died. Default: 5 attempts
+        dlq          the dead-letter topic for jobs that failed for the last time. True: `<name>.dlq`. None: they are
+                     logged and counted. The queue counts all dead letters in this topic as its own
+        keep         how long finished jobs stay in the topic after they were sent. Others are never deleted
+        partitions   of a new topic. Default: 1, which any number of processes can share. More are useful if a single
+                     Redis master of a cluster cannot store so many jobs
+        priorities   accept `send(priority="high")` and "low". These jobs are in topics of their own, `<name>.high` and
+                     `<name>.low`
+        concurrency  how many jobs run at once in this process, for all functions of the queue together
+        drain_s      how long running jobs of these functions may continue when the app stops
+
+        The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
+        queue, and ValueError or TypeError if an argument is invalid.
         """
         lock_ms = in_ms("lock", lock, least_ms=LOCK_MS_MIN)
         keep_ms = in_ms("keep", keep)
-        levels = [
-            TypedTopic(self._declared, each, bytes, value, partitions, FOR_WORK)
-            for each in (level_names(name) if priorities else [name])
-        ]
-        for each in levels:
-            each.new_partitions = partitions or 1
-        topic = next(each for each in levels if each.name == name)
-        dead_letters = f"{name}.dlq" if dlq is True else dlq or None
-        options = QueueOptions(topic, tuple(levels), lock_ms, keep_ms, retry, dead_letters, value)
+        topic_names = level_names(name) if priorities else [name]
+        topics: dict[str, TypedTopic[bytes, Any]] = {}  # one for each priority
+        for topic_name in topic_names:
+            topic = TypedTopic(
+                self._declared, topic_name, key=bytes, value=value, partitions=partitions, configs=FOR_WORK
+            )
+            topic.new_partitions = partitions or 1
+            topics[topic_name] = topic
+        if dlq is True:
+            dlq = f"{name}.dlq"
+        options = QueueOptions(topics[name], tuple(topics.values()), lock_ms, keep_ms, retry, dlq or None, value)
         queue = Queue[V](self._sender, options, concurrency, drain_s)
-        for each in levels:
-            self._declared.add_topic(each)
+        for topic in topics.values():
+            self._declared.add_topic(topic)
         self.queues[name] = queue
         return queue
 
     def job(self, id: str) -> SentJob[Any]:
-        """Return a job that any process has sent with `result=True`, for `status`, `result` and `cancel`."""
+        """Return the job with this id, for its `status`, `result` and `cancel`. This call sends no request.
+
+        status = await app.job(job_id).status()
+
+        Any process may have sent the job, but it must have done so with `result=True`.
+        """
         return SentJob(str(id), self._sender)
 
     def outbox(self, database: Any, *, poll: Duration = "20ms", lock: Duration = "10s") -> Outbox:
-        """Declare the outbox, which sends events and jobs if a transaction commits: see docs/guides/outbox.md.
+        """Declare the outbox, which sends events and jobs only if a transaction of your database commits.
 
-        database  an engine of SQLAlchemy, plain or async, or the alias of a database of Django, such as "default"
-        poll      the pause of the relay while the table is empty
+        outbox = app.outbox(engine)
+        outbox.add(session, orders, Order(id=1), key="42")  # within a transaction
+
+        database  an engine of SQLAlchemy, synchronous or async, or the alias of a Django database, such as "default"
+        poll      how long the relay, which sends the stored rows, waits while the table is empty
         lock      if the process that sends dies or hangs, another one continues after this time
+
+        Raises RuntimeError if the app is running, ValueError if it has an outbox already, and `SettingsError` with
+        `acks=0` or `acks=1`. Raises TypeError or ValueError for an unsupported `database`. See docs/guides/outbox.md.
         """
         from redbroker.app.outbox.outbox import Outbox
 
         return Outbox(self._declared, database, poll, lock)
 
     def inbox(self, database: Any, *, keep: Duration = "14d") -> Inbox:
-        """Declare an inbox, with which handlers recognise an event that is repeated within `keep`. See `outbox`."""
+        """Declare an inbox, with which handlers recognise an event or job that is delivered again.
+
+        inbox = app.inbox(engine)
+        if inbox.is_new(session, ctx):  # in a handler, within a transaction
+            session.add(invoice)
+
+        database  an engine of SQLAlchemy, synchronous or async, or the alias of a Django database, such as "default"
+        keep      how long the inbox remembers an event
+
+        Raises RuntimeError if the app is running, and TypeError or ValueError for an unsupported `database`. See
+        docs/guides/outbox.md.
+        """
         from redbroker.app.outbox.inbox import Inbox
 
         return Inbox(self._declared, database, keep)
 
     def around_job(self, hook: H) -> H:
-        """Register a generator with one `yield` that runs around each attempt at a job, within `timeout_s`.
+        """Register a generator with one `yield` that runs around each attempt at a job, within its `timeout_s`.
 
-        If it raises, the attempt has failed. It cannot hide an exception of the function. The first hook is the
-        outermost, but for a plain function, all async hooks are outside of the plain ones.
+        @app.around_job
+        def log_attempt(job: Job):
+            print("attempt", job.attempt)
+            yield
+
+        If the hook raises, the attempt has failed. It cannot hide an exception of the job's function. The first hook is
+        the outermost, but for a synchronous function, all async hooks are outside of the synchronous ones.
+
+        Raises RuntimeError if the app is running.
         """
         self._declared.check_not_running("a hook", "register it")
         self._declared.hooks.job.append(Hook(hook, "job"))
         return hook
 
     def around_handler(self, hook: H) -> H:
-        """The same for each call of a subscription's handler. The hook can take its `Context` or `BatchContext`."""
+        """Register a generator with one `yield` that runs around each call of a handler, within its `timeout_s`.
+
+        @app.around_handler
+        async def log_key(ctx: Context):
+            print("handles", ctx.key)
+            yield
+
+        The hook can take the handler's `Context` or `BatchContext`. If it raises, the attempt has failed. It cannot
+        hide an exception of the handler. The first hook is the outermost, but for a synchronous handler, all async
+        hooks are outside of the synchronous ones.
+
+        Raises RuntimeError if the app is running.
+        """
         self._declared.check_not_running("a hook", "register it")
         self._declared.hooks.handler.append(Hook(hook, "ctx"))
         return hook
 
     def around_process(self, hook: H) -> H:
-        """Register such a generator for the start and the end of a process that handles jobs or records.
+        """Register a generator with one `yield` for the start and the end of a process that handles jobs or records.
 
-        It can send. If it raises, the app does not start. A plain one runs in a thread. It has no time limit: after a
-        signal during the start, or a second signal, the process ends without the code after `yield`.
+        @app.around_process
+        async def database():
+            await pool.open()
+            yield
+            await pool.close()
+
+        The hook can send. If it raises, the app does not start. A synchronous hook runs in a thread. It has no time
+        limit: after a signal during the start, or a second signal, the process ends without the code after `yield`.
+
+        Raises RuntimeError if the app is running.
         """
         self._declared.check_not_running("a hook", "register it")
         self._declared.hooks.process.append(Hook(hook))
         return hook
 
     def query(self, store: str) -> Query:
-        """Read a store of the app, from any process that has its `application_id`. See `redbroker.streams.query`.
+        """Return a reader for a store of the app's streams. Any process with the same `application_id` can use it.
 
         total = await app.query("spend").get("u42")
+
+        Raises `SettingsError` if the app has no `application_id`.
         """
         if self._declared.config.application_id is None:
             raise SettingsError('A query needs the name of an app. Fix: RedBroker(…, application_id="fraud").')
@@ -298,14 +374,22 @@ class RedBroker(StreamSources):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Sent:
-        """Send a record and wait until it is stored. Raises `DeliveryError` if that fails.
+        """Send a record to the topic with this name, wait until it is stored, and return its partition and offset.
 
-        Key and value have the types that the app declares for the topic; for other topics they are bytes, text or JSON.
+        sent = await app.send("orders", Order(id=1), key="42")
+
+        Key and value have the types that the app declares for the topic. For other topics, bytes are stored unchanged,
+        a string as UTF-8, and anything else as JSON.
+
+        Raises `SerializationError` if key or value cannot be encoded, `DeliveryError` if the record cannot be stored,
+        and RuntimeError if the app is not running.
         """
         if topic in self._sender.schemas:
             await self._sender.schemas.register(topic)
         key_bytes, value_bytes = self._declared.to_bytes(topic, key, value)
-        return await self._sender.store(topic, value_bytes, key_bytes, headers, partition, timestamp_ms)
+        return await self._sender.store(
+            topic, value_bytes, key_bytes, headers, partition=partition, timestamp_ms=timestamp_ms
+        )
 
     @sends
     async def send_bytes(
@@ -318,8 +402,12 @@ class RedBroker(StreamSources):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Sent:
-        """Send a record whose key and value are bytes."""
-        return await self._sender.store(topic, value, key, headers, partition, timestamp_ms)
+        """Send a record whose key and value are encoded already, wait until it is stored, and return where it is.
+
+        The declared types and schemas of the topic are ignored. Raises `DeliveryError` if the record cannot be stored,
+        and RuntimeError if the app is not running.
+        """
+        return await self._sender.store(topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms)
 
     @property
     def blocking(self) -> BlockingApp:
@@ -330,35 +418,48 @@ class RedBroker(StreamSources):
 
     async def __aenter__(self) -> RedBroker:
         instance = self._host.new_instance()
-        instance.restarts = True
+        instance.restarts_failed_runners = True
         await self._host.start(instance)
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._host.instance.stop()
 
     def run(self, *, http: str | None = None, queues: Collection[str] | None = None) -> None:
-        """Run until SIGTERM or SIGINT, then finish running handlers, commit, and leave the groups.
+        """Run the app until SIGTERM or SIGINT, then finish running handlers, commit, and leave the groups.
 
-        If a subscription fails, the app stops and raises its error. In another thread than the main one, signals remain
-        with the main thread.
+        app.run(http="127.0.0.1:8080")
+
+        If a subscription fails, the app stops and raises its error. If you call this in another thread than the main
+        one, signals remain with the main thread.
 
         http     HOST:PORT for probes and metrics (docs/guides/services.md). Default: setting `app_http`. "": no port
         queues   run only the jobs of these queues. Default: all whose functions this process has imported
 
         At the start, it waits for Redis up to `storage_start_ms`. If Redis does not respond at the stop, it ends at
-        most 10 s after `drain_s`. A second signal ends the process at once. In Jupyter, use `async with app:` instead.
+        most 10 s after `drain_s`. A second signal ends the process at once.
+
+        Raises RuntimeError if the app runs already, or if an event loop runs in this thread: in Jupyter, use
+        `async with app:` instead. Raises ValueError if this process has no functions for one of `queues`, and
+        `SettingsError` if the port cannot be opened.
         """
         from redbroker.app.hosting.run import run
 
-        run(self._host, http, self._declared.known_queues(queues))
+        run(self._host, http, self._declared.check_queue_names(queues))
 
     @contextlib.asynccontextmanager
     async def lifespan(self, _: Any = None) -> AsyncIterator[None]:
-        """For FastAPI and Starlette: `FastAPI(lifespan=app.lifespan)`. Within `app.test()`, the app runs already."""
-        async with contextlib.nullcontext() if self._host.under_test else self:
+        """Run the app with its handlers, jobs and streams during an `async with`, as FastAPI and Starlette expect.
+
+        web = FastAPI(lifespan=app.lifespan)
+
+        Within `app.test()`, it does nothing, because the app runs already. Otherwise a second start raises
+        RuntimeError.
+        """
+        running = contextlib.nullcontext() if self._host.under_test else self
+        async with running:
             yield
 
     @contextlib.asynccontextmanager
@@ -366,35 +467,61 @@ class RedBroker(StreamSources):
         """Run the app without its handlers, jobs and streams. So a web server can send what other processes handle.
 
         web = FastAPI(lifespan=app.sending)
+
+        Within `app.test()`, it does nothing, because the app runs already. Otherwise a second start raises
+        RuntimeError.
         """
-        async with contextlib.nullcontext() if self._host.under_test else self._host.only_sending():
+        running = contextlib.nullcontext() if self._host.under_test else self._host.only_sending()
+        async with running:
             yield
 
     def health(self) -> dict[str, Any]:
-        """Return the app's state for a probe: `healthy`, `failure`, `streams`, `schema_waits`, and one dictionary for
-        each subscription and for each queue that it runs. With an outbox, it has `outbox`, too.
+        """Return the state of the app for a probe, as a dictionary. It sends no request.
+
+        healthy        whether the app runs, and no part of it has failed, is stuck, or has its commits rejected
+        failure        the message of the error that has stopped a part of the app, or None
+        subscriptions  a dictionary for each subscription, with its state, lag and counts
+        queues         a dictionary for each queue whose jobs this process runs
+        streams        the state of the streams, or None
+        schema_waits   why records wait for the schema registry, by topic
+        outbox         the state and the backlog of the outbox. Only an app that runs one has this key
         """
         return self._host.instance.health()
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:
-        """Return two counts by topic: records stored, and records that could not be delivered."""
+        """Return two dictionaries with counts by topic: records that the app has stored, and those it could not."""
         return self._host.instance.counts()
 
     def metrics(self, registry: CollectorRegistry) -> None:
-        """Register this app's metrics with a Prometheus registry. One app per registry."""
+        """Register this app's metrics with a Prometheus registry. Use one registry for each app.
+
+        app.metrics(prometheus_client.REGISTRY)
+        """
         from redbroker.app.hosting.metrics import AppMetrics
 
         registry.register(AppMetrics(self._host))
 
     def test(self, *others: RedBroker, start: datetime | None = None, queues: Collection[str] | None = None) -> AppTest:
-        """Return a context manager that runs the app without a server: see `redbroker.app.testing.app_test`.
+        """Return a context manager that runs the app in memory, without a server, with a clock that the test moves.
 
-        `others` are apps that run in the same test, with the same storage and clock: `shop.test(billing)`.
-        `start` is the first time of its clock, with a time zone. Default: 2026-01-01 in UTC. `queues`: as for `run`.
+        async with app.test() as t:
+            await t.send("orders", Order(id=1), key="42")  # returns when the handlers have finished
+            assert await t.sent("invoices") == [Invoice(order=1)]
+
+        others  apps that run in the same test, with the same storage and clock: `shop.test(billing)`
+        start   the first time of the clock, with a time zone. Default: 2026-01-01 in UTC
+        queues  run only the jobs of these queues. Default: all whose functions this process has imported
+
+        In a test without async, write `with app.test() as t`, and leave out `await`. See docs/guides/testing.md.
+
+        Raises TypeError if one of `others` is not an app. Raises ValueError if `start` has no time zone, if no app has
+        functions for one of `queues`, or if the apps have different values of `key_prefix`.
         """
         from redbroker.app.testing.app_test import AppTest
 
-        if not all(isinstance(each, RedBroker) for each in others):
+        if not all(isinstance(other, RedBroker) for other in others):
             raise TypeError("Only other apps need no keyword. Fix: app.test(other_app, start=…, queues=…).")
-        hosts = [each._host for each in (self, *others)]
-        return AppTest(hosts, start, self._declared.known_queues(queues, *(each._declared for each in others)))
+        hosts = [app._host for app in (self, *others)]
+        other_declarations = [other._declared for other in others]
+        queue_names = self._declared.check_queue_names(queues, *other_declarations)
+        return AppTest(hosts, start, queue_names)

@@ -65,6 +65,7 @@ class AppConfig(ProducerConfig, ConsumerConfig, StreamsConfig):
         "value_serializer": "the topic's types encode values",
     }
 
-    def given(self, model: type[ClientConfig]) -> dict[str, Any]:
-        """Return the settings that the user has set and that `model` has."""
-        return {name: getattr(self, name) for name in sorted(self.model_fields_set) if name in model.model_fields}
+    def explicit_settings_for(self, model: type[ClientConfig]) -> dict[str, Any]:
+        """Return the settings that the user has set, as far as the config class `model` has them."""
+        names = sorted(self.model_fields_set & model.model_fields.keys())
+        return {name: getattr(self, name) for name in names}

@@ -49,15 +49,20 @@ ATTEMPTS_MAX = 20
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """How often and when a failed record is handled again.
+    """How often and when a failed record or job is handled again. Pass it as `retry=` to `subscribe` or `app.queue`.
 
-    `attempts` includes the first one. `backoff` is `exp` (each pause is `factor` times the one before, at most
-    `backoff_max_s`) or `fixed`. `on` lists the exceptions that are retried; others go to the dead-letter topic at once.
+    attempts       how often it is handled at most, including the first time: 1 to 20
+    backoff        `exp`: each delay is `factor` times the one before. `fixed`: each delay is `backoff_s`
+    backoff_s      the delay after the first attempt: seconds, a timedelta, or a string such as "500ms"
+    backoff_max_s  the longest delay
+    factor         by how much the delay grows with `exp`: 1 or more
+    on             the exceptions that are retried. After others, the record goes to the dead-letter topic at once
+
+    With `on=()`, no exception is retried. A job then runs again only if its process has died or it raises `TryAgain`.
+    An argument that is out of range raises ValueError.
 
         >>> [Retry(attempts=5, backoff_s="1s").pause_s(attempt) for attempt in (1, 2, 3, 4)]
         [1.0, 2.0, 4.0, 8.0]
-
-    With `on=()`, no exception is retried. A job then runs again only if its process has died or it raises `TryAgain`.
     """
 
     attempts: int = 5
@@ -80,6 +85,7 @@ class Retry:
         ) -> None: ...
 
     def __post_init__(self) -> None:
+        """Convert the durations to seconds, and raise ValueError or TypeError for an invalid argument."""
         check_numbers(factor=self.factor)
         for name in ("backoff_s", "backoff_max_s"):
             object.__setattr__(self, name, in_seconds(name, getattr(self, name)))
@@ -93,32 +99,34 @@ class Retry:
         if self.factor < 1:
             raise ValueError(f"factor = {self.factor} is wrong: 1 or more.")
         try:
-            isinstance(self, self.on)
+            isinstance(self, self.on)  # only to find out whether `isinstance` accepts `on`
         except TypeError:
             raise ValueError(f"on = {self.on!r} is wrong: a tuple of exceptions, as in on=(TimeoutError,).") from None
 
     def pause_s(self, attempt: int) -> float:
-        """Return the pause after this attempt; the first one is 1."""
-        pause_s = self.backoff_s * (self.factor ** (attempt - 1) if self.backoff == "exp" else 1)
-        return float(min(pause_s, self.backoff_max_s))
+        """Return the delay in seconds between this failed attempt and the next one. The first attempt is 1."""
+        delay_s = self.backoff_s
+        if self.backoff == "exp":
+            delay_s *= self.factor ** (attempt - 1)
+        return float(min(delay_s, self.backoff_max_s))
 
     def again(self, attempt: int, error: BaseException) -> bool:
-        """Whether to handle a record again after this attempt."""
+        """Return whether another attempt follows if this one has failed with `error`. The first attempt is 1."""
         return attempt < self.attempts and self._is_retriable(error)
 
     def _is_retriable(self, error: BaseException) -> bool:
-        """Whether `on` lists the exception, or all exceptions of an exception group."""
+        """Return whether `on` lists the exception, or all exceptions of an exception group."""
         if isinstance(error, BaseExceptionGroup) and not isinstance(error, self.on):
             return all(map(self._is_retriable, error.exceptions))
         return isinstance(error, self.on)
 
 
 NEVER = Retry(attempts=1)
-"""One attempt."""
+"""One attempt, and no retry."""
 
 
 class History(NamedTuple):
-    """A record's earlier attempts, if there were any, and where the original record was stored."""
+    """Where and when a record was first stored, before any retry, and how often its handler has failed since."""
 
     attempts: int
     due_ms: int
@@ -130,52 +138,80 @@ class History(NamedTuple):
 
 
 def history_of(record: ConsumerRecord) -> History:
-    """Read a record's headers. If they are missing or invalid, the record has no attempts and is its own origin."""
-    found = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
-    if attempts := _number(found.get(PREFIX + "attempt")):
-        topic, *numbers = found.get(PREFIX + "origin", b"").decode(errors="replace").split("/")
+    """Return the earlier attempts and the origin that the headers of a record name.
+
+    If the headers are missing or invalid, the record has no attempts and is its own origin.
+    """
+    headers = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
+    if attempts := _parse_number(headers.get(PREFIX + "attempt")):
+        origin = headers.get(PREFIX + "origin", b"").decode(errors="replace")
+        topic, *numbers = origin.split("/")
         if len(numbers) == 3 and all(word.isascii() and word.isdigit() for word in numbers):
-            partition, offset, timestamp_ms = (_number(word.encode()) for word in numbers)
-            due_ms = _number(found.get(PREFIX + "due-ms"))
-            group = found.get(PREFIX + "group", b"")
-            return History(attempts, due_ms, topic, partition, offset, timestamp_ms, group.decode(errors="replace"))
-    return History(0, 0, record.topic, record.partition, record.offset, max(0, record.timestamp_ms))
+            partition, offset, timestamp_ms = (_parse_number(word.encode()) for word in numbers)
+            return History(
+                attempts=attempts,
+                due_ms=_parse_number(headers.get(PREFIX + "due-ms")),
+                topic=topic,
+                partition=partition,
+                offset=offset,
+                timestamp_ms=timestamp_ms,
+                group=headers.get(PREFIX + "group", b"").decode(errors="replace"),
+            )
+    return History(
+        attempts=0,
+        due_ms=0,
+        topic=record.topic,
+        partition=record.partition,
+        offset=record.offset,
+        timestamp_ms=max(0, record.timestamp_ms),
+    )
 
 
 def origin_of(record: ConsumerRecord) -> History:
-    """Where a record of the topic itself was first sent. It had no attempts.
+    """Return where a record was first sent, with 0 attempts. It is for records that are not in a retry topic.
 
-    Its headers come from a dead letter that was sent again (its origin is kept), or from a handler that passed on the
-    headers of a retry (its origin is another record).
+    Such a record can still have the headers of a failure. If it is a dead letter that was sent again, it keeps the
+    origin that they name. If a handler has passed on the headers of a retry, they describe another record, and are
+    ignored.
     """
-    found = history_of(record)
-    return history_of(record._replace(headers=())) if found.due_ms else found._replace(attempts=0)
+    history = history_of(record)
+    if history.due_ms:  # only retries have a due time
+        return history_of(record._replace(headers=()))
+    return history._replace(attempts=0)
 
 
 def earlier_attempts(record: ConsumerRecord, topic: str) -> History:
-    """The attempts and the origin of a record that a subscription to `topic` reads there, or in a retry topic."""
+    """Return the attempts and the origin of a record that a subscription reads in `topic` or in a retry topic."""
     return origin_of(record) if record.topic == topic else history_of(record)
 
 
 def headers_after(
     record: ConsumerRecord, error: BaseException, group: str, due_ms: int | None = None, before: History | None = None
 ) -> list[tuple[str, bytes | None]]:
-    """Return the record's headers, updated after a failure. Without `due_ms`, they are those of a dead letter.
+    """Return the headers for the copy of a failed record: its own ones, and new ones that describe this failure.
 
-    `before` overrides the earlier attempts that the headers contain.
+    `due_ms` is the time of the retry. Without it, the headers are those of a dead letter. `before` overrides the
+    earlier attempts that the record's headers contain.
     """
     before = before or history_of(record)
     origin = f"{before.topic}/{before.partition}/{before.offset}/{before.timestamp_ms}"
     cause = cause_of(error)[:CAUSE_LENGTH_MAX]
-    added: dict[str, str] = {"attempt": str(before.attempts + 1), "group": group, "origin": origin, "cause": cause}
+    failure_headers: dict[str, str] = {
+        "attempt": str(before.attempts + 1),
+        "group": group,
+        "origin": origin,
+        "cause": cause,
+    }
     if due_ms is not None:
-        added["due-ms"] = str(due_ms)
+        failure_headers["due-ms"] = str(due_ms)
     elif error.__traceback__ is not None:
-        added["traceback"] = traceback_of(error, TRACEBACK_BYTES_MAX)
-    kept = [(name, value) for name, value in record.headers if not name.startswith(PREFIX)]
-    return [*kept, *((PREFIX + name, value.encode(errors="replace")) for name, value in added.items())]
+        failure_headers["traceback"] = traceback_of(error, TRACEBACK_BYTES_MAX)
+    headers = [(name, value) for name, value in record.headers if not name.startswith(PREFIX)]
+    for name, value in failure_headers.items():
+        headers.append((PREFIX + name, value.encode(errors="replace")))
+    return headers
 
 
-def _number(word: bytes | None) -> int:
+def _parse_number(word: bytes | None) -> int:
     """Return the number that `word` contains; 0 if it contains none."""
     return int(word) if word is not None and word.isdigit() and len(word) < 20 else 0

@@ -17,8 +17,11 @@ def test_settings_are_passed_to_producer_consumer_and_storage() -> None:
     app = RedBroker(
         "redis://localhost:1", compression_type="gzip", session_timeout_ms=7_000, key_prefix="shop", client_id="billing"
     )
-    assert host_of(app).config.given(ProducerConfig) == {"client_id": "billing", "compression": "gzip"}
-    assert host_of(app).config.given(ConsumerConfig) == {"client_id": "billing", "session_timeout_ms": 7_000}
+    assert host_of(app).config.explicit_settings_for(ProducerConfig) == {"client_id": "billing", "compression": "gzip"}
+    assert host_of(app).config.explicit_settings_for(ConsumerConfig) == {
+        "client_id": "billing",
+        "session_timeout_ms": 7_000,
+    }
     assert (app.connection.settings.key_prefix, app.connection.settings.storage_url) == ("shop", "redis://localhost:1")
 
 

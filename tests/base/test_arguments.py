@@ -77,7 +77,7 @@ async def look_up(value: Any) -> Any: ...
         (lambda: subscribe(dlq=True), "dlq is an object of bool, but it must be the name of a topic"),
         (lambda: subscribe(to="my results"), "'my results' contains characters"),
         (lambda: subscribe(group=""), "A group id is 1 to"),
-        (lambda: subscribe(group=5), "group = 5 is wrong: it is a text"),
+        (lambda: subscribe(group=5), "group = 5 is wrong: it is a string"),
         (lambda: app().queue("jobs", dlq="my dlq"), "'my dlq' contains characters"),
         (lambda: app().queue("jobs").every("1m", b"", unique=""), "unique = '' is wrong"),
         # types

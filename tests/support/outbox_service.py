@@ -53,12 +53,12 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
         reach("deleted" if sql == relay.DELETE else "read" if sql == relay.NEW and rows else "")
         return rows
 
-    async def send(*arguments: Any, send: Any = relay.send) -> None:
+    async def send(*arguments: Any, send: Any = relay.send_event) -> None:
         reach("sending")
         await send(*arguments)
 
     Statements.run = run
-    relay.send = send
+    relay.send_event = send
     if library == "django":
         from django.conf import settings
         from django.db import connection, transaction

@@ -20,7 +20,7 @@ NAMES = ("run", "asyncapi")
 
 
 class Argument(NamedTuple):
-    """An option if the name begins with `--`. Without a value, it is None; a `bool` is False."""
+    """An argument of a command; an option if its name begins with `--`. If it is left out, it is None, or False."""
 
     name: str
     metavar: str | None
@@ -31,31 +31,33 @@ class Argument(NamedTuple):
 TARGET = Argument("target", "MODULE:APP", "The app: shop.main:app is `app` in shop/main.py.")
 
 
-def main(name: str, words: list[str]) -> NoReturn:
-    """Run a command with these words after its name, and exit."""
+def main(name: str, command_line: list[str]) -> NoReturn:
+    """Parse the words after the name of a command, run that command, and exit."""
     import argparse
 
     module = import_module(f"{__name__}.{name}")
     parser = argparse.ArgumentParser(f"redbroker {name}", description=module.command.__doc__, allow_abbrev=False)
-    for each in module.ARGUMENTS:
-        if each.kind is bool:
-            parser.add_argument(each.name, help=each.help, action="store_true")
+    for argument in module.ARGUMENTS:
+        if argument.kind is bool:
+            parser.add_argument(argument.name, help=argument.help, action="store_true")
         else:
-            parser.add_argument(each.name, help=each.help, metavar=each.metavar, type=each.kind)
-    call(name, vars(parser.parse_args(words)))
+            parser.add_argument(argument.name, help=argument.help, metavar=argument.metavar, type=argument.kind)
+    call(name, vars(parser.parse_args(command_line)))
 
 
 def call(name: str, values: dict[str, Any]) -> NoReturn:
-    """Run a command, and exit. Exceptions of the service's own code keep their traceback."""
+    """Run a command with these parsed arguments, and exit. Exceptions of the service's code keep their traceback."""
     from redbroker.base.logs import report
     from redbroker.settings.config import SettingsError
 
     gc.enable()  # `redbroker.__main__` has changed both
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        sys.exit(import_module(f"{__name__}.{name}").command(**values) or 0)
+        module = import_module(f"{__name__}.{name}")
+        exit_code = module.command(**values)
+        sys.exit(exit_code or 0)
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(128 + signal.SIGINT)
     except (UsageError, SettingsError) as error:
         report(str(error))
         sys.exit(2 if isinstance(error, UsageError) else 1)

@@ -22,5 +22,6 @@ def command(target: str) -> None:
     module = sys.modules[target.partition(":")[0]]
     title = declared.config.application_id or module.__name__
     version = str(getattr(module, "__version__", "0"))
-    text = json.dumps(Document(declared).as_json(title, version, inspect.getdoc(module)))
-    print(json.dumps(json.loads(text, parse_constant=lambda _: None), indent=2))  # JSON has no NaN
+    document = Document(declared).as_json(title, version, inspect.getdoc(module))
+    document = json.loads(json.dumps(document), parse_constant=lambda _: None)  # NaN and Infinity become null
+    print(json.dumps(document, indent=2))

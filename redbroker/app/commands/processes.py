@@ -21,11 +21,11 @@ from redbroker.base.stop_signals import NEW_PROCESS, SAME_S, signalled
 
 log = logging.getLogger("redbroker.run")
 
-LINK = "_REDBROKER_RUN"
+PARENT_VARIABLE = "_REDBROKER_RUN"
 """The variable with the number of a child, and its end of the pipe."""
 CHECK_MS = 100
 STOP_MARGIN_S = 20.0
-STOPPED = (0, -signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGINT)
+STOP_EXIT_CODES = (0, -signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGINT)
 """Exit codes after a stop, also during the imports."""
 
 
@@ -33,17 +33,19 @@ class Parent:
     """In a child: stops this process when the pipe closes. `number` begins with 1, and is 0 without a parent."""
 
     def __init__(self) -> None:
-        self.number, self._pipe = map(int, os.environ.pop(LINK, "0 0").split())
+        self.number, self._pipe = map(int, os.environ.pop(PARENT_VARIABLE, "0 0").split())
         self.drain_s = 0.0
         if self.number:
             threading.Thread(target=self._watch, name="redbroker-parent", daemon=True).start()
 
     def _watch(self) -> None:
+        """Wait until the pipe closes, then send this process SIGTERM. If it does not stop in time, end it by force."""
         signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)  # they must wake the main thread
         os.read(self._pipe, 1)
         if not signalled.wait(CHECK_MS / 1000):  # Ctrl-C also reaches the children
             os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(limit_s := 2 * self.drain_s + STOP_MARGIN_S)  # for handlers, and for what they have sent
+        limit_s = 2 * self.drain_s + STOP_MARGIN_S  # for handlers, and for what they have sent
+        time.sleep(limit_s)
         log.error("Has not stopped within %.0f s, and ends now. Fix: look for code that blocks.", limit_s)
         os._exit(1)
 
@@ -56,16 +58,20 @@ class Child:
         self.deaths = Deaths()
         self.process: subprocess.Popen[bytes] | None = None
         self.pipe: int | None = None  # while it shall run
-        self.start_s = 0.0
+        self.start_s = 0.0  # when it has started; without a process, the earliest time for its next start
 
-    def start(self, words: list[str]) -> None:
-        theirs, self.pipe = os.pipe()
-        variables = os.environ | {LINK: f"{self.number} {theirs}"}
-        self.process = subprocess.Popen([*python_module("redbroker"), *words], env=variables, pass_fds=[theirs])
-        os.close(theirs)
+    def start(self, command_line: list[str]) -> None:
+        """Start `redbroker` with these arguments in a new process, which inherits the reading end of a new pipe."""
+        child_end, self.pipe = os.pipe()
+        variables = os.environ | {PARENT_VARIABLE: f"{self.number} {child_end}"}
+        self.process = subprocess.Popen(
+            [*python_module("redbroker"), *command_line], env=variables, pass_fds=[child_end]
+        )
+        os.close(child_end)
         self.start_s = time.monotonic()
 
     def stop(self) -> None:
+        """Close the pipe, which makes the process stop. This does not wait for it."""
         pipe = self.pipe
         self.pipe = None
         if pipe is not None:
@@ -73,82 +79,91 @@ class Child:
 
 
 class Processes:
-    """Runs `redbroker` with these `words`, `count` times."""
+    """Keeps `count` processes of `redbroker` with this command line running. With `reload`, changes restart them."""
 
-    def __init__(self, words: list[str], count: int, *, reload: bool) -> None:
-        self._words = words
+    def __init__(self, command_line: list[str], count: int, *, reload: bool) -> None:
+        self._command_line = command_line
         self._reload = reload
-        self._children = [Child(number + 1) for number in range(count)]
-        self._signal_s = 0.0
+        self._children = [Child(index + 1) for index in range(count)]
+        self._first_signal_s = 0.0
         self._exit_code = 0
 
     def run(self) -> int:
         """Run until a signal, or without `reload` until a child fails. Return the exit code."""
-        for number in NEW_PROCESS:
-            signal.signal(number, self._on_signal)
-        for changed in _changes() if self._reload else _pauses():
-            if changed and not self._stops:
-                log.info("%s has changed. The app starts again.", changed)
+        for signal_number in NEW_PROCESS:
+            signal.signal(signal_number, self._on_signal)
+        ticks = _watch_files() if self._reload else _tick()
+        for changed_file in ticks:
+            if changed_file and not self._is_stopping:
+                log.info("%s has changed. The app starts again.", changed_file)
             for child in self._children:
-                if changed or self._stops:
+                if changed_file or self._is_stopping:
                     child.stop()
                     child.start_s = 0.0
-                if child.process and (code := child.process.poll()) is not None:
-                    self._on_end(child, code)
-                if not (child.process or self._stops) and time.monotonic() >= child.start_s:
-                    child.start(self._words)
-            if self._stops and not any(each.process for each in self._children):
+                exit_code = child.process.poll() if child.process else None
+                if exit_code is not None:
+                    self._on_child_ended(child, exit_code)
+                if not (child.process or self._is_stopping) and time.monotonic() >= child.start_s:
+                    child.start(self._command_line)
+            if self._is_stopping and not any(child.process for child in self._children):
                 break
         return self._exit_code
 
     @property
-    def _stops(self) -> bool:
-        return bool(self._signal_s or self._exit_code)
+    def _is_stopping(self) -> bool:
+        """Whether all children must stop for good: after a signal, or because one has failed."""
+        return bool(self._first_signal_s or self._exit_code)
 
-    def _on_signal(self, number: int, _: object) -> None:
+    def _on_signal(self, signal_number: int, _: object) -> None:
+        """Ask all children to stop. If this signal comes more than `SAME_S` after the first one, kill them."""
         now_s = time.monotonic()  # only once: on a busy machine, this call can take longer than SAME_S
-        self._signal_s = self._signal_s or now_s
+        self._first_signal_s = self._first_signal_s or now_s
         for child in self._children:
             child.stop()
-            if child.process and now_s > self._signal_s + SAME_S:
-                self._exit_code = 128 + number
+            if child.process and now_s > self._first_signal_s + SAME_S:
+                self._exit_code = 128 + signal_number
                 child.process.kill()
 
-    def _on_end(self, child: Child, code: int) -> None:
+    def _on_child_ended(self, child: Child, exit_code: int) -> None:
+        """Decide what follows the end of a child: its restart, a wait for a changed file, or the stop of all."""
         was_stopped = child.pipe is None
         child.process = None
         child.stop()
-        ended = f"Process {child.number} has ended ({end_of(code)})."
+        message = f"Process {child.number} has ended ({end_of(exit_code)})."
         if was_stopped:
-            if self._stops and code not in STOPPED:
-                self._exit_code = self._exit_code or max(code, 1)
-        elif code <= 0:
+            if self._is_stopping and exit_code not in STOP_EXIT_CODES:
+                self._exit_code = self._exit_code or max(exit_code, 1)
+        elif exit_code <= 0:  # a signal has ended it, and the app has not failed
             delay_s = child.deaths.delay_s(child.start_s)
             child.start_s = time.monotonic() + delay_s
-            log.error("%s It starts again in %.0f s.", ended, delay_s)
+            log.error("%s It starts again in %.0f s.", message, delay_s)
         elif self._reload:
             child.start_s = float("inf")
-            log.error("%s It starts again when a file changes.", ended)
+            log.error("%s It starts again when a file changes.", message)
         else:
-            self._exit_code = code
-            log.error("%s All others stop.", ended)
+            self._exit_code = exit_code
+            log.error("%s All others stop.", message)
 
 
-def _pauses() -> Iterator[str]:
+def _tick() -> Iterator[str]:
+    """Yield an empty string every `CHECK_MS`: like `_watch_files`, if no file ever changes."""
     while True:
         yield ""
         time.sleep(CHECK_MS / 1000)
 
 
-def _changes() -> Iterator[str]:
-    """After each pause, a Python file that has changed, or an empty text."""
+def _watch_files() -> Iterator[str]:
+    """Yield about every `CHECK_MS` a Python file of this folder whose content has changed, or an empty string.
+
+    Raises UsageError if watchfiles is not installed.
+    """
     try:
         from watchfiles import PythonFilter, watch
     except ImportError:
         raise UsageError(f"--reload needs watchfiles; fix: {install_fix('reload')}") from None
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
     is_code = PythonFilter()  # as `watch_filter`, it would yield nothing while a log file keeps changing
-    known: dict[str, int] = {}  # an app can write the same code at each start, as with protoc
+    last_hashes: dict[str, int] = {}  # an app can write the same code at each start, as with protoc
     for changes in watch(
         ".",
         watch_filter=None,
@@ -157,12 +172,18 @@ def _changes() -> Iterator[str]:
         yield_on_timeout=True,
         ignore_permission_denied=True,
     ):
-        found = {name: _hash_of(name) for kind, path in changes if is_code(kind, name := os.path.relpath(path))}
-        yield min((name for name in found if found[name] != known.get(name)), default="")
-        known |= found
+        hashes = {}
+        for change_type, path in changes:
+            name = os.path.relpath(path)
+            if is_code(change_type, name):
+                hashes[name] = _hash_file(name)
+        changed_files = [name for name in hashes if hashes[name] != last_hashes.get(name)]
+        yield min(changed_files, default="")
+        last_hashes |= hashes
 
 
-def _hash_of(path: str) -> int:
+def _hash_file(path: str) -> int:
+    """Return the hash of a file's content, or -1 if it cannot be read, as after its deletion."""
     try:
         return hash(Path(path).read_bytes())
     except OSError:

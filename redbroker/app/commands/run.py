@@ -31,7 +31,7 @@ def command(target: str, reload: bool, processes: int | None, queues: str | None
     if processes is not None and not 1 <= processes <= PROCESSES_MAX:
         raise UsageError(f"--processes {processes} is wrong; fix: choose 1 to {PROCESSES_MAX}")
     if not (reload or processes):
-        return _run_here(target, queues, http)
+        return _run_in_this_process(target, queues, http)
     if os.name != "posix":
         raise UsageError("--reload and --processes do not work on Windows; fix: use WSL, or leave them out")
     _show_logs(target)
@@ -39,30 +39,30 @@ def command(target: str, reload: bool, processes: int | None, queues: str | None
     return Processes(["run", target, *options], processes or 1, reload=reload).run()
 
 
-def _run_here(target: str, queues: str | None, http: str | None) -> int:
+def _run_in_this_process(target: str, queues: str | None, http: str | None) -> int:
+    """Import and run the app, and return the exit code. This process may be a child of `--processes` or `--reload`."""
     from redbroker.app.commands.processes import Parent
     from redbroker.app.loading import load_app
-    from redbroker.settings.config import host_and_port
 
     parent = Parent()
     app = load_app(target)
     _show_logs(f"{target}[{parent.number}]" if parent.number else target)
     declared = app._declared
-    workers = [each for queue in app.queues.values() for each in queue.workers]
-    parent.drain_s = max([0.0, *(each.drain_s for each in workers), *(each.drain_s for each in declared.subscriptions)])
+    drain_times_s = [subscription.drain_s for subscription in declared.subscriptions]
+    for queue in app.queues.values():
+        drain_times_s += [worker.drain_s for worker in queue.workers]
+    parent.drain_s = max(drain_times_s, default=0.0)
     try:
-        names = declared.known_queues(None if queues is None else queues.split(","))
+        queue_names = declared.check_queue_names(None if queues is None else queues.split(","))
     except ValueError as error:
         raise UsageError(str(error)) from None
-    if http := app.connection.settings.app_http if http is None else http:
-        try:
-            port = host_and_port(http)[1]
-        except ValueError as error:
-            raise UsageError(f"--http {http} is wrong: {error}") from None
-        http = f"{http.rpartition(':')[0]}:{port and port + max(0, parent.number - 1)}"
+    if http is None:
+        http = app.connection.settings.app_http
+    if http:
+        http = _address_for_process(http, parent.number)
     log.info("Starts as process %d.", os.getpid())
     try:
-        app.run(http=http, queues=names)
+        app.run(http=http, queues=queue_names)
     except Exception as error:
         if not (isinstance(error, KafkaError) or error is app._host.instance.failure):  # that one is in the log
             raise
@@ -72,21 +72,39 @@ def _run_here(target: str, queues: str | None, http: str | None) -> int:
     return 0
 
 
-class Lines(logging.Formatter):
-    """`12:00:01 INFO    shop:app orders/0/17 Paid.` The record is that of the handler or job that logs."""
+def _address_for_process(address: str, process_number: int) -> str:
+    """Return the HTTP address of one process: each after the first takes the next port.
+
+    Port 0 stays, because it means any free one. Raises UsageError if the address is invalid.
+    """
+    from redbroker.settings.config import host_and_port
+
+    try:
+        _, port = host_and_port(address)
+    except ValueError as error:
+        raise UsageError(f"--http {address} is wrong: {error}") from None
+    if port and process_number > 1:
+        port += process_number - 1
+    host, _, _ = address.rpartition(":")
+    return f"{host}:{port}"
+
+
+class LineFormatter(logging.Formatter):
+    """Formats a log line as `12:00:01 INFO    shop:app orders/0/17 Paid.`, with the record that is being handled."""
 
     def __init__(self, process: str) -> None:
         super().__init__()
         self._process = process
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        place = "/".join(str(vars(record)[each]) for each in ("topic", "partition", "offset") if each in vars(record))
-        parts = self.formatTime(record, "%H:%M:%S"), f"{record.levelname:7}", self._process, place, record.message
+        fields = vars(record)
+        position = "/".join(str(fields[name]) for name in ("topic", "partition", "offset") if name in fields)
+        parts = self.formatTime(record, "%H:%M:%S"), f"{record.levelname:7}", self._process, position, record.message
         return " ".join(filter(None, parts))
 
 
 def _show_logs(process: str) -> None:
-    """This does nothing if the program has configured its root logger."""
+    """Write log lines from INFO on to stderr, with the name of the process, unless the root logger is configured."""
     handler = logging.StreamHandler()
-    handler.setFormatter(Lines(process))
+    handler.setFormatter(LineFormatter(process))
     logging.basicConfig(level=logging.INFO, handlers=[handler])

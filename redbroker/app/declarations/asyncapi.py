@@ -32,131 +32,167 @@ class Document:
         self._channels: Json = {}
         self._operations: Json = {}
         self._schemas: Json = {}
-        self._messages: dict[tuple[str, Any], Json] = {}  # references, by topic and type or job function
-        self._unused = set(declared.topics)
+        self._message_references: dict[tuple[str, Any], Json] = {}  # references, by topic and type or job function
+        self._unread_topics = set(declared.topics)
         self._add_topics(declared)
         self._add_handlers(declared)
         self._add_queues(declared)
         self._add_streams(declared)
-        for name in sorted(self._unused):
-            self._send(name)
+        for name in sorted(self._unread_topics):
+            self._add_sends(name)
 
     def as_json(self, title: str, version: str, description: str | None) -> Json:
-        """The whole document."""
+        """Return the whole document, ready for `json.dumps`."""
         return {
             "asyncapi": "3.0.0",
-            "info": _present(title=title, version=version, description=description),
+            "info": _without_empty(title=title, version=version, description=description),
             "channels": self._channels,
             "operations": self._operations,
             "components": {"schemas": self._schemas},
         }
 
     def _add_topics(self, declared: Declarations) -> None:
+        """Add a channel for each topic, with a message for each type of its values."""
         for name, topic in declared.topics.items():
-            self._channels[name] = _present(address=name, bindings=_kafka(partitions=topic.partitions))
-            keys, values = topic._encodings
-            key = None if keys.schema else self._content(f"{name}.key", topic.types[0], keys).get("payload")
-            members = [each for each in members_of(topic.value_type, with_aliases=True) if each is not NoneType]
-            for kind in members if not values.schema and all(map(fields_of, members)) else [topic.value_type]:
-                content = self._content(f"{name}.{text_of(kind)}", kind, values)
-                about = _docstring(kind) if fields_of(kind) else None
-                self._message(name, kind, text_of(kind), description=about, **content, bindings=_kafka(key=key))
+            self._channels[name] = _without_empty(address=name, bindings=_kafka_bindings(partitions=topic.partitions))
+            key_encoding, value_encoding = topic._encodings
+            key_payload = None
+            if not key_encoding.schema:
+                key_payload = self._describe_encoding(f"{name}.key", topic.types[0], key_encoding).get("payload")
+            members = members_of(topic.value_type, with_aliases=True)
+            message_types = [member for member in members if member is not NoneType]
+            if value_encoding.schema or not all(map(fields_of, message_types)):
+                message_types = [topic.value_type]  # only a union of record classes has a message for each member
+            for message_type in message_types:
+                type_name = text_of(message_type)
+                content = self._describe_encoding(f"{name}.{type_name}", message_type, value_encoding)
+                description = _read_docstring(message_type) if fields_of(message_type) else None
+                bindings = _kafka_bindings(key=key_payload)
+                self._add_message(name, message_type, type_name, description=description, **content, bindings=bindings)
 
     def _add_handlers(self, declared: Declarations) -> None:
-        for each in declared.subscriptions:
-            for kind, function in each.functions.items():
-                self._receive(each.topic.name, each.group, kind, function)
-            self._send(each.to, each.dlq)
+        """Add the operations of each subscription: what it receives, and the topics to which it sends."""
+        for subscription in declared.subscriptions:
+            for event_type, function in subscription.functions.items():
+                self._add_receive(subscription.topic.name, subscription.group, event_type, function)
+            self._add_sends(subscription.options["to"], subscription.dlq)
 
     def _add_queues(self, declared: Declarations) -> None:
+        """Add the messages and operations of each queue. Job functions replace the message of the topic's type."""
         for queue in declared.queues.values():
             targets = queue.workers[0].targets if queue.workers else {}
             for topic in queue.options.topics:
                 self._channels[topic]["description"] = f"Jobs of the queue {queue.name}. One worker gets each job."
-                if any(each.signature for each in targets.values()):
+                if any(target.signature for target in targets.values()):
                     del self._channels[topic]["messages"]
-                for name, each in targets.items():
-                    if each.signature is not None:
-                        schema = written_schema(each.signature._adapter)
+                for name, target in targets.items():
+                    if target.signature is not None:
+                        schema = written_schema(target.signature._adapter)
                         schema["properties"]["function"]["const"] = name
-                        payload = self._schema(f"{topic}.{name}", schema)
-                        self._message(topic, name, name, contentType=JSON, payload=payload)
-                    self._receive(topic, queue.name, name or Any, each.function)
-            self._send(queue.options.dlq if targets else None, queue.name if queue.schedules else None)
+                        payload = self._add_schema(f"{topic}.{name}", schema)
+                        self._add_message(topic, name, name, contentType=JSON, payload=payload)
+                    self._add_receive(topic, queue.name, name or Any, target.function)
+            if targets:
+                self._add_sends(queue.options.dlq)
+            if queue.schedules:
+                self._add_sends(queue.name)
 
     def _add_streams(self, declared: Declarations) -> None:
+        """Add an operation for each topic that streams read or write, except for their internal topics."""
         topology = declared.topology
         for source in topology.sources.values():
             if not source.internal:
-                self._receive(source.topic, declared.application_id, Any, None)
-                self._send(source.dlq)
-        self._send(*(node.topic for node in topology.nodes if node.parents and node.topic not in topology.internal))
+                self._add_receive(source.topic, declared.application_id, selector=Any, function=None)
+                self._add_sends(source.dlq)
+        for node in topology.nodes:
+            if node.parents and node.topic not in topology.internal:
+                self._add_sends(node.topic)
 
-    def _content(self, name: str, kind: Any, encoding: Encoding) -> Json:
-        """The fields of a message that say how a type is encoded."""
-        if (schema := encoding.schema) is not None:
-            found: Json = {"contentType": BINARY, "summary": f"{type(schema).__name__}, after the id of its schema."}
+    def _describe_encoding(self, name: str, data_type: Any, encoding: Encoding) -> Json:
+        """Return the fields of a message that say how a type is encoded. Its JSON Schema is added as `name`."""
+        schema = encoding.schema
+        if schema is not None:
+            fields: Json = {"contentType": BINARY, "summary": f"{type(schema).__name__}, after the id of its schema."}
             if isinstance(schema, Protobuf):
-                found["x-protobuf-message"] = schema._message and schema._message.DESCRIPTOR.full_name
+                fields["x-protobuf-message"] = schema._message and schema._message.DESCRIPTOR.full_name
             elif schema._format == "JSON":
-                found["payload"] = self._schema(
-                    name, json.loads(text) if (text := schema._text) else written_schema(kind)
-                )
+                json_schema = json.loads(schema._text) if schema._text else written_schema(data_type)
+                fields["payload"] = self._add_schema(name, json_schema)
             elif schema._text:
-                found["payload"] = {"schemaFormat": AVRO, "schema": json.loads(schema._text)}
-            return found
-        if kind is bytes or encoding.serializer or encoding.deserializer:
+                fields["payload"] = {"schemaFormat": AVRO, "schema": json.loads(schema._text)}
+            return fields
+        if data_type is bytes or encoding.serializer or encoding.deserializer:
             return {"contentType": BINARY}
-        if kind is str or WindowedKey in (kind, get_origin(kind)):
+        if data_type is str or WindowedKey in (data_type, get_origin(data_type)):
             return {"contentType": "text/plain", "payload": {"type": "string"}}
-        return {"contentType": JSON, "payload": self._schema(name, written_schema(kind))}
+        return {"contentType": JSON, "payload": self._add_schema(name, written_schema(data_type))}
 
-    def _schema(self, name: str, schema: Any) -> Json:
-        key = _new_key(name, self._schemas)
-        self._schemas[key] = as_draft_7(schema, place := f"#/components/schemas/{key}")
-        return {"$ref": place}
+    def _add_schema(self, name: str, schema: Any) -> Json:
+        """Add a JSON Schema to the components of the document, and return a reference to it."""
+        key = _make_unique_key(name, self._schemas)
+        pointer = f"#/components/schemas/{key}"
+        self._schemas[key] = as_draft_7(schema, pointer)
+        return {"$ref": pointer}
 
-    def _message(self, topic: str, kind: Any, name: str, **fields: Any) -> None:
+    def _add_message(self, topic: str, selector: Any, name: str, **fields: Any) -> None:
+        """Add a message to the channel of a topic. Operations find it by `selector`: a type, or a function's name."""
         messages = self._channels[topic].setdefault("messages", {})
-        messages[key := _new_key(name, messages)] = _present(name=name, **fields)
-        if isinstance(kind, type | str):
-            self._messages[topic, kind] = {"$ref": f"#/channels/{topic}/messages/{key}"}
+        key = _make_unique_key(name, messages)
+        messages[key] = _without_empty(name=name, **fields)
+        if isinstance(selector, type | str):
+            self._message_references[topic, selector] = {"$ref": f"#/channels/{topic}/messages/{key}"}
 
-    def _receive(self, topic: str, group: str, kind: Any, function: Any) -> None:
-        """`kind` is a type of event, the name of a job function, or Any."""
-        name = "" if kind is Any else f".{kind if isinstance(kind, str) else text_of(kind)}"
-        message = self._messages.get((topic, kind))
-        self._unused.discard(topic)
-        self._operations[_new_key(f"receive.{topic}.{group}{name}", self._operations)] = _present(
+    def _add_receive(self, topic: str, group: str, selector: Any, function: Any) -> None:
+        """Add the operation with which a group reads a topic.
+
+        `selector` says which messages it reads: a type of event, the name of a job function, or Any for all.
+        """
+        name = f"receive.{topic}.{group}"
+        if isinstance(selector, str):
+            name += f".{selector}"
+        elif selector is not Any:
+            name += f".{text_of(selector)}"
+        message = self._message_references.get((topic, selector))
+        self._unread_topics.discard(topic)
+        key = _make_unique_key(name, self._operations)
+        self._operations[key] = _without_empty(
             action="receive",
             channel={"$ref": f"#/channels/{topic}"},
-            messages=message and [message],
-            description=function and _docstring(function),
-            bindings=_kafka(groupId={"type": "string", "enum": [group]}),
+            messages=[message] if message else None,
+            description=_read_docstring(function) if function else None,
+            bindings=_kafka_bindings(groupId={"type": "string", "enum": [group]}),
         )
 
-    def _send(self, *topics: str | None) -> None:
+    def _add_sends(self, *topics: str | None) -> None:
+        """Add an operation that sends to each of these topics, and its channel if that is missing. None is skipped."""
         for topic in filter(None, topics):
             self._channels.setdefault(topic, {"address": topic})
             self._operations[f"send.{topic}"] = {"action": "send", "channel": {"$ref": f"#/channels/{topic}"}}
 
 
-def _present(**fields: Any) -> Json:
+def _without_empty(**fields: Any) -> Json:
+    """Return the keyword arguments as a dictionary, without those that are empty or None."""
     return {name: value for name, value in fields.items() if value}
 
 
-def _kafka(**fields: Any) -> Json:
-    return _present(kafka=_present(**fields))
+def _kafka_bindings(**fields: Any) -> Json:
+    """Return the `bindings` of AsyncAPI with these fields for Kafka. It is empty if all fields are."""
+    return _without_empty(kafka=_without_empty(**fields))
 
 
-def _new_key(name: str, taken: Container[str]) -> str:
+def _make_unique_key(name: str, used_keys: Container[str]) -> str:
+    """Return `name` with only the characters that AsyncAPI allows in a key, and with `_` appended until it is new."""
     key = re.sub(r"[^A-Za-z0-9._-]+", "_", name)
-    while key in taken:
+    while key in used_keys:
         key += "_"
     return key
 
 
-def _docstring(of: Any) -> str | None:
-    """Only one that the user wrote. That which Python gives a dataclass shows its defaults."""
-    text = (of.func if isinstance(of, functools.partial) else of).__doc__ or ""
-    return None if isinstance(of, type) and text.startswith(f"{of.__name__}(") else inspect.cleandoc(text)
+def _read_docstring(class_or_function: Any) -> str | None:
+    """Return the docstring that the user wrote. None if Python has generated it: that of a dataclass shows defaults."""
+    if isinstance(class_or_function, functools.partial):
+        class_or_function = class_or_function.func
+    docstring = class_or_function.__doc__ or ""
+    if isinstance(class_or_function, type) and docstring.startswith(f"{class_or_function.__name__}("):
+        return None
+    return inspect.cleandoc(docstring)

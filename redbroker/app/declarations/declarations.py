@@ -31,67 +31,81 @@ class Declarations:
         self.topics: dict[str, TypedTopic[Any, Any]] = {}
         self.subscriptions: list[Subscription] = []
         self.queues: dict[str, Queue[Any]] = {}
-        self.relay: Callable[[], Runner] | None = None  # makes that of the outbox
-        self.inboxes: list[Callable[[], Coroutine[Any, Any, None]]] = []  # each deletes the old rows of one
+        self.relay: Callable[[], Runner] | None = None  # creates the relay; None if the app has no outbox
+        self.inbox_cleaners: list[Callable[[], Coroutine[Any, Any, None]]] = []  # each deletes one inbox's old rows
         self.hooks = Hooks()
         self.topology = Topology(types=Types(cached_serializer))
-        self.sender = Sender(app, config, calls, self.topics, self.queues, self.to_bytes)
+        self.sender = Sender(app, config, calls, topics=self.topics, queues=self.queues, to_bytes=self.to_bytes)
 
     def add_topic(self, topic: TypedTopic[Any, Any]) -> None:
-        """Add a topic, also while the app runs."""
+        """Add a topic, also while the app runs. Raises ValueError if its name is declared already."""
         name = topic.name
         if name in self.topics:
-            found = f"app.{'queues' if name in self.queues else 'topics'}[{name!r}]"
-            raise ValueError(f"Topic {name!r} is declared twice. Fix: declare it once, and use {found}.")
+            attribute = "queues" if name in self.queues else "topics"
+            lookup = f"app.{attribute}[{name!r}]"
+            raise ValueError(f"Topic {name!r} is declared twice. Fix: declare it once, and use {lookup}.")
         self.sender.schemas.add(name, topic.schemas)
         self.topics[name] = topic
         self.topology.types.declare(*topic.types)
 
     def add_subscription(self, subscription: Subscription) -> None:
-        """Add a handler."""
+        """Add a subscription. Raises RuntimeError if the app runs, or ValueError if its group has one for the topic."""
         self.check_not_running("a handler", "subscribe")
         topic = subscription.topic
         group = subscription.group
-        if any((each.topic, each.group) == (topic, group) for each in self.subscriptions):
+        if any((other.topic, other.group) == (topic, group) for other in self.subscriptions):
             raise ValueError(f"Group {group!r} has a handler for topic {topic.name!r} already. Fix: use another group.")
         self.subscriptions.append(subscription)
 
-    def check_not_running(self, what: str, fix: str) -> None:
-        """Raise RuntimeError if it is too late to add `what`."""
+    def check_not_running(self, addition: str, fix: str) -> None:
+        """Raise RuntimeError if the app runs. Its message names the `addition`, as "a hook", and the `fix`."""
         if self.sender.is_running:
-            raise RuntimeError(f"The app is running, so it cannot add {what}. Fix: {fix} before it starts.")
+            raise RuntimeError(f"The app is running, so it cannot add {addition}. Fix: {fix} before it starts.")
 
-    def known_queues(self, names: Collection[str] | None, *others: Declarations) -> Collection[str] | None:
-        """The argument `queues` of `run` and `test`. Raises ValueError if this process cannot work on one of them."""
-        names = [names] if isinstance(names, str) else names
-        worked = [name for each in (self, *others) for name, queue in each.queues.items() if queue.workers]
+    def check_queue_names(self, names: Collection[str] | None, *others: Declarations) -> Collection[str] | None:
+        """Check the argument `queues` of `run` and `test`, and return it. A single string becomes a list.
+
+        Raises ValueError if neither this app nor one of `others` has functions for one of these queues.
+        """
+        if isinstance(names, str):
+            names = [names]
+        runnable_names: list[str] = []
+        for declarations in (self, *others):
+            runnable_names += [name for name, queue in declarations.queues.items() if queue.workers]
         for name in names or ():
-            if name not in worked:
-                known = ", ".join(worked) or "none"
+            if name not in runnable_names:
+                choices = ", ".join(runnable_names) or "none"
                 raise ValueError(
-                    f"This process has no functions for the queue {name!r}, only for: {known}. Fix: import them."
+                    f"This process has no functions for the queue {name!r}, only for: {choices}. Fix: import them."
                 )
         return names
 
     def to_bytes(self, topic: str, key: Any, value: Any) -> tuple[bytes | None, bytes | None]:
-        """Encode key and value as the app declares them for a topic."""
-        declared = self.topics.get(topic)
-        if declared is not None:
-            return declared.encode(key, value)
-        return encode_parts(topic, key, value, as_bytes, as_bytes, UndeclaredTypeError)
+        """Encode key and value with the declared types of a topic, or by their own types if it is not declared.
+
+        Raises `SerializationError` if one of them cannot be encoded.
+        """
+        typed_topic = self.topics.get(topic)
+        if typed_topic is not None:
+            return typed_topic.encode(key, value)
+        return encode_parts(
+            topic, key, value, encode_key=as_bytes, encode_value=as_bytes, error_class=UndeclaredTypeError
+        )
 
     @property
     def application_id(self) -> str:
-        """The setting `application_id`. Raises if it is missing."""
+        """The setting `application_id`. Raises `SettingsError` if it is missing."""
         if self.config.application_id is None:
             raise SettingsError('An app with streams needs a name. Fix: RedBroker(…, application_id="fraud").')
         return self.config.application_id
 
     def serdes(self, topic: str) -> tuple[Serde, Serde]:
-        """How `Stream.to` encodes keys and values for a topic."""
-        declared = self.topics.get(topic)
-        results = self.topology.types.value.for_others()
-        if declared is None:
-            return undeclared_serdes(results)
-        key, value = declared.serdes
-        return key, results if declared.is_untyped else value
+        """Return the serdes (pairs of encoder and decoder) with which `Stream.to` writes keys and values to a topic."""
+        typed_topic = self.topics.get(topic)
+        result_serde = self.topology.types.value.for_others()
+        if typed_topic is None:
+            return undeclared_serdes(result_serde)
+        key_serde, value_serde = typed_topic.serdes
+        if typed_topic.is_untyped:
+            return key_serde, result_serde
+        return key_serde, value_serde

@@ -22,6 +22,7 @@ from redbroker.streams.values.stored_fields import checked
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.settings.kafka_configs.values import ConfigValue
+    from redbroker.streams.values.serdes import Serde
 
 
 Key = TypeVar("Key", default=str)
@@ -38,20 +39,20 @@ class StreamOptions(TypedDict, total=False):
 
 
 class GlobalTableOptions(StreamOptions, total=False):
-    """The same for `RedBroker.global_table`."""
+    """Further arguments of `RedBroker.global_table`, which describes them."""
 
     store: str | None
 
 
 class TableOptions(GlobalTableOptions, total=False):
-    """The same for `RedBroker.table`."""
+    """Further arguments of `RedBroker.table`, which describes them."""
 
     ttl: Span | None
     history: Span | None
 
 
 class StreamSources(ABC):
-    """The base of `RedBroker`, which sets these fields."""
+    """The methods of `RedBroker` that declare streams and tables. `RedBroker` sets the fields that they use."""
 
     topics: dict[str, TypedTopic[Any, Any]]
     topology: Topology
@@ -84,7 +85,8 @@ class StreamSources(ABC):
     ) -> Stream[Any, Any]:
         """Return the records of a topic as a stream, for `filter`, `group_by`, joins and more.
 
-        key, value  their types, as for `topic`. Default: keys are text, and values JSON or text
+        key, value  their types, unless the topic is declared already. Default: string keys, and JSON or string values
+        partitions  the number of partitions, if the app creates the topic
         timestamp   a function that returns the time of a value: ms since 1970, or a datetime with a time zone. Default:
                     the time of the record
         on_failure  what happens to a record that cannot be decoded, or for which a function raises: `raise` (stops the
@@ -95,8 +97,12 @@ class StreamSources(ABC):
 
         To find a clock that is ahead, a replay compares the time in a value with the timestamp of its record. Without
         `timestamp`, it compares a record with the next nine, and none fails. Such a record is processed at once.
+
+        The app needs an `application_id` to run streams: without one, its start raises `SettingsError`.
         """
-        return self._source(topic, key, value, partitions, timestamp, on_failure, dlq)
+        return self._declare_source(
+            topic, key=key, value=value, partitions=partitions, timestamp=timestamp, on_failure=on_failure, dlq=dlq
+        )
 
     @overload
     def table(
@@ -127,11 +133,26 @@ class StreamSources(ABC):
         store       the name of the state in Redis. Default: the topic
         ttl         delete keys that get no record for so long, in stream time
         history     keep earlier values for so long, so that a late record of a joined stream gets the row of its time
-        timestamp, on_failure, dlq  as for `stream`
+        key, value  their types, unless the topic is declared already. Default: string keys, and JSON or string values
+        partitions  the number of partitions, if the app creates the topic
+        timestamp   a function that returns the time of a value. Default: the time of the record
+        on_failure  what happens to a record that fails: `raise`, `skip` or `dead-letter`, the default with a `dlq`
+        dlq         the dead-letter topic for such records
+
+        Raises `KafkaError` if `ttl` and `history` are both set.
 
         users = app.table("users")
         """
-        records = self._source(topic, key, value, partitions, timestamp, on_failure, dlq, is_table=True)
+        records = self._declare_source(
+            topic,
+            key=key,
+            value=value,
+            partitions=partitions,
+            timestamp=timestamp,
+            on_failure=on_failure,
+            dlq=dlq,
+            is_table=True,
+        )
         if self.topics[topic].has_own_keys:
             records = records.repartition(name=f"{store or topic}-keys")
         if history is None:
@@ -160,53 +181,82 @@ class StreamSources(ABC):
         on_failure: OnFailure | None = None,
         dlq: str | None = None,
     ) -> GlobalTable[Any, Any]:
-        """Return a table that streams can join with any key, not only their own. The arguments are those of `table`.
+        """Return a table that streams can join with any key, not only their own.
 
+        It has the latest value of each key of a topic. If the topic does not exist, it is created as a compacted one.
+
+        key, value  their types, unless the topic is declared already. Default: string keys, and JSON or string values
+        store       the name of the state in Redis. Default: the topic
+        partitions  the number of partitions, if the app creates the topic
+        timestamp   a function that returns the time of a value. Default: the time of the record
+        on_failure  what happens to a record that fails: `raise`, `skip` or `dead-letter`, the default with a `dlq`
+        dlq         the dead-letter topic for such records
         countries = app.global_table("countries")
         orders.join(countries, lambda order, country: {**order, **country}, on=lambda order: order["country"])
         """
-        records = self._source(topic, key, value, partitions, timestamp, on_failure, dlq, is_table=True, is_global=True)
+        records = self._declare_source(
+            topic,
+            key=key,
+            value=value,
+            partitions=partitions,
+            timestamp=timestamp,
+            on_failure=on_failure,
+            dlq=dlq,
+            is_table=True,
+            is_global=True,
+        )
         to_table(records, store or topic)
         return GlobalTable(topic, store or topic)
 
-    def _source(
+    def _declare_source(
         self,
         topic: str,
+        *,
         key: Any,
         value: Any,
         partitions: int | None,
         timestamp: Callable[[Any], int | datetime] | None,
         on_failure: OnFailure | None,
         dlq: str | None,
-        *,
         is_table: bool = False,
         is_global: bool = False,
     ) -> Stream[Any, Any]:
+        """Return the records of a topic as a stream. Declare the topic and its source node, unless they exist."""
         from redbroker.app.streams import runner, topics  # noqa: F401 - only apps with streams, and before their start
 
-        failures = check_failures(topic, on_failure, dlq)
+        failure_policy = check_failures(topic, on_failure, dlq)
         if topic not in self.topics:
             configs = {"cleanup.policy": "compact"} if is_table else None
             self.topic(topic, key=key, value=value, partitions=partitions, configs=configs)
-        declared = self.topics[topic]
-        key, value = declared.serdes
-        if (source := self.topology.sources.get(topic)) is not None:
+        typed_topic = self.topics[topic]
+        source = self.topology.sources.get(topic)
+        if source is not None:
             source.read_again(is_table, is_global, timestamp=timestamp, on_failure=on_failure, dlq=dlq)
         else:
-            add_source(self._declared, topic, key, value, name=topic, timestamp=timestamp, is_table=is_table)
+            key_serde, value_serde = typed_topic.serdes
+            add_source(
+                self._declared, topic, key_serde, value_serde, name=topic, timestamp=timestamp, is_table=is_table
+            )
             source = self.topology.sources[topic]
-            source.on_failure = failures
+            source.on_failure = failure_policy
             source.dlq = dlq
             source.is_global = is_global
-        key, value = declared.state_serdes  # if these keys have other bytes, they belong to other partitions
-        key = checked(key, f"key of {topic}") if encoding(key) == "json" else key
-        if declared.is_untyped:
-            value = self.topology.types.value
-        elif declared.value_type not in (str, bytes, dict, list):
-            value = checked(value, f"value of {topic}")
-        return Stream(self._declared, source.node, key, value, rekeyed=declared.has_own_keys)
+        key_serde, value_serde = self._choose_state_serdes(typed_topic)
+        # Keys that have other bytes in the state than in the topic belong to other partitions.
+        return Stream(self._declared, source.node, key_serde, value_serde, rekeyed=typed_topic.has_own_keys)
+
+    def _choose_state_serdes(self, topic: TypedTopic[Any, Any]) -> tuple[Serde, Serde]:
+        """Return how stores and internal topics encode the keys and the values that come from this topic."""
+        key_serde, value_serde = topic.state_serdes
+        if encoding(key_serde) == "json":
+            key_serde = checked(key_serde, f"key of {topic.name}")
+        if topic.is_untyped:
+            value_serde = self.topology.types.value
+        elif topic.value_type not in (str, bytes, dict, list):
+            value_serde = checked(value_serde, f"value of {topic.name}")
+        return key_serde, value_serde
 
     @property
     def application_id(self) -> str:
-        """The setting `application_id`. Raises if it is missing."""
+        """The setting `application_id`. Raises `SettingsError` if it is missing."""
         return self._declared.application_id

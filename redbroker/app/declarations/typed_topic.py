@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, Unpack, overload
 from typing_extensions import TypeVar
 
 from redbroker.app.handlers.event_group import EventGroup
-from redbroker.app.handlers.subscription import Subscription, Undecodable
+from redbroker.app.handlers.subscription import SubscribeOptions, Subscription, Undecodable
 from redbroker.app.retries import NEVER, Retry
 from redbroker.app.sending.blocking_sends import BlockingTopic
 from redbroker.app.sending.handler_call import sends
-from redbroker.app.values.encoding import BY_TYPE, Encoding, encode_parts, serdes_of
-from redbroker.app.values.value_types import missing_name
+from redbroker.app.values.encoding import BY_TYPE, Encoding, build_serdes, encode_parts
+from redbroker.app.values.value_types import find_undefined_name
 from redbroker.base.arguments import whole_number
-from redbroker.base.durations import Duration, in_ms, in_seconds, time_left_s, time_limit_s
+from redbroker.base.durations import Duration
 from redbroker.client.errors import SerializationError
 from redbroker.client.serializers import decode_record
 from redbroker.client.types import ConsumerRecord, Sent
@@ -33,20 +33,8 @@ if TYPE_CHECKING:
     from redbroker.client.keywords import SubscriptionSettings
     from redbroker.settings.kafka_configs.values import ConfigValue
 
-    class Options(SubscriptionSettings, total=False):
-        """Further arguments of `TypedTopic.subscribe`, which describes them."""
-
-        parallel_by_key: int
-        concurrency: int | None
-        timeout_s: Duration | None
-        retry: Retry
-        dlq: str | None
-        delivery_limit: int
-        undecodable: Undecodable | None
-        to: str | None
-        drain_s: Duration
-        stuck_after_s: Duration
-        exactly_once: bool
+    class Options(SubscribeOptions, SubscriptionSettings, total=False):
+        """The keywords that `subscribe` and `group` share: their options, and the settings of the consumer."""
 
 
 DRAIN_S = 10.0
@@ -61,28 +49,28 @@ class Owner(Protocol):
     sender: Sender
 
     def add_subscription(self, subscription: Subscription) -> None: ...
-    def check_not_running(self, what: str, fix: str) -> None: ...
+    def check_not_running(self, addition: str, fix: str) -> None: ...
 
 
 def keywords_only(usage: str) -> Callable[[H], H]:
-    """Make a method name its correct usage if it is used as a decorator without parentheses."""
+    """Make a method raise a TypeError that shows its `usage` if it is used as a decorator without parentheses."""
 
     def decorate(method: H) -> H:
         @functools.wraps(method)
-        def checked(self: Any, *handler: Any, **arguments: Any) -> Any:
-            if handler:
+        def checked_method(self: Any, *positional: Any, **arguments: Any) -> Any:
+            if positional:
                 raise TypeError(f"{method.__name__}() takes only keyword arguments. Fix: {usage}.")
             return method(self, **arguments)
 
-        return checked  # type: ignore[return-value]
+        return checked_method  # type: ignore[return-value]
 
     return decorate
 
 
 class TypedTopic(Generic[K, V]):
-    """A topic with the types of its keys and values.
+    """A topic with the types of its keys and values: it sends such records, and registers handlers for them.
 
-    `RedBroker.topic` creates it. Everything it can do:
+    `app.topic(…)` returns it. Everything it can do:
 
         orders = RedBroker("redis://localhost:6379").topic("orders", key=str, value=dict)
 
@@ -130,28 +118,38 @@ class TypedTopic(Generic[K, V]):
         self.configs = without_units(configs)
         self.new_partitions = partitions  # if the app creates the topic. None: as the settings say
         self.types = key, value
-        is_unknown = value is bytes and (value_encoding.deserializer or value_encoding.schema)  # `value` is not set
-        self.value_type: Any = Any if is_unknown else value  # what handlers receive
-        keys = serdes_of(name, "key", key, key_encoding)
-        values = serdes_of(name, "value", value, value_encoding)
-        self._key = keys.in_topic
-        self._value = values.in_topic
-        self.schemas = [each.schema for each in (keys, values) if each.schema is not None]
+        # `bytes` is the default of `value`. With a deserializer or a schema, it means that no type was declared.
+        is_type_unknown = value is bytes and (value_encoding.deserializer or value_encoding.schema)
+        self.value_type: Any = Any if is_type_unknown else value  # what handlers receive
+        key_serdes = build_serdes(name, "key", key, key_encoding)
+        value_serdes = build_serdes(name, "value", value, value_encoding)
+        self._key_serde = key_serdes.in_topic
+        self._value_serde = value_serdes.in_topic
+        self.schemas = [schema for schema in (key_serdes.schema, value_serdes.schema) if schema is not None]
         self._encodings = key_encoding, value_encoding
         self.has_schemas = bool(self.schemas)
-        self.has_own_keys = isinstance(self._key, OwnSerde)
-        self.is_untyped = value is Any and not isinstance(self._value, OwnSerde)  # JSON, or text
+        self.has_own_keys = isinstance(self._key_serde, OwnSerde)  # functions of the user encode the keys
+        self.is_untyped = value is Any and not isinstance(self._value_serde, OwnSerde)  # JSON, or a string
         if self.is_untyped:
-            self._value = self._value._replace(decode=ANY.decode)
-        in_state = with_text(keys.in_state) if key is bytes else keys.in_state
-        self.serdes = self._key if self.has_own_keys else in_state, ANY if self.is_untyped else self._value
-        self.state_serdes = in_state, values.in_state  # of streams: for stores and internal topics
+            self._value_serde = self._value_serde._replace(decode=ANY.decode)
+        state_key_serde = with_text(key_serdes.in_state) if key is bytes else key_serdes.in_state
+        stream_key_serde = self._key_serde if self.has_own_keys else state_key_serde
+        stream_value_serde = ANY if self.is_untyped else self._value_serde
+        self.serdes = stream_key_serde, stream_value_serde  # how streams read and write this topic
+        self.state_serdes = state_key_serde, value_serdes.in_state  # for their stores and internal topics
 
     def check_types(self) -> None:
-        """Raise TypeError if no record could be decoded. Only at the start are all classes of the program defined."""
-        for kind, serde in zip(self.types, (self._key, self._value), strict=True):
-            if not isinstance(serde, OwnSerde) and (name := missing_name(kind)):
-                raise TypeError(f"A field of {kind} needs {name}. Fix: import it, and not under TYPE_CHECKING.")
+        """Raise TypeError if a field of the key or value type names an undefined class: no record could be decoded.
+
+        The app calls this at its start, because only then are all classes of the program defined.
+        """
+        for declared_type, serde in zip(self.types, (self._key_serde, self._value_serde), strict=True):
+            if isinstance(serde, OwnSerde):
+                continue
+            if name := find_undefined_name(declared_type):
+                raise TypeError(
+                    f"A field of {declared_type} needs {name}. Fix: import it, and not under TYPE_CHECKING."
+                )
 
     @sends
     async def send(
@@ -163,24 +161,33 @@ class TypedTopic(Generic[K, V]):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Sent:
-        """Send one record, wait until it is stored, and return its offset. Raises DeliveryError if that fails.
+        """Send one record, wait until it is stored, and return its partition and offset.
 
         sent = await orders.send(Order(id=1), key="42")
 
-        Raises SerializationError if JSON would change the value: NaN, infinite numbers, a masked `SecretStr`, bytes
-        that are not UTF-8 (unless a pydantic model sets `ser_json_bytes` and `val_json_bytes`), a datetime or a tuple
-        in a plain `dict`. In topics that the app does not declare, the last two become text and lists. Datetimes, sets,
-        tuples, enums and `Decimal` work in fields that declare their type. Fields are stored with their aliases.
-        Integers are exact at any size.
+        key           records with the same key go to the same partition, and stay in order
+        headers       pairs of name and value
+        partition     overrides the partition that the key selects
+        timestamp_ms  the time of the record, in ms since 1970. Default: now
+
+        Raises `DeliveryError` if the record cannot be stored, and RuntimeError if the app is not running.
+
+        Raises `SerializationError` if key or value does not have its type, or if JSON would change it: NaN, infinite
+        numbers, a masked `SecretStr`, bytes that are not UTF-8 (unless a pydantic model sets `ser_json_bytes` and
+        `val_json_bytes`), a datetime or a tuple in a plain `dict`. In topics that the app does not declare, the last
+        two become strings and lists. Datetimes, sets, tuples, enums and `Decimal` work in fields that declare their
+        type. Fields are stored with their aliases. Integers are exact at any size.
         """
         if self.has_schemas:
             await self._sender.schemas.register(self.name)
         key_bytes, value_bytes = self.encode(key, value)
-        return await self._sender.store(self.name, value_bytes, key_bytes, headers, partition, timestamp_ms)
+        return await self._sender.store(
+            self.name, value_bytes, key_bytes, headers, partition=partition, timestamp_ms=timestamp_ms
+        )
 
     @property
     def blocking(self) -> BlockingTopic[K, V]:
-        """The topic for code without async, such as plain functions, Django and Flask.
+        """The topic for code without async, such as synchronous handlers, Django and Flask.
 
         orders.blocking.send(Order(id=1), key="42")
         """
@@ -188,26 +195,43 @@ class TypedTopic(Generic[K, V]):
 
     @sends
     async def register_schemas(self) -> None:
-        """Register the schemas of the topic now, not with its first record. Raises what `send` would raise for them."""
+        """Register the schemas of the topic in the schema registry now, not with its first record.
+
+        Raises `SerializationError` if the registry rejects one, and `DeliveryError` if it does not respond within
+        `max_block_ms`.
+        """
         await self._sender.schemas.register(self.name)
 
     async def load_schemas(self, records: Sequence[ConsumerRecord]) -> None:
-        """Wait for the schemas that `decode` needs for these records, also while the registry is unavailable."""
-        for each in self.schemas:
-            await each.load(records)
+        """Load the schemas that `decode` needs for these records. While the registry is unavailable, this waits."""
+        for schema in self.schemas:
+            await schema.load(records)
 
     def encode(self, key: K | None, value: V | None) -> tuple[bytes | None, bytes | None]:
         """Return key and value as bytes. Raises `SerializationError` if one of them does not have its type."""
-        return encode_parts(self.name, key, value, self._key.encode, self._value.encode, SerializationError)
+        return encode_parts(
+            self.name,
+            key,
+            value,
+            encode_key=self._key_serde.encode,
+            encode_value=self._value_serde.encode,
+            error_class=SerializationError,
+        )
 
     def decode(self, record: ConsumerRecord) -> ConsumerRecord:
         """Return the record with key and value of the declared types. Raises `DeserializationError` if that fails."""
-        return decode_record(record, self._key, self._value)
+        return decode_record(record, self._key_serde, self._value_serde)
 
     def group(self, name: str, **options: Unpack[Options]) -> EventGroup:
-        """Declare a group with a handler for each type of event. The options are those of `subscribe`, without `batch`.
+        """Declare a consumer group with a handler for each type of event in this topic. Add handlers with its `on`.
 
-        billing = orders.group("billing", dlq="orders.dlq")  # then: @billing.on(Paid)
+        billing = orders.group("billing", dlq="orders.dlq")
+
+        @billing.on(Paid)
+        async def bill(event: Paid) -> None: ...
+
+        The options, such as `retry`, `dlq` and `parallel_by_key`, are those of `subscribe`, and apply to all handlers
+        of the group. Raises TypeError for `batch`, or if a record would not show which of the topic's types it has.
         """
         from redbroker.app.values.event_types import EventTypes
 
@@ -216,13 +240,16 @@ class TypedTopic(Generic[K, V]):
         subscribe: Callable[[Any], Any] = self.subscribe(group=name, **options)
 
         def before_handler(group: EventGroup) -> None:
+            """Subscribe with the first handler: a member of the group without handlers would pass over all events."""
             self._owner.check_not_running("a handler", "subscribe")
-            if not group._handlers:  # a process without handlers must not join the group: it would pass over all events
+            if not group._handlers:
                 subscribe(group)
 
-        schema = next((each for each in self.schemas if each.part == "value"), None)
-        is_own = self._encodings[1].deserializer is not None
-        return EventGroup(EventTypes(self.value_type, self.decode, schema, is_own), before_handler)
+        value_schema = next((schema for schema in self.schemas if schema.part == "value"), None)
+        _, value_encoding = self._encodings
+        has_deserializer = value_encoding.deserializer is not None
+        event_types = EventTypes(self.value_type, self.decode, value_schema, has_deserializer)
+        return EventGroup(event_types, before_handler)
 
     @overload
     def subscribe(self, *, group: str, batch: None = None, **options: Unpack[Options]) -> Decorator[V, Context]: ...
@@ -250,14 +277,20 @@ class TypedTopic(Generic[K, V]):
         batch_wait: Duration | None = None,
         **settings: Unpack[SubscriptionSettings],
     ) -> Callable[[H], H]:
-        """Register a handler for this topic's records. It is called with the value, and with a `Context` if it has one.
+        """Return a decorator that registers a handler for this topic's records.
 
+        @orders.subscribe(group="billing", retry=Retry(attempts=5), dlq="orders.dlq")
+        async def bill(order: Order, ctx: Context) -> None: ...
+
+        The handler is called with the value of each record, and with a `Context` if it has a parameter for one.
+
+        group            the consumer group. Its processes share the partitions; each group gets every record
         parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order
         concurrency      handlers that run at once over all partitions of this process. Default: 16, or
                          `parallel_by_key` if that is larger
         timeout_s        time limit of a handler. After it, the handler is cancelled and fails with a TimeoutError
-        retry, dlq       when to handle a failed record again, and the dead-letter topic for its last failure. Without
-                         both, a failure stops the app
+        retry            when to handle a failed record again. Default: never
+        dlq              the dead-letter topic for a record whose last attempt fails. Without one, that stops the app
         undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`
         delivery_limit   a record goes to the `dlq` after so many members in a row died or lost its partition
         to               topic for the handler's results. None as a result sends nothing
@@ -275,6 +308,9 @@ class TypedTopic(Generic[K, V]):
         Further settings are those of the consumer. Functions that are not async run in threads. Threads cannot be
         cancelled, and do not delay the end of the process.
 
+        The decorator raises ValueError or TypeError for an invalid option or handler, ValueError if the group has a
+        handler for this topic already, `SettingsError` for a wrong setting, and RuntimeError if the app is running.
+
         - A second parameter without annotation and default gets the `Context`, too. A handler that needs more
           arguments, or is a generator, is rejected.
         - After `timeout_s`, a thread continues during the next attempt. With 200 such threads, the app stops.
@@ -286,29 +322,25 @@ class TypedTopic(Generic[K, V]):
         - After a process has died, the records that it had run one at a time, to find the one that kills it. The app
           commits before each of the next 1,000 records of the partition, which is several times slower.
         """
+        options = SubscribeOptions(
+            parallel_by_key=parallel_by_key,
+            concurrency=concurrency,
+            timeout_s=timeout_s,
+            retry=retry,
+            dlq=dlq,
+            delivery_limit=delivery_limit,
+            undecodable=undecodable,
+            to=to,
+            drain_s=drain_s,
+            stuck_after_s=stuck_after_s,
+            exactly_once=exactly_once,
+        )
 
         def register(handler: H) -> H:
-            self._owner.add_subscription(
-                Subscription(
-                    self,
-                    group,
-                    handler,
-                    parallel_by_key,
-                    concurrency,
-                    time_limit_s(timeout_s),
-                    retry,
-                    dlq,
-                    delivery_limit,
-                    undecodable,
-                    to,
-                    time_left_s("drain_s", drain_s),
-                    in_seconds("stuck_after_s", stuck_after_s, above_zero=True),
-                    exactly_once,
-                    batch,
-                    None if batch_wait is None else in_ms("batch_wait", batch_wait),
-                    settings,
-                )
+            subscription = Subscription(
+                self, group, handler, options=options, batch=batch, batch_wait=batch_wait, settings=settings
             )
+            self._owner.add_subscription(subscription)
             return handler
 
         return register

@@ -11,13 +11,15 @@ from redbroker.app.calls.log_fields import LogFields, of_record
 from redbroker.app.retries import History, earlier_attempts
 from redbroker.client.types import ConsumerRecord, Sent
 
-__all__ = ["BLOCK", "BatchContext", "BatchRecord"]
+__all__ = ["CURRENT_BLOCK", "BatchContext", "BatchRecord"]
 
-LATE = "The handler has ended, so it is too late for a record to fail. Fix: await each task before the handler returns."
+FAILED_TOO_LATE = (
+    "The handler has ended, so it is too late for a record to fail. Fix: await each task before the handler returns."
+)
 
 
 class BatchRecord:
-    """One attempt at one record of a batch. `record`, `key`, `headers`, `attempt` and `origin` are as in `Context`.
+    """One attempt at one record of a batch: its key, headers and origin, and the means to fail only this record.
 
     An exception in `with` fails only this record, and the handler continues after the block. With `exactly_once`, what
     the block sends is stored only if this record does not fail.
@@ -33,7 +35,7 @@ class BatchRecord:
         self.record = record
         self._topic = topic
         self._group = group
-        self._stored = record
+        self._stored = record  # the processor replaces it by the record with its bytes
         self.error: Exception | None = None
         """Why the record has failed, if it has."""
         self.has_ended = False
@@ -50,33 +52,41 @@ class BatchRecord:
 
     @property
     def origin(self) -> History:
-        """Where the record was first sent."""
+        """The topic, partition, offset and timestamp with which the record was first sent, before any retry."""
         return earlier_attempts(self.record, self._topic)
 
     @property
     def attempt(self) -> int:
-        """1 the first time."""
+        """The number of this attempt: 1 the first time, 2 for the first retry."""
         return self.origin.attempts + 1
 
     def fail(self, error: Exception) -> None:
-        """Retry this record, or make it a dead letter, as if its own handler had raised. The first error counts."""
+        """Retry this record, or make it a dead letter, as if its own handler had raised `error`.
+
+        ctx.records[index].fail(ValueError("no customer"))
+
+        Only the first error counts. Raises TypeError if `error` is not an exception, and RuntimeError if the handler
+        has returned already.
+        """
         if not isinstance(error, Exception):
             raise TypeError(f'error = {error!r} is wrong: it is an exception, as in fail(ValueError("no customer")).')
         if self.has_ended:
-            raise RuntimeError(LATE)
+            raise RuntimeError(FAILED_TOO_LATE)
         if self.error is None:
             self.error = error
 
     def __enter__(self) -> None:
-        fields = LogFields(of_record, self.record, self._topic, self._group)
-        fields.__enter__()
-        BLOCK.set(Block(self, fields, BLOCK.get()))
+        # Log lines and sends belong to this record until `__exit__`.
+        log_fields = LogFields(of_record, self.record, self._topic, self._group)
+        log_fields.__enter__()
+        CURRENT_BLOCK.set(Block(self, log_fields, outer=CURRENT_BLOCK.get()))
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        block = BLOCK.get()
+    def __exit__(self, error_type: object, error: BaseException | None, trace: object) -> bool:
+        """Fail this record with the exception of the block, and suppress it, unless the handler has ended."""
+        block = CURRENT_BLOCK.get()
         if block is not None and block.record is self:  # otherwise Python deletes the coroutine of a closed event loop
-            BLOCK.set(block.outer)
-            block.fields.__exit__(kind, error, trace)
+            CURRENT_BLOCK.set(block.outer)
+            block.log_fields.__exit__(error_type, error, trace)
         if self.has_ended or not isinstance(error, Exception):
             return False
         self.fail(error)
@@ -84,25 +94,25 @@ class BatchRecord:
 
 
 class Block(NamedTuple):
-    """A `with record:` that runs."""
+    """A `with record:` block that is running. `outer` is the one around it, if there is one."""
 
     record: BatchRecord
-    fields: LogFields
+    log_fields: LogFields
     outer: Block | None
 
 
-BLOCK: ContextVar[Block | None] = ContextVar("redbroker_batch_block", default=None)
+CURRENT_BLOCK: ContextVar[Block | None] = ContextVar("redbroker_batch_block", default=None)
 
 
 class BatchContext(SendingContext):
-    """One call of a batch handler. `send` and `blocking` are as in `Context`.
+    """The context of one call of a batch handler: its records, and `send` and `blocking.send` for other topics.
 
     records    a `BatchRecord` for each value, in the same order
     group      the subscription's group
 
         async def store(orders: list[Order], ctx: BatchContext) -> None:
-            for place, error in await insert_many(orders):
-                ctx.records[place].fail(error)
+            for index, error in await insert_many(orders):
+                ctx.records[index].fail(error)
 
     - A batch begins after the one before it. Retries form batches, too. In `app.test()`, `t.advance` ends `batch_wait`.
     - `parallel_by_key` is rejected. Health and metrics count records, not calls.

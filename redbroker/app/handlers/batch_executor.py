@@ -24,8 +24,12 @@ R = TypeVar("R")
 class BatchExecutor(Generic[R]):
     """Calls `handle` once per batch. Its methods are those of `KeyedExecutor`, and it counts records, not batches.
 
-    most       records in flight per partition at which it is `full`; at least two batches
-    alone_to   returns the offset up to which each record of a partition is a batch of its own
+    size                   the most records in a batch
+    wait_ms                how long the oldest record waits for a full batch
+    in_flight_max          records in flight at which a partition is in `full_partitions`; at least two batches
+    concurrency            batches that run at once over all partitions
+    last_unbatched_offset  returns the offset up to which each record of a partition is a batch of its own
+    on_room                called with a partition that is no longer full
     """
 
     def __init__(
@@ -34,47 +38,57 @@ class BatchExecutor(Generic[R]):
         *,
         size: int,
         wait_ms: int,
-        most: int,
+        in_flight_max: int,
         concurrency: int,
-        alone_to: Callable[[TopicPartition], int],
+        last_unbatched_offset: Callable[[TopicPartition], int],
         on_room: Callable[[TopicPartition], None],
         clock: Clock,
     ) -> None:
         self._size = size
         self._wait_ms = wait_ms
-        self._most = most
-        self._alone_to = alone_to
+        self._in_flight_max = in_flight_max
+        self._last_unbatched_offset = last_unbatched_offset
         self._on_room = on_room
         self._clock = clock
-        self._batches = KeyedExecutor(handle, parallel=1, most=1, concurrency=concurrency, on_room=self._ended)
+        # With `in_flight_max=1`, the end of each batch makes room, so `on_room` reports each end.
+        self._batches = KeyedExecutor(
+            handle, parallel=1, in_flight_max=1, concurrency=concurrency, on_room=self._on_batch_ended
+        )
         self._waiting: dict[TopicPartition, deque[tuple[int, float, R]]] = {}  # offset, time of arrival, record
-        self._begun: dict[TopicPartition, int] = {}  # size of the batch that `_batches` has
+        self._running_sizes: dict[TopicPartition, int] = {}  # size of the batch that `_batches` has
         self._timers: dict[TopicPartition, asyncio.Task[None]] = {}  # of partitions with waiting records and no batch
         self._removing: set[TopicPartition] = set()
-        self.full: set[TopicPartition] = set()
+        self.full_partitions: set[TopicPartition] = set()
         self.has_cancelled = self._batches.has_cancelled
         self.committable = self._batches.committable
         self.wait_for_failure = self._batches.wait_for_failure
 
     @property
     def failure(self) -> BaseException | None:
+        """The exception that has stopped the executor, if there is one."""
         return self._batches.failure
 
     @property
     def oldest_s(self) -> float:
+        """How long the longest-running batch has been running, in seconds; 0 if none runs."""
         return self._batches.oldest_s
 
     @property
     def in_flight(self) -> int:
-        return sum(map(len, self._waiting.values())) + sum(self._begun.values())
+        """The number of records that wait for a batch or are in one, over all partitions."""
+        waiting_count = sum(len(waiting) for waiting in self._waiting.values())
+        return waiting_count + sum(self._running_sizes.values())
 
     @property
     def is_idle(self) -> bool:
         """Whether no batch runs or is due."""
-        return not self._begun and all(self._left_ms(each) > 0 for each in self._timers)
+        return not self._running_sizes and all(self._ms_until_due(partition) > 0 for partition in self._timers)
 
     def submit(self, partition: TopicPartition, offset: int, key: Hashable, record: R) -> None:
-        """Queue a record. All records of a partition are handled in order, whatever their key is."""
+        """Queue a record, and begin a batch if it is full. Raises the exception that has stopped the executor.
+
+        `key` is ignored: all records of a partition are handled in order.
+        """
         if self._batches.failure is not None:
             raise self._batches.failure
         if partition in self._removing:  # its commit would also cover the records that were dropped
@@ -83,71 +97,82 @@ class BatchExecutor(Generic[R]):
         if waiting is None:
             waiting = self._waiting[partition] = deque()
         waiting.append((offset, self._clock.now_s(), record))
-        begun = self._begun.get(partition, 0)
-        if len(waiting) + begun >= self._most:
-            self.full.add(partition)
-        if not begun and len(waiting) >= self._size:
-            self._begin(partition)
-        elif not begun and len(waiting) == 1:  # also without a wait: the other records of this poll come first
+        running_size = self._running_sizes.get(partition, 0)
+        if len(waiting) + running_size >= self._in_flight_max:
+            self.full_partitions.add(partition)
+        if running_size:  # the end of that batch begins the next one
+            return
+        if len(waiting) >= self._size:
+            self._begin_batch(partition)
+        elif len(waiting) == 1:  # also without a wait: the other records of this poll come first
             self._timers[partition] = asyncio.create_task(self._begin_when_due(partition))
 
     def all_done(self, partition: TopicPartition) -> bool:
-        """Whether every submitted record of this partition is done."""
-        waits = partition in self._removing or self._waiting.get(partition)
-        return not waits and self._batches.all_done(partition)
+        """Return whether every submitted record of this partition is done."""
+        if partition in self._removing or self._waiting.get(partition):
+            return False
+        return self._batches.all_done(partition)
 
     async def remove(self, partitions: Collection[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
         """Drop the waiting records, and let running batches finish within `drain_s`. Returns the offsets to commit."""
         self._removing.update(partitions)
         for partition in partitions:
             self._waiting.pop(partition, None)
-            self.full.discard(partition)
-        await stop(*(self._timers.pop(each, None) for each in partitions))
+            self.full_partitions.discard(partition)
+        timers = [self._timers.pop(partition, None) for partition in partitions]
+        await stop(*timers)
         offsets = await self._batches.remove(partitions, drain_s)
         for partition in partitions:
-            self._begun.pop(partition, None)
+            self._running_sizes.pop(partition, None)
         self._removing.difference_update(partitions)
         return offsets
 
     async def close(self, drain_s: float) -> dict[TopicPartition, int]:
-        """`remove` all partitions."""
+        """Stop all partitions, let running batches finish within `drain_s`, and return the offsets to commit."""
         return await self.remove([*self._waiting, *self._removing], drain_s)
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _left_ms(self, partition: TopicPartition) -> int:
-        """The time until the waiting records are a batch."""
+    def _ms_until_due(self, partition: TopicPartition) -> int:
+        """Return how long the waiting records still wait for more. 0 or less means that their batch is due."""
         waiting = self._waiting[partition]
-        offset, arrived_s, _ = waiting[0]
-        if len(waiting) >= self._size or offset <= self._alone_to(partition):
+        first_offset, arrived_s, _ = waiting[0]
+        if len(waiting) >= self._size or first_offset <= self._last_unbatched_offset(partition):
             return 0
-        return self._wait_ms - round((self._clock.now_s() - arrived_s) * 1000)
+        waited_ms = round((self._clock.now_s() - arrived_s) * 1000)
+        return self._wait_ms - waited_ms
 
     async def _begin_when_due(self, partition: TopicPartition) -> None:
-        while (left_ms := self._left_ms(partition)) > 0:
+        """Sleep until the batch of a partition is due, and begin it. This is the task in `_timers`."""
+        while (left_ms := self._ms_until_due(partition)) > 0:
             await self._clock.sleep(left_ms / 1000)
         del self._timers[partition]
-        self._begin(partition)
+        self._begin_batch(partition)
 
-    def _begin(self, partition: TopicPartition) -> None:
+    def _begin_batch(self, partition: TopicPartition) -> None:
+        """Cancel the partition's timer, and submit its oldest waiting records as a batch, unless a batch has failed."""
         if timer := self._timers.pop(partition, None):
             timer.cancel()
         if self._batches.failure is not None:
             return
         waiting = self._waiting[partition]
-        size = 1 if waiting[0][0] <= self._alone_to(partition) else min(self._size, len(waiting))
-        taken = [waiting.popleft() for _ in range(size)]
-        self._begun[partition] = size
-        self._batches.submit(partition, taken[-1][0], partition, [record for _, _, record in taken])
+        first_offset, _, _ = waiting[0]
+        must_run_alone = first_offset <= self._last_unbatched_offset(partition)
+        size = 1 if must_run_alone else min(self._size, len(waiting))
+        entries = [waiting.popleft() for _ in range(size)]
+        last_offset, _, _ = entries[-1]
+        records = [record for _, _, record in entries]
+        self._running_sizes[partition] = size
+        self._batches.submit(partition, last_offset, key=partition, record=records)
 
-    def _ended(self, partition: TopicPartition) -> None:
-        """The batch of a partition has ended."""
-        self._begun.pop(partition, None)
+    def _on_batch_ended(self, partition: TopicPartition) -> None:
+        """Report it if the partition is no longer full, and begin its next batch or set the timer for it."""
+        self._running_sizes.pop(partition, None)
         waiting = self._waiting.get(partition, ())
-        if partition in self.full and len(waiting) < self._most:
-            self.full.remove(partition)
+        if partition in self.full_partitions and len(waiting) < self._in_flight_max:
+            self.full_partitions.remove(partition)
             self._on_room(partition)
-        if waiting and self._left_ms(partition) <= 0:
-            self._begin(partition)
+        if waiting and self._ms_until_due(partition) <= 0:
+            self._begin_batch(partition)
         elif waiting:
             self._timers[partition] = asyncio.create_task(self._begin_when_due(partition))

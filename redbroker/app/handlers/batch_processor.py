@@ -13,7 +13,7 @@ import contextlib
 import copy
 import itertools
 from collections.abc import Coroutine, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from redbroker.app.calls.log_fields import LogFields, of_record
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
@@ -29,11 +29,19 @@ Decoded = tuple[ConsumerRecord, ConsumerRecord]
 """A record as it is stored, and with the types of its topic."""
 
 
+class FailedRecord(NamedTuple):
+    """A record of a batch as it is stored, the number of its attempt, and why that has failed."""
+
+    record: ConsumerRecord
+    attempt: int
+    error: Exception
+
+
 class BatchProcessor(RecordProcessor):
     """Processes the batches of one subscription."""
 
     async def process_batch(self, records: list[ConsumerRecord]) -> None:
-        """Return when all these records of one partition are done. Raises if the subscription must stop."""
+        """Handle these records of one partition, and return when all are done. Raises if the subscription must stop."""
         first = records[0]
         subscription = self._subscription
         if len(records) == 1:  # `delivery_limit` applies only to a record that is alone
@@ -51,120 +59,154 @@ class BatchProcessor(RecordProcessor):
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _deliver_marked(self, records: list[ConsumerRecord], span: Any) -> None:
+        """Deliver a batch. After a member has died, first mark it in a commit, in case it kills this process, too."""
         partition = TopicPartition(records[0].topic, records[0].partition)
-        async with self._commits.batch_delivery(partition, records[0].offset, records[-1].offset):
+        async with self._commits.mark_batch(partition, records[0].offset, records[-1].offset):
             await self._deliver_all(records, span)
 
     async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
+        """Deliver a single record as a batch of one."""
         await self._deliver_all([record], span)
 
     async def _deliver_all(self, records: list[ConsumerRecord], span: Any) -> None:
+        """Decode the records, and call the handler with those that can be decoded.
+
+        If an undecodable record must stop the subscription, handle only the records before it, and raise its error.
+        """
         self._handler.check_threads()
         batch: list[Decoded] = []
-        stop: tuple[ConsumerRecord, Exception] | None = None
+        fatal: tuple[ConsumerRecord, Exception] | None = None
         for record in records:
             try:
-                found = await self._decode(record, span)
+                handler_and_record = await self._decode(record, span)
             except Exception as error:
-                stop = record, error
+                fatal = record, error
                 break
-            if found is not None:
-                batch.append((record, found[1]))
-        while batch:  # each call that must be repeated has failed a record
-            batch = await self._call(batch, span)
-        if stop is not None:  # a user who skips this record must not skip those before it
-            self.stopped_at[TopicPartition(stop[0].topic, stop[0].partition)] = stop[0].offset
-            raise stop[1]
+            if handler_and_record is not None:
+                _, decoded = handler_and_record
+                batch.append((record, decoded))
+        while batch:  # this ends, because a call is repeated only without a record that it has failed
+            batch = await self._call_handler(batch, span)
+        if fatal is not None:  # a user who skips this record must not skip those before it
+            fatal_record, fatal_error = fatal
+            self.stopped_at[TopicPartition(fatal_record.topic, fatal_record.partition)] = fatal_record.offset
+            raise fatal_error
 
-    async def _call(self, batch: list[Decoded], span: Any) -> list[Decoded]:
-        """Call the handler once. Returns the records for which the call must be repeated."""
+    async def _call_handler(self, batch: list[Decoded], span: Any) -> list[Decoded]:
+        """Call the handler once, send its results, and retry the records that have failed.
+
+        Return the records for which the call must be repeated. There are some only with `exactly_once`, if a record
+        has failed and the handler has sent something outside of `with record:`, which may be a result of that record.
+        """
         topic = self._subscription.topic.name
         group = self._subscription.group
         records = tuple(BatchRecord(decoded, topic, group) for _, decoded in batch)
         for record, (stored, _) in zip(records, batch, strict=True):
             record._stored = stored
         results = None if self._buffer is None else BatchResults(self._sender, self._buffer, records)
-        context = BatchContext(records, group, (results or self._sender).send, self._sender.app)
-        raised = None
+        sender = results or self._sender
+        context = BatchContext(records, group, sender.send, self._sender.app)
+        values = [decoded.value for _, decoded in batch]
+        result_topic = self._subscription.options["to"]
+        batch_error = None
         try:
             try:
-                returned = await self._handler.run([decoded.value for _, decoded in batch], context, results)
+                returned = await self._handler.run(values, context, results)
             finally:
                 for record in records:
                     record.has_ended = True
                 if results is not None:
                     results.close()
-            if self._subscription.to is not None and returned is not None:
-                await self._send_results(self._subscription.to, records, returned, results)
+            if result_topic is not None and returned is not None:
+                await self._send_results(result_topic, records, returned, results)
         except Exception as error:
-            raised = error
-        failed = [
-            (stored, record.attempt, failure)
-            for (stored, _), record in zip(batch, records, strict=True)
-            if (failure := raised if record.error is None else record.error) is not None
-        ]
-        if failed:
-            await self._retry_all(failed)
-            record_error(span, failed[0][2])
-        if raised is not None:
+            batch_error = error
+        failures = _collect_failures(records, batch_error)
+        if failures:
+            await self._retry_all(failures)
+            record_error(span, failures[0].error)
+        if batch_error is not None:
             return []
         if results is not None:
-            if failed and results.records:  # they may contain results of the failed records
-                return [each for each, record in zip(batch, records, strict=True) if record.error is None]
-            results.keep()
-        self._counts.handled += len(batch) - len(failed)
+            if failures and results.records:
+                return [entry for entry, record in zip(batch, records, strict=True) if record.error is None]
+            results.move_to_buffer()
+        self._counts.handled += len(batch) - len(failures)
         return []
 
     async def _send_results(
-        self, to: str, records: tuple[BatchRecord, ...], returned: Any, results: BatchResults | None
+        self, topic: str, records: tuple[BatchRecord, ...], returned: Any, results: BatchResults | None
     ) -> None:
-        """Send each result with the key of its record. If one is rejected, only its record fails."""
+        """Send each value that the handler has returned to `topic`, with the key of its record.
+
+        If one is rejected, only its record fails. Raises TypeError unless there is one value for each record.
+        """
         if not isinstance(returned, list | tuple) or len(returned) != len(records):
-            found = f"{len(returned)} results" if isinstance(returned, list | tuple) else type(returned).__name__
+            description = f"{len(returned)} results" if isinstance(returned, list | tuple) else type(returned).__name__
             raise TypeError(
-                f"{self._handler.name} returned {found} for {len(records)} records. Fix: return a list with one result"
-                " or None for each record, or send with ctx.send(…)."
+                f"{self._handler.name} returned {description} for {len(records)} records. Fix: return a list with one"
+                " result or None for each record, or send with ctx.send(…)."
             )
 
         async def send(record: BatchRecord, value: Any) -> None:
             try:
-                await (self._sender if results is None else results.of(record)).send(to, value, key=record.key)
+                sender = self._sender if results is None else results.results_of(record)
+                await sender.send(topic, value, key=record.key)
             except Exception as error:
                 record.error = error
 
         await self._confirm_session()
         pairs = zip(records, returned, strict=True)
-        await together(send(record, value) for record, value in pairs if value is not None and record.error is None)
+        await _send_concurrently(
+            send(record, value) for record, value in pairs if value is not None and record.error is None
+        )
 
-    async def _retry_all(self, failed: list[tuple[ConsumerRecord, int, Exception]]) -> None:
-        """`_retry` each record after its attempt."""
+    async def _retry_all(self, failures: list[FailedRecord]) -> None:
+        """Send each failed record to its retry or dead-letter topic. Raises the error of one that has neither."""
 
         async def retry(record: ConsumerRecord, attempt: int, error: Exception) -> None:
             with LogFields(of_record, record, self._subscription.topic.name, self._subscription.group):
                 await self._retry(record, attempt, error)
 
         await self._confirm_session()
-        if self._subscription.dlq is None:  # if the app stops, each restart would store the other copies again
-            for record, attempt, error in failed:
-                if not self._subscription.retry.again(attempt, error):
+        if self._subscription.dlq is None:
+            # A last attempt stops the app. Do that first, or each restart would store the other copies again.
+            for record, attempt, error in failures:
+                if not self._subscription.options["retry"].again(attempt, error):
                     await retry(record, attempt, error)
-        await together(itertools.starmap(retry, [failed[0], *((*each[:2], _copy(each[2])) for each in failed[1:])]))
+        first, *others = failures
+        others = [failure._replace(error=_copy_error(failure.error)) for failure in others]
+        await _send_concurrently(itertools.starmap(retry, [first, *others]))
 
 
-def _copy(error: Exception) -> Exception:
-    """Trackers count an exception object once, but it can fail many records. Not every class has a true copy."""
+def _collect_failures(records: Iterable[BatchRecord], batch_error: Exception | None) -> list[FailedRecord]:
+    """Return the records that have failed: with their own error, or else with that of the whole batch."""
+    failures = []
+    for record in records:
+        error = batch_error if record.error is None else record.error
+        if error is not None:
+            failures.append(FailedRecord(record._stored, record.attempt, error))
+    return failures
+
+
+def _copy_error(error: Exception) -> Exception:
+    """Return a copy of an exception with its traceback, or the exception itself if its class has no true copy.
+
+    Error trackers count an exception object once, but it can fail many records.
+    """
     with contextlib.suppress(Exception):
-        if str(same := copy.copy(error)) == str(error):
+        duplicate = copy.copy(error)
+        if str(duplicate) == str(error):
             for name in ("__traceback__", "__context__", "__cause__", "__suppress_context__"):
-                setattr(same, name, getattr(error, name))
-            return same
+                setattr(duplicate, name, getattr(error, name))
+            return duplicate
     return error
 
 
-async def together(sends: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Begin the sends in order, without waiting for each reply. Raises the first error."""
+async def _send_concurrently(sends: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run the sends in chunks of `SENDS_AT_ONCE`, beginning them in order. After a chunk, raise its first error."""
     remaining = iter(sends)
-    while some := list(itertools.islice(remaining, SENDS_AT_ONCE)):
-        for result in await asyncio.gather(*some, return_exceptions=True):
+    while chunk := list(itertools.islice(remaining, SENDS_AT_ONCE)):
+        for result in await asyncio.gather(*chunk, return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result

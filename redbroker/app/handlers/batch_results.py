@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.app.handlers.batch_context import BLOCK, BatchRecord
+from redbroker.app.handlers.batch_context import CURRENT_BLOCK, BatchRecord
 from redbroker.app.sending.result_buffer import DelayedJob, Encoder, ResultBuffer, Results
 
 if TYPE_CHECKING:
@@ -26,49 +26,64 @@ NO_RECORD = (
 class BatchResults(Results):
     """The results of a batch. `records` has only those that belong to no record."""
 
-    def __init__(self, app: Encoder, buffer: ResultBuffer, batch: Sequence[BatchRecord]) -> None:
-        super().__init__(app, f"{buffer.source_of(batch[0].record)}/batch")
+    def __init__(self, encoder: Encoder, buffer: ResultBuffer, batch: Sequence[BatchRecord]) -> None:
+        super().__init__(encoder, f"{buffer.identify(batch[0].record)}/batch")
         self._buffer = buffer
         self._batch = batch
-        self._of_records: dict[BatchRecord, Results | None] = dict.fromkeys(batch)
+        self._results_by_record: dict[BatchRecord, Results | None] = dict.fromkeys(batch)
 
-    def of(self, record: BatchRecord) -> Results:
-        """The results of one record. Its jobs have the ids that a handler of single records would give them."""
-        found = self._of_records[record]
-        if found is None:
-            at = record.origin if record.attempt > 1 else record.record
-            found = self._of_records[record] = Results(self._app, self._buffer.source_of(at))
-        return found
+    def results_of(self, record: BatchRecord) -> Results:
+        """Return the results of one record. Its jobs have the ids that a handler of single records would give them."""
+        results = self._results_by_record[record]
+        if results is None:
+            original = record.origin if record.attempt > 1 else record.record
+            results = Results(self._encoder, self._buffer.identify(original))
+            self._results_by_record[record] = results
+        return results
 
     async def add(self, record: EncodedRecord) -> Sent:
-        own = self._of_block()
-        return await (super().add(record) if own is None else own.add(record))
+        """Add a sent record to the results of the current `with record:` block, or else to those of the batch."""
+        block_results = self._results_of_current_block()
+        if block_results is None:
+            return await super().add(record)
+        return await block_results.add(record)
 
     def new_job(self) -> str:
-        own = self._of_block()
-        if own is None:
+        """Return the id for a new job. Within `with record:`, it is derived from that record, not from the batch."""
+        block_results = self._results_of_current_block()
+        if block_results is None:
             return super().new_job()
-        self.ids.add(id := own.new_job())
-        return id
+        job_id = block_results.new_job()
+        self.ids.add(job_id)
+        return job_id
 
     def delay(self, job: DelayedJob) -> None:
-        own = self._of_block()
-        if own is not None:
-            own.delay(job)
+        """Add a delayed job to the results of the current `with record:` block. Raises RuntimeError outside of one."""
+        block_results = self._results_of_current_block()
+        if block_results is not None:
+            block_results.delay(job)
         elif job.nbytes:
             raise RuntimeError(NO_RECORD)
         else:  # only the status of a job that is part of the transaction
             super().delay(job)
 
-    def keep(self) -> None:
-        """Give the buffer the results of the records that have not failed, and those of the batch."""
-        kept = self._buffer.of(self._batch[-1].record)
-        for each in (*(own for record, own in self._of_records.items() if own and record.error is None), self):
-            kept.records += each.records
-            kept.jobs += each.jobs
+    def move_to_buffer(self) -> None:
+        """Give the buffer the results of the records that have not failed, and then those of the batch.
 
-    def _of_block(self) -> Results | None:
-        """The results of the record whose `with` runs, if there is one."""
+        They all go to the last record, so they are stored when the offset after the batch is committed.
+        """
+        buffered = self._buffer.results_of(self._batch[-1].record)
+        successful = [
+            results for record, results in self._results_by_record.items() if results and record.error is None
+        ]
+        for results in (*successful, self):
+            buffered.records += results.records
+            buffered.jobs += results.jobs
+
+    def _results_of_current_block(self) -> Results | None:
+        """Return the results of the record whose `with` runs, or None. Raises RuntimeError if the handler has ended."""
         self._check_open()
-        block = BLOCK.get()
-        return self.of(block.record) if block is not None and block.record in self._of_records else None
+        block = CURRENT_BLOCK.get()
+        if block is None or block.record not in self._results_by_record:
+            return None
+        return self.results_of(block.record)

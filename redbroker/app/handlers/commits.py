@@ -41,11 +41,13 @@ log = logging.getLogger(logger_name(__name__))
 
 OPEN = "open"
 UNCERTAIN = (-1, "")
-"""What is committed if the last commit failed: it may be stored."""
+"""Stands for the last commit if that has failed. It may be stored or not, so the next commit is never skipped."""
+NO_OFFSET = -1
+"""Is below every offset, so no record is at or before it."""
 COUNTED_OFFSETS = 1_000
 """Offsets after the committed one whose deliveries are counted after a member died."""
 COUNTED_BATCHES = 100
-"""The same in batches, if these are more offsets. Many batches can be done between two regular commits."""
+"""Batches whose deliveries are counted, if they have more offsets. Many can be done between two regular commits."""
 DELIVERIES_MAX = 250
 """Deliveries in one commit: metadata may have 4,096 characters."""
 DELIVERY_COMMIT_MS = 5_000
@@ -55,47 +57,50 @@ DELIVERY_COMMIT_MS = 5_000
 class OwnedPartition:
     """What was committed for one partition since this member owns it."""
 
-    __slots__ = ("batch_to", "committed", "counted_to", "deliveries", "offset")
+    __slots__ = ("committed", "count_below_offset", "deliveries", "marked_batch_end", "offset")
 
-    def __init__(self, offset: int, deliveries: dict[int, int], counted_to: int) -> None:
-        self.offset = offset
-        self.deliveries = {at: times for at, times in deliveries.items() if times}  # of records that are not done
-        self.batch_to = max(deliveries.keys() - self.deliveries.keys(), default=-1)  # last offset of a marked batch
-        self.counted_to = counted_to  # deliveries of records below this offset are committed
-        self.committed: tuple[int, str] | None = None
+    def __init__(self, offset: int, deliveries: dict[int, int], count_below_offset: int) -> None:
+        """`deliveries` has a count by offset, from the last commit. The count 0 marks the last record of a batch."""
+        self.offset = offset  # the one to commit
+        # How often each record that is not done was delivered, by offset.
+        self.deliveries = {record_offset: count for record_offset, count in deliveries.items() if count}
+        batch_marks = deliveries.keys() - self.deliveries.keys()
+        self.marked_batch_end = max(batch_marks, default=NO_OFFSET)  # the last offset of a marked batch
+        self.count_below_offset = count_below_offset  # deliveries of records below this offset are committed
+        self.committed: tuple[int, str] | None = None  # offset and metadata of this member's last commit
 
 
 class SubscriptionCommits:
-    """Commits for one subscription.
+    """Commits the offsets of one subscription, and counts in their metadata how often records were delivered.
 
-    done         returns the offset to commit per partition: every record below it is done
-    exclusive    held while a record is handled that was delivered before: one at a time in the process
-    counting     whether deliveries are counted; they are useless without a dead-letter topic
-    buffer       commits offsets together with the results of handlers, if they are handled exactly once
-    batch        the most records in one call of the handler
-    starts       is updated with the position of each partition, for the case that the group has no committed offset
+    committable_offsets  returns the offset to commit per partition: every record below it is done
+    redelivery_lock      held while a record is handled that was delivered before: one at a time in the process
+    counts_deliveries    whether deliveries are counted; they are useless without a dead-letter topic
+    buffer               commits offsets together with the results of handlers, if they are handled exactly once
+    batch                the most records in one call of the handler
+    restart_positions    is updated with each commit, for the case that the group has no committed offset at a restart
     """
 
     def __init__(
         self,
         consumer: Consumer,
-        done: Callable[[], Mapping[TopicPartition, int]],
-        exclusive: asyncio.Lock,
+        committable_offsets: Callable[[], Mapping[TopicPartition, int]],
+        redelivery_lock: asyncio.Lock,
         *,
-        counting: bool,
+        counts_deliveries: bool,
         buffer: ResultBuffer | None = None,
         batch: int = 1,
-        starts: dict[TopicPartition, OffsetAndMetadata] | None = None,
+        restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
     ) -> None:
         self._consumer = consumer
-        self._done = done
-        self._exclusive = exclusive
-        self._counting = counting
+        self._committable_offsets = committable_offsets
+        self._redelivery_lock = redelivery_lock
+        self._counts_deliveries = counts_deliveries
         self._buffer = buffer
         self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
-        self._starts = {} if starts is None else starts
+        self._restart_positions = {} if restart_positions is None else restart_positions
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
-        self._committing = asyncio.Lock()
+        self._commit_lock = asyncio.Lock()
         self.starting: TopicPartition | None = None
         """The partition whose first record waits for `start`."""
 
@@ -103,29 +108,30 @@ class SubscriptionCommits:
         """Read the deliveries that earlier members counted. Call it before the first record, at `offset`."""
         self.starting = partition
         try:
-            await self._start(partition, offset)
+            await self._take_over(partition, offset)
         finally:
             self.starting = None
 
-    async def _start(self, partition: TopicPartition, offset: int) -> None:
-        died = False
+    async def _take_over(self, partition: TopicPartition, offset: int) -> None:
+        """Add the partition to `partitions`, with the deliveries of earlier members, and commit that it is open."""
+        previous_member_died = False
         deliveries: dict[int, int] = {}
-        if self._counting:
+        if self._counts_deliveries:
             with contextlib.suppress(KafkaError):  # revoked, or Redis is unreachable: count nothing
-                died, deliveries = await self._load_deliveries(partition)
+                previous_member_died, deliveries = await self._load_deliveries(partition)
         if self.starting != partition:  # it was lost meanwhile, and may begin at another offset now
             return
-        if died:
-            counted_to = offset + self._counted_offsets
+        if previous_member_died:
+            count_below_offset = offset + self._counted_offsets
             log.info(
                 "%s: its previous member died or lost its connection. Deliveries of the next %d records are counted.",
                 partition,
                 self._counted_offsets,
             )
         else:
-            counted_to = max(deliveries, default=-1) + 1
-        self.partitions[partition] = OwnedPartition(offset, deliveries, counted_to)
-        if self._counting:
+            count_below_offset = max(deliveries, default=NO_OFFSET) + 1
+        self.partitions[partition] = OwnedPartition(offset, deliveries, count_below_offset)
+        if self._counts_deliveries:
             await self._commit_deliveries(partition)
 
     async def _load_deliveries(self, partition: TopicPartition) -> tuple[bool, dict[int, int]]:
@@ -133,64 +139,75 @@ class SubscriptionCommits:
         committed = (await self._consumer.committed(partition))[partition]
         if committed is None:
             return False, {}
-        died, deliveries = deliveries_of(committed)
+        died, deliveries = parse_metadata(committed)
         if deliveries:
             end_offset = await self._consumer.commits.truncated_to(partition, committed.leader_epoch)
             if end_offset is not None:
                 deliveries = {offset: times for offset, times in deliveries.items() if offset < end_offset}
         return died, deliveries
 
-    def starts(self, unread: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """The offsets to commit if no record is done. `unread`: for partitions without `start`, -1 if unknown."""
-        for partition, offset in unread.items():
+    def start_offsets(self, unread_offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """Return the offset to commit for each partition if no further record is done.
+
+        `unread_offsets` has the first unread offset of each partition, or -1 if that is unknown. With it, partitions
+        that have not had their `start` are added to `partitions`.
+        """
+        for partition, offset in unread_offsets.items():
             if offset >= 0:
-                self.partitions.setdefault(partition, OwnedPartition(offset, {}, 0))
+                self.partitions.setdefault(partition, OwnedPartition(offset, deliveries={}, count_below_offset=0))
         return {partition: owned.offset for partition, owned in self.partitions.items()}
 
-    def delivered_to(self, partition: TopicPartition) -> int:
-        """The last offset that an earlier member has started and not finished; -1 if there is none."""
+    def last_unfinished_offset(self, partition: TopicPartition) -> int:
+        """Return the last offset that an earlier member has started and not finished; `NO_OFFSET` if there is none."""
         owned = self.partitions.get(partition)
-        return -1 if owned is None else max([owned.batch_to, *owned.deliveries])
+        if owned is None:
+            return NO_OFFSET
+        return max([owned.marked_batch_end, *owned.deliveries])
 
     def counts_delivery(self, partition: TopicPartition, offset: int) -> bool:
-        """Whether deliveries of this record are counted: call `delivery` around its handler."""
+        """Return whether deliveries of this record are counted. If so, its handler must run within `count_delivery`."""
         owned = self.partitions.get(partition)
-        return owned is not None and offset < owned.counted_to
+        return owned is not None and offset < owned.count_below_offset
 
     @contextlib.asynccontextmanager
-    async def delivery(self, partition: TopicPartition, offset: int, limit: int) -> AsyncIterator[bool]:
-        """Count a delivery while the block handles the record.
+    async def count_delivery(self, partition: TopicPartition, offset: int, limit: int) -> AsyncIterator[bool]:
+        """Commit one more delivery of a record before the block handles it, and forget its count afterwards.
 
-        Yields False if the record was delivered `limit` times before and never finished.
+        Yields whether the handler may run: False if the record was delivered `limit` times before and never finished.
         """
         owned = self.partitions[partition]
-        before = owned.deliveries.get(offset, 0)
-        async with self._exclusive if before else contextlib.nullcontext():
-            if before < limit:
-                owned.deliveries[offset] = before + 1
+        earlier_count = owned.deliveries.get(offset, 0)
+        may_deliver = earlier_count < limit
+        lock = self._redelivery_lock if earlier_count else contextlib.nullcontext()
+        async with lock:
+            if may_deliver:
+                owned.deliveries[offset] = earlier_count + 1
                 await self._commit_deliveries(partition)
             try:
-                yield before < limit
+                yield may_deliver
             except BaseException:  # a regular revocation or stop: this delivery does not count
-                owned.deliveries[offset] = before
+                owned.deliveries[offset] = earlier_count
                 raise
             del owned.deliveries[offset]
-            if before:  # otherwise it would count again if the next record kills this process
+            if earlier_count:  # otherwise it would count again if the next record kills this process
                 await self._commit_deliveries(partition)
 
     @contextlib.asynccontextmanager
-    async def batch_delivery(self, partition: TopicPartition, first: int, last: int) -> AsyncIterator[None]:
-        """If deliveries are counted, mark the records from `first` to `last` while the block handles them together."""
-        if not self.counts_delivery(partition, first):
+    async def mark_batch(self, partition: TopicPartition, first_offset: int, last_offset: int) -> AsyncIterator[None]:
+        """If deliveries are counted, mark a batch in a commit while the block handles it.
+
+        If this process dies meanwhile, the next member handles the records up to `last_offset` one at a time.
+        """
+        if not self.counts_delivery(partition, first_offset):
             yield
             return
         owned = self.partitions[partition]
-        owned.batch_to = last
+        owned.marked_batch_end = last_offset
         try:
             await self._commit_deliveries(partition)
             yield
         finally:  # they are done, or this is a regular revocation or stop
-            owned.batch_to = -1
+            owned.marked_batch_end = NO_OFFSET
 
     async def commit(
         self,
@@ -199,53 +216,65 @@ class SubscriptionCommits:
         *,
         closing: Collection[TopicPartition] = (),
     ) -> None:
-        """Commit the offsets that have changed. `closing` partitions are given back to the group.
+        """Commit the offsets that have changed. `closing` partitions are given back, so they lose the mark "open".
 
         Partitions that this member no longer owns are left out, because the group would reject their commit.
         Where a new group begins is committed, too: with `latest`, the next member would skip the records since then.
         """
         owned_before = dict(self.partitions)
-        async with self._committing:
+        async with self._commit_lock:
             offsets = {  # without those of partitions that were lost during the wait for the lock
                 partition: offset
                 for partition, offset in offsets.items()
                 if self.partitions.get(partition) is owned_before.get(partition)
             }
-            assigned = self._consumer.assignment()
-            positions = self._consumer.commits.first_positions()
-            first = {each: positions[each] for each in positions.keys() & assigned}
-            due = {each: (first[each], "") for each in first.keys() - self.partitions.keys()}
-            offsets = {**first, **offsets}
-            for partition in {*offsets, *closing} & self.partitions.keys() & assigned:
-                owned = self.partitions[partition]
-                owned.offset = max(owned.offset, offsets.get(partition, 0))
-                text = ""
-                if self._counting:
-                    text = metadata_of(owned.offset, owned.deliveries, owned.batch_to, closing=partition in closing)
-                if owned.committed != (owned.offset, text) and (owned.committed or partition in offsets):
-                    due[partition] = owned.offset, text
-            if due:
-                await self._store(due, timeout_ms)
+            changes = self._collect_changes(offsets, closing)
+            if changes:
+                await self._store(changes, timeout_ms)
 
-    async def _store(self, due: Mapping[TopicPartition, tuple[int, str]], timeout_ms: float | None) -> None:
+    def _collect_changes(
+        self, offsets: Mapping[TopicPartition, int], closing: Collection[TopicPartition]
+    ) -> dict[TopicPartition, tuple[int, str]]:
+        """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit."""
+        assigned = self._consumer.assignment()
+        positions = self._consumer.commits.first_positions()
+        first_positions = {partition: positions[partition] for partition in positions.keys() & assigned}
+        without_records = first_positions.keys() - self.partitions.keys()
+        changes = {partition: (first_positions[partition], "") for partition in without_records}
+        offsets = {**first_positions, **offsets}
+        for partition in {*offsets, *closing} & self.partitions.keys() & assigned:
+            owned = self.partitions[partition]
+            owned.offset = max(owned.offset, offsets.get(partition, 0))
+            metadata = ""
+            if self._counts_deliveries:
+                is_closing = partition in closing
+                metadata = format_metadata(owned.offset, owned.deliveries, owned.marked_batch_end, closing=is_closing)
+            has_changed = owned.committed != (owned.offset, metadata)
+            # A partition that closes without any commit or finished record has nothing to store.
+            if has_changed and (owned.committed or partition in offsets):
+                changes[partition] = owned.offset, metadata
+        return changes
+
+    async def _store(self, changes: Mapping[TopicPartition, tuple[int, str]], timeout_ms: float | None) -> None:
         """Commit an offset and its metadata for each partition, with the leader epoch of its position."""
         commits: dict[TopicPartition, OffsetAndMetadata] = {}
-        for partition, (offset, metadata) in due.items():
+        for partition, (offset, metadata) in changes.items():
             leader_epoch = self._consumer.commits.leader_epoch_of(partition)
             commits[partition] = OffsetAndMetadata(offset, metadata, leader_epoch)
         # A partition that is lost and assigned again during the commit has a new entry, which must stay as it is.
-        owned_before = {partition: self.partitions[partition] for partition in due.keys() & self.partitions.keys()}
+        owned_before = {partition: self.partitions[partition] for partition in changes.keys() & self.partitions.keys()}
         for owned in owned_before.values():
             owned.committed = UNCERTAIN
-        await (self._buffer or self._consumer).commit(commits, timeout_ms=timeout_ms)
-        self._starts.update(commits)
-        for partition in due:
+        committer = self._buffer or self._consumer
+        await committer.commit(commits, timeout_ms=timeout_ms)
+        self._restart_positions.update(commits)
+        for partition in changes:
             self._consumer.commits.forget_first_position(partition)
         for partition, owned in owned_before.items():
-            owned.committed = due[partition]
+            owned.committed = changes[partition]
 
     def forget(self, partitions: Iterable[TopicPartition]) -> None:
-        """Another member owns these partitions now."""
+        """Drop all state of these partitions, also their buffered results, because their owner has changed."""
         for partition in partitions:
             self.partitions.pop(partition, None)
             if self.starting == partition:
@@ -259,26 +288,39 @@ class SubscriptionCommits:
         offset = self.partitions[partition].offset
         await asyncio.sleep(0)  # lets a record that has just finished count as done
         try:
-            await self.commit({partition: offset, **self._done()}, DELIVERY_COMMIT_MS)
+            await self.commit({partition: offset, **self._committable_offsets()}, DELIVERY_COMMIT_MS)
         except KafkaError as error:
             log.debug("%s: a delivery is not counted: %s", partition, error)
 
 
-def metadata_of(offset: int, deliveries: Mapping[int, int], batch_to: int = -1, *, closing: bool = False) -> str:
-    """The metadata of a commit at `offset`, with the first `DELIVERIES_MAX` deliveries."""
-    counted = [f"{at - offset}:{times}" for at, times in sorted(deliveries.items()) if at >= offset and times]
-    batch = [f"{batch_to - offset}:0"] if batch_to >= offset and not deliveries.get(batch_to) else []
-    return " ".join([*([] if closing else [OPEN]), *counted[:DELIVERIES_MAX], *batch])
+def format_metadata(
+    offset: int, deliveries: Mapping[int, int], marked_batch_end: int = NO_OFFSET, *, closing: bool = False
+) -> str:
+    """Return the metadata of a commit at `offset`, such as "open 3:1 7:2", with up to `DELIVERIES_MAX` deliveries.
+
+    "3:1" means that the record 3 after `offset` was delivered once. The count 0 marks the end of a batch.
+    """
+    words = [] if closing else [OPEN]
+    delivery_words = [
+        f"{record_offset - offset}:{count}"
+        for record_offset, count in sorted(deliveries.items())
+        if record_offset >= offset and count
+    ]
+    words += delivery_words[:DELIVERIES_MAX]
+    if marked_batch_end >= offset and not deliveries.get(marked_batch_end):
+        words.append(f"{marked_batch_end - offset}:0")
+    return " ".join(words)
 
 
-def deliveries_of(committed: OffsetAndMetadata) -> tuple[bool, dict[int, int]]:
+def parse_metadata(committed: OffsetAndMetadata) -> tuple[bool, dict[int, int]]:
     """Return whether the previous member died, and the deliveries by offset. Ignores metadata of other clients."""
     words = committed.metadata.split(" ")
     died = words[0] == OPEN
     deliveries: dict[int, int] = {}
-    for word in words[died:]:
-        distance, _, times = word.partition(":")
-        if not (distance.isascii() and distance.isdigit() and times.isascii() and times.isdigit()):
+    delivery_words = words[1:] if died else words
+    for word in delivery_words:
+        distance, _, count = word.partition(":")
+        if not (distance.isascii() and distance.isdigit() and count.isascii() and count.isdigit()):
             return False, {}
-        deliveries[committed.offset + int(distance)] = int(times)
+        deliveries[committed.offset + int(distance)] = int(count)
     return died, deliveries

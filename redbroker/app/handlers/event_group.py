@@ -19,7 +19,10 @@ E = TypeVar("E")
 
 
 class EventGroup:
-    """A group with a handler for each type of event. `TypedTopic.group` creates it. See docs/guides/events.md."""
+    """A consumer group with a handler for each type of event in one topic. `topic.group(…)` returns it.
+
+    Events of a type without a handler are counted as `unhandled`, and committed. See docs/guides/events.md.
+    """
 
     def __init__(self, types: EventTypes, before_handler: Callable[[EventGroup], None]) -> None:
         self._types = types
@@ -31,13 +34,20 @@ class EventGroup:
     @overload
     def on(self, kind: None, /) -> Decorator[None, Context]: ...
     def on(self, kind: Any, /) -> Any:
-        """Register the handler for one member of the topic's union, or with None for records without a value.
+        """Return a decorator that registers the handler for one member of the topic's union of types.
 
-        For several types, repeat the decorator. The handler is called as one of `TypedTopic.subscribe`.
+        @billing.on(Paid)
+        async def bill(event: Paid, ctx: Context) -> None: ...
+
+        `on(None)` is for records without a value. For several types, repeat the decorator. The handler is called with
+        the event, and with a `Context` if it has a parameter for one.
+
+        Raises TypeError if the topic does not have this type, or if the handler is annotated with another one. Raises
+        ValueError if the group has a handler for it already, and RuntimeError if the app is running.
         """
         if kind is not None and kind not in self._types.members:
-            known = ", ".join(map(text_of, self._types.members))
-            raise TypeError(f"{text_of(kind)} is not a type of this topic. Fix: call on(…) with one of {known}.")
+            type_names = ", ".join(map(text_of, self._types.members))
+            raise TypeError(f"{text_of(kind)} is not a type of this topic. Fix: call on(…) with one of {type_names}.")
         member = kind or NoneType
         name = text_of(kind)
 

@@ -30,67 +30,94 @@ PURGE_S = 30.0
 
 
 class FinishedRetries:
-    """Deletes what one subscription has done. Each member of the group does it for its partitions."""
+    """Deletes the retries that one subscription has finished. Each member of the group does it for its partitions."""
 
     def __init__(self, engine: ClientEngine, consumer: Consumer, subscription: Subscription) -> None:
         self._engine = engine
         self._consumer = consumer
         self._subscription = subscription
-        self._deleted: dict[TopicPartition, int] = {}
+        self._deleted_before: dict[TopicPartition, int] = {}
 
     async def run(self) -> None:
-        """Run until cancelled. A failover can lose the newest commits, so their records stay for one interval."""
-        before: Mapping[TopicPartition, int] = {}
+        """Delete finished retries every `PURGE_S`, until cancelled.
+
+        A failover can lose the newest commits. So only records that were finished one interval ago are deleted.
+        """
+        previous_offsets: Mapping[TopicPartition, int] = {}
         while True:
             await asyncio.sleep(PURGE_S)
             try:
-                now = await self._done()
-                await self._delete(
-                    {partition: min(before[partition], now[partition]) for partition in before.keys() & now}
-                )
-                before = now
+                offsets = await self._load_finished_offsets()
+                safe_offsets = {
+                    partition: min(previous_offsets[partition], offsets[partition])
+                    for partition in previous_offsets.keys() & offsets
+                }
+                await self._delete_before(safe_offsets)
+                previous_offsets = offsets
             except KafkaError as error:
                 log.debug("%s: finished retries will be deleted later: %s", self._subscription.topic.name, error)
 
     async def delete(self) -> None:
-        """Delete all that is committed."""
-        await self._delete(await self._done())
+        """Delete all retries that are committed, also the newest ones."""
+        await self._delete_before(await self._load_finished_offsets())
 
-    async def _delete(self, before: Mapping[TopicPartition, int]) -> None:
-        """Only if there is more than last time: workers write each request into the audit log."""
-        due = {each: at for each, at in before.items() if at != self._deleted.get(each, 0)}
-        self._deleted |= await delete_before(self._engine, due)
+    async def _delete_before(self, offsets: Mapping[TopicPartition, int]) -> None:
+        """Delete the records before these offsets. Unchanged ones are left out: workers audit each request."""
+        changed_offsets = {
+            partition: offset
+            for partition, offset in offsets.items()
+            if offset != self._deleted_before.get(partition, 0)
+        }
+        self._deleted_before |= await delete_before(self._engine, changed_offsets)
 
-    async def _done(self) -> dict[TopicPartition, int]:
-        """Per partition of a retry topic, the offset before which all records are done."""
-        partitions = [each for each in self._consumer.assignment() if each.topic != self._subscription.topic.name]
-        if not partitions:
+    async def _load_finished_offsets(self) -> dict[TopicPartition, int]:
+        """Return, for each assigned partition of a retry topic, the offset before which all groups are done."""
+        source_topic = self._subscription.topic.name
+        retry_partitions = [partition for partition in self._consumer.assignment() if partition.topic != source_topic]
+        if not retry_partitions:
             return {}
-        done: dict[TopicPartition, int] = {}
-        for partition, commit in (await self._consumer.committed(*partitions)).items():
+        offsets: dict[TopicPartition, int] = {}
+        commits = await self._consumer.committed(*retry_partitions)
+        for partition, commit in commits.items():
             if commit is not None:
-                done[partition] = await self._done_before(partition, commit)
-        for topic in {each.topic for each in done}:
-            for group in await self._other_groups(topic):
-                committed = await self._engine.offsets.fetch(group, [each for each in done if each.topic == topic])
-                done |= {each: min(done[each], max(0, found.offset)) for each, found in committed.items()}
-        return done
+                offsets[partition] = await self._limit_to_truncation(partition, commit)
+        for topic in {partition.topic for partition in offsets}:
+            partitions = [partition for partition in offsets if partition.topic == topic]
+            for group in await self._find_other_groups(topic):
+                other_commits = await self._engine.offsets.fetch(group, partitions)
+                for partition, other_commit in other_commits.items():
+                    other_offset = max(0, other_commit.offset)  # -1: it has no commit
+                    offsets[partition] = min(offsets[partition], other_offset)
+        return offsets
 
-    async def _done_before(self, partition: TopicPartition, commit: OffsetAndMetadata) -> int:
+    async def _limit_to_truncation(self, partition: TopicPartition, commit: OffsetAndMetadata) -> int:
         """Return the committed offset, or the truncation of the log if that is earlier: the retries there are new."""
-        if commit.offset == self._deleted.get(partition, 0):
+        if commit.offset == self._deleted_before.get(partition, 0):
             return commit.offset  # saves a request, because nothing would be deleted
         end_offset = await self._consumer.commits.truncated_to(partition, commit.leader_epoch)
         return commit.offset if end_offset is None else min(commit.offset, end_offset)
 
-    async def _other_groups(self, retry_topic: str) -> list[str]:
-        """Other groups that may have records there: earlier versions also named it so for `a` and `b.c`, not only for
-        `a.b` and `c`.
+    async def _find_other_groups(self, retry_topic: str) -> list[str]:
+        """Return the other groups that may have records in this retry topic.
+
+        Earlier versions named a retry topic `a.b.c.retry-1` both for topic `a` with group `b.c`, and for topic `a.b`
+        with group `c`.
         """
         stem = retry_topic.rpartition(".retry-")[0]
-        named = {stem.removeprefix(f"{name}.") for name in self._engine.topics.all() if stem.startswith(f"{name}.")}
-        return [each for each in named - {self._subscription.group} if await self._has_offsets(each)]
+        topic_prefixes = [f"{name}." for name in self._engine.topics.all()]
+        candidates = {stem.removeprefix(prefix) for prefix in topic_prefixes if stem.startswith(prefix)}
+        groups = []
+        for group in candidates - {self._subscription.group}:
+            if await self._has_offsets(group):
+                groups.append(group)  # noqa: PERF401
+        return groups
 
     async def _has_offsets(self, group: str) -> bool:
-        """A name with a digest is not shared, and a login may have no right on the group that it seems to name."""
-        return not re.search(r"(^|\.)[0-9a-f]{16}$", group) and bool(await self._engine.offsets.fetch(group))
+        """Return whether a group has committed offsets. For a name that ends with a digest, False without a request.
+
+        A retry topic with a digest is not shared, and a login may have no permission on the group that it seems to
+        name.
+        """
+        if re.search(r"(^|\.)[0-9a-f]{16}$", group):
+            return False
+        return bool(await self._engine.offsets.fetch(group))

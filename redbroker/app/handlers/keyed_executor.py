@@ -5,7 +5,7 @@
     committable ◄── per partition: every record below this offset is done
 
 Records that must be handled in order share a key: the partition, or the partition and the record's key. A partition
-with `most` records in flight, queued ones included, is `full`: the caller pauses it until half of them are done.
+with `in_flight_max` records, queued ones included, is full: the caller pauses it until half of them are done.
 Therefore a slow handler does not delay other partitions.
 """
 
@@ -25,27 +25,31 @@ from redbroker.base.types import TopicPartition
 
 R = TypeVar("R")
 
+NO_OFFSET = -1
+"""Is below every offset, so no record is at or before it."""
+
 
 class OffsetTracker:
     """The records in flight of one partition, and the offset below which all are done."""
 
-    __slots__ = ("_done", "_in_flight", "_next")
+    __slots__ = ("_committable", "_done", "_in_flight")
 
     def __init__(self) -> None:
         self._in_flight: deque[int] = deque()
         self._done: set[int] = set()
-        self._next = -1
+        self._committable = NO_OFFSET
 
     def begin(self, offset: int) -> None:
         """Add a record. Offsets must increase."""
         self._in_flight.append(offset)
 
     def done(self, offset: int) -> None:
-        """Mark a record as done, in any order."""
+        """Mark a record as done, in any order, and advance `committable` to the first one that is not done."""
         self._done.add(offset)
         while self._in_flight and self._in_flight[0] in self._done:
-            self._next = self._in_flight.popleft() + 1
-            self._done.discard(self._next - 1)
+            finished_offset = self._in_flight.popleft()
+            self._done.discard(finished_offset)
+            self._committable = finished_offset + 1
 
     @property
     def oldest(self) -> int:
@@ -59,8 +63,8 @@ class OffsetTracker:
 
     @property
     def committable(self) -> int:
-        """The offset to commit: everything below it is done. -1 until the first record is done."""
-        return self._next
+        """The offset to commit: everything below it is done. `NO_OFFSET` until the first record is done."""
+        return self._committable
 
 
 class Item(NamedTuple, Generic[R]):
@@ -75,39 +79,39 @@ class KeyedQueue(Generic[R]):
 
     __slots__ = (
         "in_flight",
-        "last_started",
+        "is_scheduled",
+        "items_by_key",
+        "last_sequential_offset",
+        "last_started_offset",
         "offsets",
         "partition",
-        "queues",
-        "released",
-        "running",
-        "scheduled",
-        "sequential_to",
-        "startable",
+        "released_count",
+        "running_count",
+        "startable_keys",
     )
 
-    def __init__(self, partition: TopicPartition, sequential_to: int) -> None:
+    def __init__(self, partition: TopicPartition, last_sequential_offset: int) -> None:
         self.partition = partition
         self.offsets = OffsetTracker()
         self.in_flight = 0
-        self.sequential_to = sequential_to  # one record at a time until this offset is done
-        self.last_started = -1  # highest offset whose handler has started
-        self.queues: dict[Hashable, deque[Item[R]]] = {}  # by key, also of keys whose handler runs
-        self.startable: deque[Hashable] = deque()  # keys with a record and no running handler
-        self.running = 0
-        self.released = 0
-        self.scheduled = False  # whether the executor's `_partitions` contains it
+        self.last_sequential_offset = last_sequential_offset  # one record at a time until this offset is done
+        self.last_started_offset = NO_OFFSET  # highest offset whose handler has started
+        self.items_by_key: dict[Hashable, deque[Item[R]]] = {}  # also has keys whose handler runs
+        self.startable_keys: deque[Hashable] = deque()  # keys with a record and no running handler
+        self.running_count = 0  # handlers whose task has not ended
+        self.released_count = 0  # those of them that no longer count for the limits: see `KeyedExecutor.release`
+        self.is_scheduled = False  # whether the executor's `_scheduled_queues` contains it
 
     def drop_after(self, offset: int) -> int:
-        """Remove the queued records after `offset`; returns their number."""
-        dropped = 0
-        for items in self.queues.values():
+        """Remove the queued records after `offset`, and return their number. Running handlers are not affected."""
+        dropped_count = 0
+        for items in self.items_by_key.values():
             while items and items[-1].offset > offset:
                 items.pop()
-                dropped += 1
-        self.startable = deque(key for key in self.startable if self.queues[key])
-        self.in_flight -= dropped
-        return dropped
+                dropped_count += 1
+        self.startable_keys = deque(key for key in self.startable_keys if self.items_by_key[key])
+        self.in_flight -= dropped_count
+        return dropped_count
 
 
 class KeyedExecutor(Generic[R]):
@@ -116,11 +120,11 @@ class KeyedExecutor(Generic[R]):
     An exception of `handle` stops the executor: `submit` and `wait_for_failure` raise it, and no later offset of that
     partition becomes committable.
 
-    parallel        handlers that run at once per partition
-    most            records in flight per partition at which it is `full`
-    concurrency     handlers that run at once over all partitions; default: `most`
-    sequential_to   returns the offset up to which a partition runs one handler at a time
-    on_room         called with a partition that is no longer full
+    parallel                handlers that run at once per partition
+    in_flight_max           records in flight at which a partition is in `full_partitions`
+    concurrency             handlers that run at once over all partitions; default: `in_flight_max`
+    last_sequential_offset  returns the offset up to which a partition runs one handler at a time
+    on_room                 called with a partition that is no longer full
     """
 
     def __init__(
@@ -128,28 +132,29 @@ class KeyedExecutor(Generic[R]):
         handle: Callable[[R], Coroutine[Any, Any, None]],
         *,
         parallel: int,
-        most: int,
+        in_flight_max: int,
         concurrency: int | None = None,
-        sequential_to: Callable[[TopicPartition], int] = lambda _: -1,
+        last_sequential_offset: Callable[[TopicPartition], int] = lambda _: NO_OFFSET,
         on_room: Callable[[TopicPartition], None] = lambda _: None,
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
-        if parallel < 1 or most < parallel:
-            raise ValueError(f"parallel = {parallel} and most = {most} are wrong: 1 <= parallel <= most.")
+        if parallel < 1 or in_flight_max < parallel:
+            raise ValueError(f"parallel = {parallel} is wrong: 1 <= parallel <= in_flight_max, {in_flight_max}.")
         self._handle = handle
         self._parallel = parallel
-        self._most = most
+        self._in_flight_max = in_flight_max
         self._now_s = now_s
-        self._concurrency = concurrency or most
-        self._sequential_to = sequential_to
+        self._concurrency = concurrency or in_flight_max
+        self._last_sequential_offset = last_sequential_offset
         self._on_room = on_room
         self._queues: dict[TopicPartition, KeyedQueue[R]] = {}
-        self._partitions: deque[KeyedQueue[R]] = deque()  # may start a handler; each starts one in turn
-        self._running: dict[asyncio.Task[None], tuple[KeyedQueue[R], Hashable, float]] = {}  # oldest first
+        self._scheduled_queues: deque[KeyedQueue[R]] = deque()  # may start a handler; each starts one in turn
+        # The queue, key and start time of each handler, oldest first. Plain tuples, because there is one per record.
+        self._running: dict[asyncio.Task[None], tuple[KeyedQueue[R], Hashable, float]] = {}
         self._released: set[asyncio.Task[None]] = set()
         self._cancelled: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
-        self.full: set[TopicPartition] = set()
+        self.full_partitions: set[TopicPartition] = set()
         """Partitions to pause until `on_room` is called with them."""
         self.in_flight = 0
         """Records submitted and not done, over all partitions."""
@@ -158,9 +163,10 @@ class KeyedExecutor(Generic[R]):
     @property
     def oldest_s(self) -> float:
         """How long the longest-running handler has been running, in seconds; 0 if none runs."""
-        for *_, started_s in self._running.values():
-            return self._now_s() - started_s
-        return 0.0
+        if not self._running:
+            return 0.0
+        _, _, started_s = next(iter(self._running.values()))
+        return self._now_s() - started_s
 
     @property
     def is_idle(self) -> bool:
@@ -168,39 +174,45 @@ class KeyedExecutor(Generic[R]):
         return not self.in_flight
 
     def has_cancelled(self, task: asyncio.Task[Any]) -> bool:
-        """Whether `remove` cancelled this handler's task."""
+        """Return whether `remove` has cancelled this handler's task."""
         return task in self._cancelled
 
     def submit(self, partition: TopicPartition, offset: int, key: Hashable, record: R) -> None:
-        """Queue a record. Its handler starts when the records of the same key before it are done."""
+        """Queue a record. Its handler starts when the records of the same key before it are done.
+
+        Raises the exception that has stopped the executor, if there is one.
+        """
         self._raise_failure()
         queue = self._queues.get(partition)
         if queue is None:
-            queue = self._queues[partition] = KeyedQueue(partition, self._sequential_to(partition))
+            queue = self._queues[partition] = KeyedQueue(partition, self._last_sequential_offset(partition))
         queue.offsets.begin(offset)
         self.in_flight += 1
         queue.in_flight += 1
-        if queue.in_flight >= self._most:
-            self.full.add(partition)
-        items = queue.queues.get(key)
+        if queue.in_flight >= self._in_flight_max:
+            self.full_partitions.add(partition)
+        items = queue.items_by_key.get(key)
         if items is None:
-            items = queue.queues[key] = deque()
-            queue.startable.append(key)
+            items = queue.items_by_key[key] = deque()
+            queue.startable_keys.append(key)
         items.append(Item(offset, record))
         self._schedule(queue)
-        self._start()
+        self._start_handlers()
 
     def release(self) -> None:
-        """Let the next handler start, also for the same key. The record of this task is done when the task ends."""
+        """Let the next handler start, also for the same key, while the calling handler's task still runs.
+
+        From now on, that task does not count for `parallel` and `concurrency`. Its record is done when it ends.
+        """
         task = asyncio.current_task()
         assert task is not None
         queue, key, _ = self._running[task]
         self._released.add(task)
-        queue.released += 1
-        self._continue(queue, key)
+        queue.released_count += 1
+        self._free_key(queue, key)
 
     def committable(self) -> dict[TopicPartition, int]:
-        """The offset to commit per partition: every record below it is done."""
+        """Return the offset to commit for each partition with a finished record: every record below it is done."""
         return {
             partition: queue.offsets.committable
             for partition, queue in self._queues.items()
@@ -208,37 +220,38 @@ class KeyedExecutor(Generic[R]):
         }
 
     def all_done(self, partition: TopicPartition) -> bool:
-        """Whether every submitted record of this partition is done."""
+        """Return whether every submitted record of this partition is done."""
         return self._queues[partition].offsets.all_done
 
     async def wait_for_failure(self) -> None:
         """Wait until a handler fails, and raise its exception."""
         while self.failure is None:
-            await self._change()
+            await self._wait_for_change()
         self._raise_failure()
 
     async def remove(self, partitions: Collection[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
-        """Stop handling these partitions; returns the offset to commit for each.
+        """Stop handling these partitions, and return the offset to commit for each.
 
         Handlers that have started may finish within `drain_s`, then they are cancelled. Queued records before the last
         started one are handled, too: without them, later records that are done could not be committed.
         """
         removed = {partition: self._queues[partition] for partition in partitions if partition in self._queues}
         for queue in removed.values():
-            self.in_flight -= queue.drop_after(queue.last_started if drain_s > 0 else -1)
+            last_kept_offset = queue.last_started_offset if drain_s > 0 else NO_OFFSET
+            self.in_flight -= queue.drop_after(last_kept_offset)
         self._changed.set()
         with contextlib.suppress(TimeoutError):
             async with timeout(drain_s):
-                while any(queue.running or (queue.startable and self.failure is None) for queue in removed.values()):
-                    await self._change()
+                while any(self._has_work(queue) for queue in removed.values()):
+                    await self._wait_for_change()
         for queue in removed.values():
-            self.in_flight -= queue.drop_after(-1)
-        late = {task for task, (queue, *_) in self._running.items() if queue in removed.values()}
-        self._cancelled |= late
-        await stop(*late)
+            self.in_flight -= queue.drop_after(NO_OFFSET)
+        late_tasks = {task for task, (queue, _, _) in self._running.items() if queue in removed.values()}
+        self._cancelled |= late_tasks
+        await stop(*late_tasks)
         for partition in removed:
             self._queues.pop(partition, None)
-            self.full.discard(partition)
+            self.full_partitions.discard(partition)
         return {
             partition: queue.offsets.committable
             for partition, queue in removed.items()
@@ -246,38 +259,46 @@ class KeyedExecutor(Generic[R]):
         }
 
     async def close(self, drain_s: float) -> dict[TopicPartition, int]:
-        """`remove` all partitions."""
+        """Stop all partitions, let running handlers finish within `drain_s`, and return the offsets to commit."""
         return await self.remove(list(self._queues), drain_s)
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _schedule(self, queue: KeyedQueue[R]) -> None:
-        """Let the partition start its next handler in turn, unless it has none or runs enough."""
-        if not queue.startable or queue.scheduled:
-            return
-        if queue.running - queue.released < (1 if queue.offsets.oldest <= queue.sequential_to else self._parallel):
-            queue.scheduled = True
-            self._partitions.append(queue)
+    def _has_work(self, queue: KeyedQueue[R]) -> bool:
+        """Return whether a handler of this partition runs or can still start. After a failure, none starts."""
+        if queue.running_count:
+            return True
+        return bool(queue.startable_keys) and self.failure is None
 
-    def _start(self) -> None:
-        while (
-            self._partitions and len(self._running) - len(self._released) < self._concurrency and self.failure is None
-        ):
-            queue = self._partitions.popleft()
-            queue.scheduled = False
-            if not queue.startable:  # `remove` has dropped its records
+    def _schedule(self, queue: KeyedQueue[R]) -> None:
+        """Put a partition in line to start its next handler, unless it has none, is in line, or runs enough."""
+        if not queue.startable_keys or queue.is_scheduled:
+            return
+        limit = 1 if queue.offsets.oldest <= queue.last_sequential_offset else self._parallel
+        if queue.running_count - queue.released_count < limit:
+            queue.is_scheduled = True
+            self._scheduled_queues.append(queue)
+
+    def _start_handlers(self) -> None:
+        """Start one handler for each partition in line, in turn, until `concurrency` run or no partition is left."""
+        while self._scheduled_queues and self.failure is None:
+            if len(self._running) - len(self._released) >= self._concurrency:
+                return
+            queue = self._scheduled_queues.popleft()
+            queue.is_scheduled = False
+            if not queue.startable_keys:  # `remove` has dropped its records
                 continue
-            key = queue.startable.popleft()
-            item = queue.queues[key].popleft()
-            queue.last_started = max(queue.last_started, item.offset)
+            key = queue.startable_keys.popleft()
+            item = queue.items_by_key[key].popleft()
+            queue.last_started_offset = max(queue.last_started_offset, item.offset)
             task = asyncio.get_running_loop().create_task(self._handle(item.record))
             self._running[task] = queue, key, self._now_s()
-            queue.running += 1
-            task.add_done_callback(functools.partial(self._ended, queue, key, item))
+            queue.running_count += 1
+            task.add_done_callback(functools.partial(self._on_handler_ended, queue, key, item))
             self._schedule(queue)
 
-    def _ended(self, queue: KeyedQueue[R], key: Hashable, item: Item[R], task: asyncio.Task[None]) -> None:
-        """A handler has ended."""
+    def _on_handler_ended(self, queue: KeyedQueue[R], key: Hashable, item: Item[R], task: asyncio.Task[None]) -> None:
+        """Note whether the record is done or has failed, report a partition that has room again, and start more."""
         del self._running[task]
         self._cancelled.discard(task)
         if task.cancelled():
@@ -286,31 +307,31 @@ class KeyedExecutor(Generic[R]):
             self.failure = self.failure or error
         else:
             queue.offsets.done(item.offset)
-        queue.running -= 1
+        queue.running_count -= 1
         queue.in_flight -= 1
         self.in_flight -= 1
-        if queue.in_flight <= self._most // 2 and queue.partition in self.full:
-            self.full.remove(queue.partition)
+        if queue.in_flight <= self._in_flight_max // 2 and queue.partition in self.full_partitions:
+            self.full_partitions.remove(queue.partition)
             self._on_room(queue.partition)
         if task in self._released:
-            self._released.remove(task)
-            queue.released -= 1
+            self._released.remove(task)  # `release` has freed its key already
+            queue.released_count -= 1
             self._schedule(queue)
-            self._start()
+            self._start_handlers()
         else:
-            self._continue(queue, key)
+            self._free_key(queue, key)
         self._changed.set()
 
-    def _continue(self, queue: KeyedQueue[R], key: Hashable) -> None:
-        """The key goes to the end of the queue, so busy keys do not delay others."""
-        if queue.queues.get(key):
-            queue.startable.append(key)
+    def _free_key(self, queue: KeyedQueue[R], key: Hashable) -> None:
+        """Let the next record of this key start. The key goes to the end of the line, so busy keys delay no others."""
+        if queue.items_by_key.get(key):
+            queue.startable_keys.append(key)
         else:
-            queue.queues.pop(key, None)
+            queue.items_by_key.pop(key, None)
         self._schedule(queue)
-        self._start()
+        self._start_handlers()
 
-    async def _change(self) -> None:
+    async def _wait_for_change(self) -> None:
         """Wait until a handler has ended or records were dropped."""
         self._changed.clear()
         await self._changed.wait()

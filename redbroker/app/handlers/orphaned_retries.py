@@ -1,6 +1,6 @@
 """Finds records that wait for a retry and that no service reads.
 
-That happens when its group was renamed, or when it has a login without a right on the retry topics.
+That happens when its group was renamed, or when it has a login without a permission on the retry topics.
 """
 
 from __future__ import annotations
@@ -25,45 +25,61 @@ log = logging.getLogger(logger_name(__name__))
 
 
 async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collection[tuple[str, str]]) -> None:
-    """Log a warning per group without members that has unread records in retry topics.
+    """Log a warning for each group without members that has unread records in retry topics.
 
-    `subscriptions` are pairs of topic and group; only retry topics of these topics are checked.
+    Also log an error for retry topics that this login may not read. `subscriptions` are pairs of topic and group; only
+    retry topics of these topics are checked. A stem is the name of a retry topic without `.retry-N`.
     """
     for source, group in subscriptions:
         for sentence in await engine.hidden_retries(source, group):
             log.error("Group %r: %s", group, sentence)
-    by_stem: defaultdict[str, list[Topic]] = defaultdict(list)
-    for name, topic in engine.topics.all().items():
-        stem, found, _ = name.rpartition(".retry-")
-        if found:
-            by_stem[stem].append(topic)
-    own = {stem for each in subscriptions for stem in retry_stems(*each)}
-    others = tuple(by_stem.keys() - own)
-    sources = sorted({name for name, _ in subscriptions if any(may_be_stem(stem, name) for stem in others)})
-    if not sources:
+    topics_by_stem = _group_retry_topics(engine)
+    subscribed_stems: set[str] = set()
+    for source, group in subscriptions:
+        subscribed_stems.update(retry_stems(source, group))
+    other_stems = topics_by_stem.keys() - subscribed_stems
+    suspect_sources = set()
+    for source, _ in subscriptions:
+        if any(may_be_stem(stem, source) for stem in other_stems):
+            suspect_sources.add(source)
+    if not suspect_sources:
         return
-    empty = [each.name for each in await engine.groups.list(states=["Empty"])]
-    for source in sources:
-        for group in empty:
-            topics = [topic for stem in retry_stems(source, group) - own for topic in by_stem.get(stem, ())]
-            if waiting := sum([await _unread(engine, group, topic) for topic in topics]):
+    empty_groups = await engine.groups.list(states=["Empty"])
+    group_names = [empty_group.name for empty_group in empty_groups]
+    for source in sorted(suspect_sources):
+        for group in group_names:
+            unread_count = 0
+            for stem in retry_stems(source, group) - subscribed_stems:
+                for topic in topics_by_stem.get(stem, ()):
+                    unread_count += await _count_unread(engine, group, topic)
+            if unread_count:
                 log.warning(
                     "Group %r has no members, and %d records of %s wait for a retry in it. If the group was renamed,"
                     " no service handles them. Fix: run the service with group=%r until they are handled.",
                     group,
-                    waiting,
+                    unread_count,
                     source,
                     group,
                 )
 
 
-async def _unread(engine: ClientEngine, group: str, topic: Topic) -> int:
-    """Records of a topic after the group's committed offsets."""
-    partitions = [TopicPartition(topic.name, number) for number in range(topic.partitions)]
+def _group_retry_topics(engine: ClientEngine) -> dict[str, list[Topic]]:
+    """Return all retry topics of the cluster, by the part of their name before `.retry-N`."""
+    topics_by_stem: defaultdict[str, list[Topic]] = defaultdict(list)
+    for name, topic in engine.topics.all().items():
+        stem, separator, _ = name.rpartition(".retry-")
+        if separator:
+            topics_by_stem[stem].append(topic)
+    return topics_by_stem
+
+
+async def _count_unread(engine: ClientEngine, group: str, topic: Topic) -> int:
+    """Return the number of records after the group's committed offsets. Unavailable partitions count as 0."""
+    partitions = [TopicPartition(topic.name, index) for index in range(topic.partitions)]
     committed = await engine.offsets.fetch(group, partitions)
-    logs = await engine.log.bounds([(topic, each.partition) for each in partitions], fail_fast=True)
-    return sum(
-        each.high_watermark - first_unread(committed[partition], each)
-        for partition, each in zip(partitions, logs, strict=True)
-        if isinstance(each, Bounds)
-    )
+    all_bounds = await engine.log.bounds([(topic, index) for _, index in partitions], fail_fast=True)
+    unread_count = 0
+    for partition, bounds in zip(partitions, all_bounds, strict=True):
+        if isinstance(bounds, Bounds):
+            unread_count += bounds.high_watermark - first_unread(committed[partition], bounds)
+    return unread_count

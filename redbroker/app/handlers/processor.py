@@ -69,8 +69,8 @@ class RecordProcessor:
         self._buffer = buffer
         self._counts = chain.counts
         self._handlers = {
-            kind: chain.handler(each, subscription.timeout_s, subscription.context)
-            for kind, each in subscription.functions.items()
+            event_type: chain.handler(function, subscription.timeout_s, subscription.context_class)
+            for event_type, function in subscription.functions.items()
         }
         self._handler = next(iter(self._handlers.values()))  # all have the same threads
         self._logged_types: set[str] = set()
@@ -80,55 +80,62 @@ class RecordProcessor:
         """Called when a record only waits until its result is stored. So the results of many share a round trip."""
 
     async def process(self, record: ConsumerRecord) -> None:
-        """Return when the record is done. Raises if the subscription must stop."""
+        """Handle one record, and return when it is done. Raises if the subscription must stop."""
         if self._subscription.topic.has_schemas:  # before the delivery counts: the registry may be away for long
             await self._subscription.topic.load_schemas([record])
         await self._confirm_session()
         is_counted = self._commits.counts_delivery(TopicPartition(record.topic, record.partition), record.offset)
+        deliver = self._deliver_counted if is_counted else self._deliver
         try:
-            await self._chain.attempt(self._deliver_counted if is_counted else self._deliver, record, record)
+            await self._chain.attempt(deliver, record, record)
         finally:
             if self._buffer is not None:
                 self._buffer.finished.set()
 
     def is_of_another_group(self, history: History) -> bool:
-        """Whether a record of a retry topic belongs to another group. Earlier versions could share a topic name."""
+        """Return whether a retry belongs to another group. In earlier versions, groups could share a retry topic."""
         return history.group not in ("", self._subscription.group)
 
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _deliver_counted(self, record: ConsumerRecord, span: Any) -> None:
+        """Count this delivery in a commit, and deliver the record. After `delivery_limit`, make it a dead letter."""
         partition = TopicPartition(record.topic, record.partition)
-        limit = self._subscription.delivery_limit
-        async with self._commits.delivery(partition, record.offset, limit) as allowed:
-            if allowed:
+        limit = self._subscription.options["delivery_limit"]
+        async with self._commits.count_delivery(partition, record.offset, limit) as may_deliver:
+            if may_deliver:
                 await self._deliver(record, span)
             else:
                 await self._send_to_dlq(record, DeliveryLimitError(limit))
 
     async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
+        """Decode a record, call its handler, and send the result to the topic `to`. If that fails, retry the record."""
         subscription = self._subscription
         self._handler.check_threads()
-        found = await self._decode(record, span)
-        if found is None:
+        handler_and_record = await self._decode(record, span)
+        if handler_and_record is None:
             return
-        handler, decoded = found
+        handler, decoded = handler_and_record
         origin = earlier_attempts(record, subscription.topic.name)
         results = None
         if self._buffer is not None:
-            results = self._buffer.begin(record, None if record.topic == subscription.topic.name else origin)
-        context = Context(decoded, origin, subscription.group, (results or self._sender).send, self._sender.app)
+            is_retry = record.topic != subscription.topic.name
+            results = self._buffer.begin(record, origin if is_retry else None)
+        sender = results or self._sender
+        context = Context(decoded, origin, subscription.group, sender.send, self._sender.app)
         context._stored = record
         context._topic = subscription.topic.name
+        result_topic = subscription.options["to"]
         try:
             result = await handler.run(decoded.value, context, results)
-            if subscription.to is not None and result is not None:
+            if result_topic is not None and result is not None:
                 await self._confirm_session()
                 partition = TopicPartition(record.topic, record.partition)
                 if results is None and not self._commits.counts_delivery(partition, record.offset):
-                    await self._sender.send(subscription.to, result, key=decoded.key, on_accepted=self.on_result)
+                    # The next record may start as soon as the producer has accepted this result.
+                    await self._sender.send(result_topic, result, key=decoded.key, on_accepted=self.on_result)
                 else:
-                    await context.send(subscription.to, result, key=decoded.key)
+                    await context.send(result_topic, result, key=decoded.key)
             if results is not None:
                 results.close()
         except Exception as error:
@@ -141,33 +148,43 @@ class RecordProcessor:
         self._counts.handled += 1
 
     async def _decode(self, record: ConsumerRecord, span: Any) -> tuple[Handler, ConsumerRecord] | None:
-        """Return its handler, and the record with the types of its topic. None if it is done without a handler."""
+        """Return the handler for a record, and the record with the types of its topic.
+
+        Return None if the record is done without a handler: it is undecodable and was skipped or made a dead letter,
+        it is a retry of another group, or its type has no handler. With `undecodable="raise"`, raise instead.
+        """
         topic = self._subscription.topic
         if isinstance(record.value, BrokenBatchError):
-            await self._undecodable(record._replace(value=record.value.batch), record.value)
+            await self._handle_undecodable(record._replace(value=record.value.batch), record.value)
             return None
         if record.topic != topic.name and self.is_of_another_group(history_of(record)):
             return None
         try:
-            kind, decoded = _decoded(self._subscription, record)
+            event_type, decoded = _decode_with_type(self._subscription, record)
         except Exception as error:
-            await self._undecodable(record, error)
+            await self._handle_undecodable(record, error)
             record_error(span, error)
             return None
-        if kind in self._handlers:
-            return self._handlers[kind], decoded
+        if event_type in self._handlers:
+            return self._handlers[event_type], decoded
         self._counts.unhandled += 1
-        name = repr(kind[:100]) if isinstance(kind, str) else text_of(kind)
-        if name not in self._logged_types and len(self._logged_types) < LOGGED_TYPES_MAX:
-            self._logged_types.add(name)
-            log.log(
-                logging.WARNING if isinstance(kind, str) else logging.INFO,
-                "Group %r has no handler for the type %s of %s. Such records are counted as unhandled.",
-                self._subscription.group,
-                name,
-                self._name(record),
-            )
+        self._log_unhandled(event_type, record)
         return None
+
+    def _log_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
+        """Log once for each type that it has no handler. A string is the name of a type that the topic lacks."""
+        is_undeclared = isinstance(event_type, str)
+        type_name = repr(event_type[:100]) if is_undeclared else text_of(event_type)
+        if type_name in self._logged_types or len(self._logged_types) >= LOGGED_TYPES_MAX:
+            return
+        self._logged_types.add(type_name)
+        log.log(
+            logging.WARNING if is_undeclared else logging.INFO,
+            "Group %r has no handler for the type %s of %s. Such records are counted as unhandled.",
+            self._subscription.group,
+            type_name,
+            self._name(record),
+        )
 
     async def _confirm_session(self) -> None:
         """If the event loop was blocked for longer than the session, wait for the group's next response.
@@ -182,12 +199,12 @@ class RecordProcessor:
     async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
         """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error."""
         subscription = self._subscription
-        retry = self._subscription.retry
+        retry = subscription.options["retry"]
         self._chain.failed(record, error)
         if retry.again(attempt, error):
             due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
-            before = earlier_attempts(record, subscription.topic.name)
-            headers = headers_after(record, error, subscription.group, due_ms, before)
+            history = earlier_attempts(record, subscription.topic.name)
+            headers = headers_after(record, error, subscription.group, due_ms, history)
             topic = retry_topic(subscription.topic.name, subscription.group, attempt, self._sender.engine.topics.all())
             await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
             self._counts.retried += 1
@@ -207,8 +224,9 @@ class RecordProcessor:
             log.warning("%s has failed for the last time, so its subscription stops at it.", self._name(record))
             raise error
 
-    async def _undecodable(self, record: ConsumerRecord, error: Exception) -> None:
-        policy = self._subscription.when_undecodable
+    async def _handle_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
+        """Do what the option `undecodable` says: raise the error, make the record a dead letter, or skip it."""
+        policy = self._subscription.undecodable_policy
         if policy == "raise":
             error.add_note("To skip such records or send them to a dead-letter topic, set subscribe(undecodable=...).")
             raise error
@@ -223,23 +241,26 @@ class RecordProcessor:
     async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
         assert self._subscription.dlq is not None
-        before = earlier_attempts(record, self._subscription.topic.name)
+        history = earlier_attempts(record, self._subscription.topic.name)
         group = self._subscription.group
-        await send_to_dlq(self._sender_of(record), self._subscription.dlq, record, error, group, before)
+        await send_to_dlq(self._sender_of(record), self._subscription.dlq, record, error, group=group, before=history)
         self._counts.dead += 1
 
     def _sender_of(self, record: ConsumerRecord) -> ByteSender:
-        """Sends copies of a record. With a buffer, they are stored with its offset."""
-        return self._sender if self._buffer is None else self._buffer.of(record)
+        """Return what sends the copies of a failed record. With `exactly_once`, they are stored with its offset."""
+        return self._sender if self._buffer is None else self._buffer.results_of(record)
 
     def _name(self, record: ConsumerRecord) -> str:
-        """The name of a record in log lines. In a retry topic, it is still that of the original record."""
+        """Return the name of a record for log lines. In a retry topic, it is still that of the original record."""
         original = earlier_attempts(record, self._subscription.topic.name)
         return record_name(original.topic, original.partition, original.offset)
 
 
-def _decoded(subscription: Subscription, record: ConsumerRecord) -> tuple[Any, ConsumerRecord]:
-    """The type and the record. `sys.exit()` or a `CancelledError` in a deserializer fails only the record."""
+def _decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tuple[Any, ConsumerRecord]:
+    """Return the type of event, which is `Any` outside of an `EventGroup`, and the decoded record.
+
+    `sys.exit()` or a `CancelledError` in a deserializer becomes a `DeserializationError`, so it fails only the record.
+    """
     try:
         if isinstance(subscription.handler, EventGroup):
             return subscription.handler._types.read(record)

@@ -2,7 +2,7 @@
 
 Consumer.getmany ──► not due yet: pause the partition until then
                 └──► KeyedExecutor: in order per partition or key ──► RecordProcessor ──► done
-With `batch`, BatchExecutor and BatchProcessor have their places.
+With `batch`, BatchExecutor and BatchProcessor replace these two.
 committed: per partition, the offset of the first record that is not done
 
 If a failover truncates a log, the member loses that partition and gets it again. So it forgets all offsets that it
@@ -32,7 +32,7 @@ from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, history_of
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Running, Sender
-from redbroker.app.values.schema_waits import WAITS, SchemaWaits
+from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import retry_pattern
@@ -62,9 +62,9 @@ LAST_COMMIT_MS = 5_000
 class SubscriptionRunner(Runner, RebalanceListener):
     """Runs a subscription until it is cancelled or fails.
 
-    settings     of the consumer, from the app; those of the subscription take precedence
-    exclusive    shared by the subscriptions of an app: held for a record that earlier members did not finish
-    starts       shared with its restarts: where to begin if the group has no committed offset, or has lost it
+    settings           of the consumer, from the app; those of the subscription take precedence
+    redelivery_lock    shared by the subscriptions of an app: held for a record that earlier members did not finish
+    restart_positions  shared with its restarts: where to begin if the group has no committed offset, or has lost it
     """
 
     def __init__(
@@ -73,87 +73,99 @@ class SubscriptionRunner(Runner, RebalanceListener):
         instance: Running,
         sender: Sender,
         settings: Mapping[str, Any],
-        exclusive: asyncio.Lock,
+        redelivery_lock: asyncio.Lock,
         hooks: Sequence[Hook],
-        starts: dict[TopicPartition, OffsetAndMetadata],
+        restart_positions: dict[TopicPartition, OffsetAndMetadata],
     ) -> None:
-        connection = instance.connection
         producer = instance.producer
-        clock = sender.clock
         self.subscription = subscription
-        self._connection = connection
-        self._clock = clock
-        self._starts = starts
-        if wrong := subscription.check_handler():
-            log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, wrong)
+        self._connection = instance.connection
+        self._clock = sender.clock
+        self._restart_positions = restart_positions
+        if annotation_problem := subscription.check_handler():
+            log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, annotation_problem)
         self.postponed: dict[TopicPartition, asyncio.Task[None]] = {}
         """Partitions of retry topics whose next record is not due, with the task that resumes them."""
-        self._read_early: dict[TopicPartition, tuple[int, float]] = {}
-        """The end and the time of the last poll that had a retry with a timestamp in the future."""
-        self._discard: set[TopicPartition] = set()  # skip their records of the current poll: they are read again
-        self.consumer = Consumer(
-            storage=connection,
-            group_id=subscription.group,
-            enable_auto_commit=False,
-            undecodable="skip" if subscription.when_undecodable == "skip" else "raise",  # for broken batches
-            **{"auto_offset_reset": "earliest", **settings, **subscription.settings},
-        )
-        self.consumer.commits.restarts_after_truncation = True
+        self._early_polls: dict[TopicPartition, tuple[int, float]] = {}
+        """The end offset and the time of the last poll that had a retry with a timestamp in the future."""
+        self._discarded_partitions: set[TopicPartition] = set()
+        """Their records of the current poll are skipped, because they are read again."""
+        self.consumer = self._make_consumer(settings)
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
         """The results that wait for a transaction, with `exactly_once`."""
-        if subscription.exactly_once:
-            of_member = MemberTransactions(self.consumer.config, self.consumer.commits, producer)
-            self.buffer = ResultBuffer(sender, self.consumer, of_member, producer.config.buffer_bytes)
-        parallel = subscription.parallel_by_key
-        batch = subscription.batch or 1
+        if subscription.options["exactly_once"]:
+            transactions = MemberTransactions(self.consumer.config, self.consumer.commits, producer)
+            self.buffer = ResultBuffer(sender, self.consumer, transactions, producer.config.buffer_bytes)
+        batch_size = subscription.batch or 1
         self.commits = SubscriptionCommits(
             self.consumer,
-            self._done,
-            exclusive,
-            counting=subscription.dlq is not None,
+            self._committable_offsets,
+            redelivery_lock,
+            counts_deliveries=subscription.dlq is not None,
             buffer=self.buffer,
-            batch=batch,
-            starts=starts,
+            batch=batch_size,
+            restart_positions=restart_positions,
         )
-        name = subscription.topic.name
-        self._chain = Chain(name, subscription.group, clock, self._is_cancelled, instance.failures, hooks)
-        self.processor = (RecordProcessor if subscription.batch is None else BatchProcessor)(
-            subscription, self.consumer, self.commits, sender, self._chain, self.buffer
+        topic = subscription.topic.name
+        self._chain = Chain(topic, subscription.group, self._clock, self._is_cancelled, instance.failures, hooks)
+        processor_class = RecordProcessor if subscription.batch is None else BatchProcessor
+        self.processor = processor_class(
+            subscription, self.consumer, commits=self.commits, sender=sender, chain=self._chain, buffer=self.buffer
         )
-        most = max(IN_FLIGHT, 2 * parallel * batch)
-        concurrency = subscription.concurrency or max(CONCURRENCY, parallel)
-        self.executor: KeyedExecutor[ConsumerRecord] | BatchExecutor[ConsumerRecord]
-        if isinstance(self.processor, BatchProcessor):
-            self.executor = BatchExecutor(
-                self.processor.process_batch,
-                size=batch,
-                wait_ms=subscription.batch_wait_ms or 0,
-                most=most,
-                concurrency=concurrency,
-                alone_to=self.commits.delivered_to,
-                on_room=self._resume,
-                clock=clock,
-            )
-        else:
-            self.executor = KeyedExecutor(
-                self.processor.process,
-                parallel=parallel,
-                most=most,
-                concurrency=concurrency,
-                sequential_to=self.commits.delivered_to,
-                on_room=self._resume,
-            )
-            if producer.config.enable_idempotence:  # otherwise a retry could change the order
-                self.processor.on_result = self.executor.release
-        self._poll_records = max(self.consumer.config.max_poll_records, batch)
+        self.executor = self._make_executor()
+        # Without idempotence, a repeated request could change the order of results that are sent concurrently.
+        if isinstance(self.executor, KeyedExecutor) and producer.config.enable_idempotence:
+            self.processor.on_result = self.executor.release
+        self._poll_records_max = max(self.consumer.config.max_poll_records, batch_size)
         self.counts = self._chain.counts
         self.threads = self._chain.threads
-        self._polled: list[ConsumerRecord] = []
-        self._finished = FinishedRetries(connection.engine, self.consumer, subscription)
-        self._task: asyncio.Task[Any] | None = None  # of `run`
-        self._waits = SchemaWaits()
-        self._polling = False  # all polled records are submitted
+        self._polled_records: list[ConsumerRecord] = []
+        self._finished_retries = FinishedRetries(self._connection.engine, self.consumer, subscription)
+        self._run_task: asyncio.Task[Any] | None = None
+        self._schema_waits = SchemaWaits()
+        self._polling = False  # if True, all polled records are submitted
+
+    def _make_consumer(self, app_settings: Mapping[str, Any]) -> Consumer:
+        """Return a consumer for the subscription's group that commits nothing by itself."""
+        subscription = self.subscription
+        settings = {"auto_offset_reset": "earliest", **app_settings, **subscription.settings}
+        consumer = Consumer(
+            storage=self._connection,
+            group_id=subscription.group,
+            enable_auto_commit=False,
+            undecodable="skip" if subscription.undecodable_policy == "skip" else "raise",  # for broken batches
+            **settings,
+        )
+        consumer.commits.restarts_after_truncation = True
+        return consumer
+
+    def _make_executor(self) -> KeyedExecutor[ConsumerRecord] | BatchExecutor[ConsumerRecord]:
+        """Return the executor that calls `processor`: with batches, or with single records in order per key."""
+        subscription = self.subscription
+        parallel = subscription.options["parallel_by_key"]
+        batch_size = subscription.batch or 1
+        in_flight_max = max(IN_FLIGHT, 2 * parallel * batch_size)
+        concurrency = subscription.options["concurrency"] or max(CONCURRENCY, parallel)
+        if isinstance(self.processor, BatchProcessor):
+            return BatchExecutor(
+                self.processor.process_batch,
+                size=batch_size,
+                wait_ms=subscription.batch_wait_ms or 0,
+                in_flight_max=in_flight_max,
+                concurrency=concurrency,
+                last_unbatched_offset=self.commits.last_unfinished_offset,
+                on_room=self._resume,
+                clock=self._clock,
+            )
+        return KeyedExecutor(
+            self.processor.process,
+            parallel=parallel,
+            in_flight_max=in_flight_max,
+            concurrency=concurrency,
+            last_sequential_offset=self.commits.last_unfinished_offset,
+            on_room=self._resume,
+        )
 
     @property
     def failure_message(self) -> str:
@@ -164,17 +176,19 @@ class SubscriptionRunner(Runner, RebalanceListener):
         )
 
     def health(self) -> dict[str, Any]:
-        """One entry of `RedBroker.health()["subscriptions"]`."""
-        consumer = self.consumer.health()
+        """Return the state, lag and counts of this subscription: one entry of `app.health()["subscriptions"]`."""
+        consumer_health = self.consumer.health()
         counts = self.counts
-        stuck = min(self.executor.oldest_s, self._waits.free_s) > self.subscription.stuck_after_s
+        # A handler that waits for the schema registry is not stuck: a restart would not help.
+        busy_s = min(self.executor.oldest_s, self._schema_waits.seconds_since_long_wait)
+        is_stuck = busy_s > self.subscription.stuck_after_s
         return {
             "topic": self.subscription.topic.name,
             "group": self.subscription.group,
-            "state": "stuck" if stuck else consumer.state,
-            "lag_records": consumer.lag_records,
-            "lag_s": consumer.lag_s,
-            "partitions": len(consumer.assignment),
+            "state": "stuck" if is_stuck else consumer_health.state,
+            "lag_records": consumer_health.lag_records,
+            "lag_s": consumer_health.lag_s,
+            "partitions": len(consumer_health.assignment),
             "in_flight": self.executor.in_flight,
             "oldest_s": self.executor.oldest_s,
             "handled": counts.handled,
@@ -187,82 +201,110 @@ class SubscriptionRunner(Runner, RebalanceListener):
     # --- for tests without a server ------------------------------------------------------------------------------
 
     def activity(self) -> object:
+        """Return a value that changes whenever a record begins or ends. Raises what has stopped the executor."""
         if self.executor.failure is not None:
             raise self.executor.failure
         return replace(self.counts), self.executor.in_flight, bool(self.commits.starting)
 
     async def has_started_all(self) -> bool:
-        """Whether the executor has received all records that are due."""
+        """Return whether the executor has received all records that are due."""
         for name in self.subscription.topics:
             topic = self._connection.engine.topics.get(name)
             assert topic is not None
-            partitions = {TopicPartition(name, number) for number in range(topic.partitions)} - set(self.postponed)
+            partitions = {TopicPartition(name, index) for index in range(topic.partitions)} - set(self.postponed)
             if not partitions <= self.consumer.assignment():
                 return False
-            for partition, end in (await self.consumer.end_offsets(*partitions)).items() if partitions else ():
-                if end > await self.consumer.position(partition):
+            if not partitions:
+                continue
+            end_offsets = await self.consumer.end_offsets(*partitions)
+            for partition, end_offset in end_offsets.items():
+                if end_offset > await self.consumer.position(partition):
                     return False
         return not self.commits.starting
 
     async def is_settled(self) -> bool:
-        return await self.has_started_all() and self.executor.is_idle and not (self.buffer and self.buffer.nbytes)
+        """Return whether all records that are due are handled, and their results are stored."""
+        if not await self.has_started_all():
+            return False
+        has_unstored_results = self.buffer is not None and self.buffer.nbytes > 0
+        return self.executor.is_idle and not has_unstored_results
 
     # --- reading and committing ----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        self._task = asyncio.current_task()
-        WAITS.set(self._waits)
+        """Handle records until this task is cancelled. Raises the error that stops the subscription."""
+        self._run_task = asyncio.current_task()
+        CURRENT_WAITS.set(self._schema_waits)
         await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
+        """Subscribe, and start the tasks that read, commit, watch for a failure, and delete finished retries."""
         topic = self.subscription.topic.name
         group = self.subscription.group
         self.consumer.subscribe([topic], pattern=retry_pattern(topic, group), listener=self)
-        steps = self._read(), self._commit_regularly(), self.executor.wait_for_failure(), self._finished.run()
-        return [self._supervisor.start(each) for each in steps]
+        loops = (
+            self._read_records(),
+            self._commit_regularly(),
+            self.executor.wait_for_failure(),
+            self._finished_retries.run(),
+        )
+        return [self._supervisor.start(loop) for loop in loops]
 
     async def _drain(self) -> None:
-        """Let running handlers finish within `drain_s`, and commit."""
+        """Stop reading, let running handlers finish within `drain_s`, commit, and delete finished retries."""
         await self._supervisor.stop()
-        offsets = await self.executor.close(self.subscription.drain_s) | self.processor.stopped_at
+        offsets = await self.executor.close(self.subscription.drain_s)
+        offsets = offsets | self.processor.stopped_at
         self._chain.close()
         if self._supervisor.failure is not None and self.consumer.config.auto_offset_reset != "earliest":
-            unread = {each: self.consumer.polled_to(each) for each in self.consumer.assignment()}
-            unread |= {TopicPartition(each.topic, each.partition): each.offset for each in reversed(self._polled)}
-            offsets = self.commits.starts(unread) | offsets  # without a commit, the next member would skip records
+            # A partition without a commit would begin at its end next time, and skip the records that have failed.
+            offsets = self.commits.start_offsets(self._find_unread_offsets()) | offsets
             for partition, offset in offsets.items():
                 leader_epoch = self.consumer.commits.leader_epoch_of(partition)
-                self._starts[partition] = OffsetAndMetadata(offset, leader_epoch=leader_epoch)
+                self._restart_positions[partition] = OffsetAndMetadata(offset, leader_epoch=leader_epoch)
         with contextlib.suppress(KafkaError, TimeoutError):
             await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
             async with timeout(LAST_COMMIT_MS / 1000):
-                await self._finished.delete()
+                await self._finished_retries.delete()
         if self.buffer is not None:
             await self.buffer.close()
 
-    async def _read(self) -> None:
+    def _find_unread_offsets(self) -> dict[TopicPartition, int]:
+        """Return for each partition its first offset in the last poll, or else the offset where polling continues."""
+        offsets = {partition: self.consumer.polled_to(partition) for partition in self.consumer.assignment()}
+        for record in reversed(self._polled_records):  # so the first record of a partition is written last
+            offsets[TopicPartition(record.topic, record.partition)] = record.offset
+        return offsets
+
+    async def _read_records(self) -> None:
+        """Poll records and submit them to the executor, until cancelled."""
         while True:
             try:
-                records = self._polled = await self._poll()
+                records = await self._poll()
             except BrokenBatchError as broken:
-                self._discard.clear()
+                self._discarded_partitions.clear()
                 await self._submit_broken(broken)
                 continue
-            self._discard.clear()
+            self._polled_records = records
+            self._discarded_partitions.clear()
             if self.buffer is not None:
                 await self.buffer.wait_for_space()
             for record in records:
                 await self._submit(record)
 
     async def _poll(self) -> list[ConsumerRecord]:
+        """Return the next records, or none after `POLL_MS`. `_polling` is True meanwhile."""
         self._polling = True
         try:
-            return await self.consumer.getmany(self._poll_records, POLL_MS)
+            return await self.consumer.getmany(self._poll_records_max, POLL_MS)
         finally:
             self._polling = False
 
-    def _done(self) -> dict[TopicPartition, int]:
-        """The offset to commit per partition. If all records are done, it is behind the markers after them."""
+    def _committable_offsets(self) -> dict[TopicPartition, int]:
+        """Return the offset to commit for each partition.
+
+        If all polled records of a partition are done, the offset also covers the transaction markers after them.
+        """
         offsets = self.executor.committable()
         if self._polling:
             for partition, offset in offsets.items():
@@ -271,65 +313,85 @@ class SubscriptionRunner(Runner, RebalanceListener):
         return offsets
 
     async def _submit(self, record: ConsumerRecord) -> None:
+        """Give a polled record to the executor, with the key that orders it. Postpone a retry that is not due yet."""
         partition = TopicPartition(record.topic, record.partition)
-        if partition in self._discard:
+        if partition in self._discarded_partitions:
             return
         if record.topic != self.subscription.topic.name:
             history = history_of(record)
-            due_ms = self._due_ms(partition, record, history)
+            due_ms = self._compute_due_ms(partition, record, history)
             if due_ms > self._clock.now_ms() and not self.processor.is_of_another_group(history):
                 await self._postpone(partition, record.offset, due_ms)
                 return
-        key: Hashable = partition
-        if self.subscription.parallel_by_key > 1:
-            key = (partition, record.key) if record.key is not None else (partition, record.offset, None)
+        key: Hashable
+        if self.subscription.options["parallel_by_key"] <= 1:
+            key = partition
+        elif record.key is not None:
+            key = (partition, record.key)
+        else:  # records without a key have no order, so each gets a key of its own
+            key = (partition, record.offset, None)
         await self._execute(partition, record.offset, key, record)
 
     async def _submit_broken(self, broken: BrokenBatchError) -> None:
-        """Continue after a batch that cannot be decoded. Its bytes become one dead letter."""
-        if self.subscription.when_undecodable != "dead-letter":
+        """Continue after a batch that cannot be decoded, and make its bytes one dead letter.
+
+        Raises `broken` unless the option `undecodable` is `dead-letter`.
+        """
+        if self.subscription.undecodable_policy != "dead-letter":
             raise broken
         partition = broken.partition
-        record = ConsumerRecord(partition.topic, partition.partition, broken.first, -1, None, broken)
+        record = ConsumerRecord(
+            partition.topic, partition.partition, offset=broken.first, timestamp_ms=-1, key=None, value=broken
+        )
         await self._seek(partition, broken.end)
-        await self._execute(partition, broken.end - 1, partition, record)
+        await self._execute(partition, last_offset=broken.end - 1, key=partition, record=record)
 
-    async def _execute(self, partition: TopicPartition, last: int, key: Hashable, record: ConsumerRecord) -> None:
-        """Submit a record to the executor; `last` is its last offset."""
+    async def _execute(
+        self, partition: TopicPartition, last_offset: int, key: Hashable, record: ConsumerRecord
+    ) -> None:
+        """Submit a record to the executor, and pause its partition if that becomes full.
+
+        `last_offset` is the record's offset, or the last one of a broken batch that the record stands for.
+        """
         if partition not in self.commits.partitions:
             await self.commits.start(partition, record.offset)
-            if partition in self._discard:  # revoked meanwhile
+            if partition in self._discarded_partitions:  # revoked meanwhile
                 return
-        was_full = partition in self.executor.full
-        self.executor.submit(partition, last, key, record)
-        if partition in self.executor.full and not was_full:
+        was_full = partition in self.executor.full_partitions
+        self.executor.submit(partition, last_offset, key, record)
+        if partition in self.executor.full_partitions and not was_full:
             self.consumer.pause(partition, keep=True)
 
-    def _due_ms(self, partition: TopicPartition, record: ConsumerRecord, history: History) -> int:
-        """When a retry is due. If the clock of its writer was ahead, its pause begins when it is first read.
+    def _compute_due_ms(self, partition: TopicPartition, record: ConsumerRecord, history: History) -> int:
+        """Return when a retry is due: usually at the time in its header.
 
-        Otherwise it would hold up all later retries of the partition.
+        If its timestamp is in the future, the clock of its writer was ahead. Then its delay begins when it was first
+        polled, which `_early_polls` remembers. Otherwise it would hold up all later retries of the partition.
         """
         now_ms = self._clock.now_ms()
-        retry = self.subscription.retry
-        end, read_s = self._read_early.get(partition, (0, 0.0))
-        if record.offset >= end:
+        retry = self.subscription.options["retry"]
+        early_end_offset, polled_s = self._early_polls.get(partition, (0, 0.0))
+        if record.offset >= early_end_offset:  # it was not part of the remembered poll
             if record.timestamp_ms <= now_ms:
                 return history.due_ms
-            _, read_s = self._read_early[partition] = self.consumer.polled_to(partition), self._clock.now_s()
-        own_pause_ms = round(retry.pause_s(min(history.attempts, retry.attempts)) * 1000)
-        read_ms = now_ms - round((self._clock.now_s() - read_s) * 1000)  # also if the clock was set since then
-        return min(history.due_ms, read_ms + max(history.due_ms - record.timestamp_ms, own_pause_ms))
+            early_end_offset = self.consumer.polled_to(partition)
+            polled_s = self._clock.now_s()
+            self._early_polls[partition] = early_end_offset, polled_s
+        attempt = min(history.attempts, retry.attempts)
+        configured_delay_ms = round(retry.pause_s(attempt) * 1000)
+        writer_delay_ms = history.due_ms - record.timestamp_ms
+        polled_ms = now_ms - round((self._clock.now_s() - polled_s) * 1000)  # also if the clock was set since then
+        return min(history.due_ms, polled_ms + max(writer_delay_ms, configured_delay_ms))
 
     async def _postpone(self, partition: TopicPartition, offset: int, due_ms: int) -> None:
         """Pause a retry topic's partition until the record at `offset` is due."""
         left_s = (due_ms - self._clock.now_ms()) / 1000
-        self._discard.add(partition)
+        self._discarded_partitions.add(partition)
         self.consumer.pause(partition)
         await self._seek(partition, offset)
 
         async def resume_when_due() -> None:
-            with contextlib.suppress(TimeoutError):  # the clock was set back, so `_due_ms` decides again
+            with contextlib.suppress(TimeoutError):  # the clock was set back, so `_compute_due_ms` decides again
                 async with self._clock.timeout(left_s + 1):
                     await self._clock.sleep_until(due_ms)
             self.postponed.pop(partition, None)
@@ -347,15 +409,16 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if (
             partition in self.consumer.assignment()
             and partition not in self.postponed
-            and partition not in self.executor.full
+            and partition not in self.executor.full_partitions
         ):
             self.consumer.resume(partition)
 
     async def _commit_regularly(self) -> None:
+        """Commit what is done, until cancelled. Repeat a failed commit, unless its results can never be stored."""
         while True:
-            await self._until_commit()
+            await self._wait_for_next_commit()
             try:
-                await self.commits.commit(self._done())
+                await self.commits.commit(self._committable_offsets())
             except KafkaError as error:
                 if self.buffer is not None and not error.retriable and error.code not in LOST:
                     raise  # a result can never be stored
@@ -363,16 +426,19 @@ class SubscriptionRunner(Runner, RebalanceListener):
                     "Group %r: a commit failed and is repeated in %s s: %s", self.subscription.group, COMMIT_S, error
                 )
 
-    async def _until_commit(self) -> None:
-        """Wait for `COMMIT_S`. With `exactly_once`, wait for a result, because consumers see it after the commit."""
+    async def _wait_for_next_commit(self) -> None:
+        """Wait for `COMMIT_S`. With `exactly_once`, return earlier, because consumers see results only after a commit.
+
+        Then wait until a handler has finished, and up to `GATHER_S` more while others keep finishing.
+        """
         if self.buffer is None:
             await asyncio.sleep(COMMIT_S)
             return
         with contextlib.suppress(TimeoutError):
             async with timeout(COMMIT_S):
                 await self.buffer.finished.wait()
-        until_s = time.monotonic() + GATHER_S
-        while self.buffer.finished.is_set() and time.monotonic() < until_s:
+        deadline_s = time.monotonic() + GATHER_S
+        while self.buffer.finished.is_set() and time.monotonic() < deadline_s:
             self.buffer.finished.clear()
             await asyncio.sleep(0)  # lets the record count as done
             await asyncio.sleep(0)  # lets the next one run
@@ -380,40 +446,47 @@ class SubscriptionRunner(Runner, RebalanceListener):
     # --- rebalances ----------------------------------------------------------------------------------------------
 
     async def on_assigned(self, partitions: Iterable[TopicPartition]) -> None:
-        """Read retry topics from their start, even if `auto_offset_reset` is `latest`: no retry may be skipped."""
+        """Forget earlier state of these partitions, and say where they begin if the group has no committed offset.
+
+        That is where the last run has stopped, if there was one. Retry topics begin at their start, even if
+        `auto_offset_reset` is `latest`: no retry may be skipped.
+        """
         self.commits.forget(partitions)
         if self.consumer.config.auto_offset_reset != "earliest":
-            for partition in self._starts.keys() & partitions:
-                start = self._starts[partition]
+            for partition in self._restart_positions.keys() & partitions:
+                start = self._restart_positions[partition]
                 self.consumer.default_to_offset(partition, start.offset, leader_epoch=start.leader_epoch)
-        retry_partitions = [each for each in partitions if each.topic != self.subscription.topic.name]
+        retry_partitions = [partition for partition in partitions if partition.topic != self.subscription.topic.name]
         if retry_partitions:
             self.consumer.default_to_beginning(*retry_partitions)
 
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
         """Start no more handlers, let running ones finish within `drain_s`, and commit."""
         revoked = list(partitions)
-        offsets = await self._remove(revoked, self.subscription.drain_s)
+        offsets = await self._stop_partitions(revoked, self.subscription.drain_s)
         try:
             await self.commits.commit(offsets, closing=revoked)
         finally:
             self.commits.forget(revoked)
 
     async def on_lost(self, partitions: Iterable[TopicPartition]) -> None:
-        """Another member owns them already: cancel their handlers, commit nothing."""
+        """Cancel the handlers of these partitions, and commit nothing: another member owns them already."""
         lost = list(partitions)
-        await self._remove(lost, 0)
+        await self._stop_partitions(lost, drain_s=0)
         self.commits.forget(lost)
 
-    async def _remove(self, partitions: list[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
-        self._discard.update(partitions)
+    async def _stop_partitions(self, partitions: list[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
+        """Drop the records that wait, give running handlers `drain_s` to finish, and return the offsets to commit."""
+        self._discarded_partitions.update(partitions)
         for partition in partitions:
-            self._read_early.pop(partition, None)
+            self._early_polls.pop(partition, None)
             if task := self.postponed.pop(partition, None):
                 task.cancel()
         return await self.executor.remove(partitions, drain_s)
 
     def _is_cancelled(self) -> bool:
-        """Whether the app cancelled the current task: its partition was revoked, or the subscription stops."""
+        """Return whether the app has cancelled the current task: its partition is gone, or the subscription stops."""
         task = asyncio.current_task()
-        return (task is not None and self.executor.has_cancelled(task)) or bool(self._task and self._task.cancelling())
+        if task is not None and self.executor.has_cancelled(task):
+            return True
+        return self._run_task is not None and self._run_task.cancelling() > 0

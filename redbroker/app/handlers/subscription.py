@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict
 
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler, is_context
@@ -17,6 +16,7 @@ from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, whole_number
 from redbroker.base.callables import signature_of
+from redbroker.base.durations import Duration, in_ms, in_seconds, time_left_s, time_limit_s
 from redbroker.base.retry_topics import retry_pattern, retry_topic, retry_topic_of_group
 from redbroker.client.config import configure
 from redbroker.engine.groups.errors import check_group_id
@@ -27,119 +27,187 @@ CONCURRENCY_MAX = 1_000
 BATCH_MAX = 10_000
 
 
-@dataclass(frozen=True)
-class Subscription:
-    """A handler and how it is called; `TypedTopic.subscribe` describes the fields."""
+class SubscribeOptions(TypedDict, total=False):
+    """The options of `TypedTopic.subscribe` and `TypedTopic.group`, as editors and type checkers see them.
 
-    topic: DeclaredTopic
-    group: str
-    handler: Callable[..., Any] | EventGroup
+    To add one, declare it here. Then give it a default and a description in `subscribe`, and pass it on there:
+    tests/app/declarations/test_typed_topic.py fails until that is done. `batch` and `batch_wait` are not here, because
+    they change the type of the handler, so the overloads of `subscribe` name them.
+    """
+
     parallel_by_key: int
     concurrency: int | None
-    timeout_s: float | None
+    timeout_s: Duration | None
     retry: Retry
     dlq: str | None
     delivery_limit: int
     undecodable: Undecodable | None
     to: str | None
-    drain_s: float
-    stuck_after_s: float
+    drain_s: Duration
+    stuck_after_s: Duration
     exactly_once: bool
-    batch: int | None
-    batch_wait_ms: int | None
-    settings: Mapping[str, Any]
 
-    def __post_init__(self) -> None:
-        if self.undecodable not in (None, "raise", "skip", "dead-letter"):
-            raise ValueError(f"undecodable = {self.undecodable!r} is wrong: raise, skip or dead-letter.")
-        if self.undecodable == "dead-letter" and self.dlq is None:
+
+class Subscription:
+    """A handler and how it is called. The constructor raises ValueError, TypeError or SettingsError for a wrong option.
+
+    options   all options as the user has passed them, or their defaults. Attributes have the durations as numbers
+    settings  of the consumer
+    """
+
+    def __init__(
+        self,
+        topic: DeclaredTopic,
+        group: str,
+        handler: Callable[..., Any] | EventGroup,
+        *,
+        options: SubscribeOptions,
+        batch: int | None,
+        batch_wait: Duration | None,
+        settings: Mapping[str, Any],
+    ) -> None:
+        self.topic = topic
+        self.group = group
+        self.handler = handler
+        self.options = options
+        self.settings = settings
+        self.timeout_s = time_limit_s(options["timeout_s"])
+        self.drain_s = time_left_s("drain_s", options["drain_s"])
+        self.stuck_after_s = in_seconds("stuck_after_s", options["stuck_after_s"], above_zero=True)
+        self.batch_wait_ms = None if batch_wait is None else in_ms("batch_wait", batch_wait)
+        self._check_undecodable()
+        self._check_names()
+        self._check_limits()
+        self.batch = self._check_batch(batch)
+        self.check_handler()
+        self._check_retry_and_dlq()
+        self._check_settings()
+
+    def _check_undecodable(self) -> None:
+        undecodable = self.options["undecodable"]
+        if undecodable not in (None, "raise", "skip", "dead-letter"):
+            raise ValueError(f"undecodable = {undecodable!r} is wrong: raise, skip or dead-letter.")
+        if undecodable == "dead-letter" and self.dlq is None:
             raise ValueError("undecodable = 'dead-letter' needs dlq: the name of the dead-letter topic.")
+
+    def _check_names(self) -> None:
+        """Raise if the name of the group, or of the topic `dlq` or `to`, is invalid."""
         if not isinstance(self.group, str):
-            raise TypeError(f'group = {self.group!r} is wrong: it is a text, as in group="billing".')
+            raise TypeError(f'group = {self.group!r} is wrong: it is a string, as in group="billing".')
         check_group_id(self.group)
-        for argument, topic in (("dlq", self.dlq), ("to", self.to)):
+        for argument, topic in (("dlq", self.dlq), ("to", self.options["to"])):
             if topic:
                 check_topic_argument(argument, topic)
-        check_numbers(
-            parallel_by_key=self.parallel_by_key, concurrency=self.concurrency, delivery_limit=self.delivery_limit
-        )
-        for name in ("parallel_by_key", "concurrency"):
-            number = getattr(self, name)
-            if number is not None and not 1 <= number <= CONCURRENCY_MAX:
-                raise ValueError(f"{name} = {number} is wrong: 1 to {CONCURRENCY_MAX}.")
-        if self.delivery_limit < 1:
-            raise ValueError(f"delivery_limit = {self.delivery_limit} is wrong: 1 or more.")
-        self._check_batch()
-        self.check_handler()
-        if not isinstance(self.retry, Retry):
-            raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
-        if self.dlq == self.topic.name:
-            raise ValueError(
-                f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."
-            )
-        own = {each.name.removesuffix("_ms") for each in fields(self)} - {"settings"}
-        configure(SubscriptionConfig, None, None, self.settings, shared=True, arguments=own)
 
-    def _check_batch(self) -> None:
-        if self.batch is None:
+    def _check_limits(self) -> None:
+        """Raise if `parallel_by_key`, `concurrency` or `delivery_limit` is not a number in its range."""
+        parallel_by_key = self.options["parallel_by_key"]
+        concurrency = self.options["concurrency"]
+        delivery_limit = self.options["delivery_limit"]
+        check_numbers(parallel_by_key=parallel_by_key, concurrency=concurrency, delivery_limit=delivery_limit)
+        for name, limit in (("parallel_by_key", parallel_by_key), ("concurrency", concurrency)):
+            if limit is not None and not 1 <= limit <= CONCURRENCY_MAX:
+                raise ValueError(f"{name} = {limit} is wrong: 1 to {CONCURRENCY_MAX}.")
+        if delivery_limit < 1:
+            raise ValueError(f"delivery_limit = {delivery_limit} is wrong: 1 or more.")
+
+    def _check_batch(self, batch: int | None) -> int | None:
+        """Return the batch size as an int, or None without batches. Raises if it is invalid, or other options clash."""
+        if batch is None:
             if self.batch_wait_ms is not None:
                 raise ValueError("batch_wait has no effect without batch. Fix: add batch=500, or remove batch_wait.")
-            return
-        if isinstance(self.batch, bool):
-            raise TypeError(f"batch = {self.batch} is wrong: it is the most records in a list, as in batch=500.")
-        object.__setattr__(self, "batch", whole_number("batch", self.batch))
-        if not 1 <= self.batch <= BATCH_MAX:
-            raise ValueError(f"batch = {self.batch} is wrong: 1 to {BATCH_MAX}.")
-        if self.parallel_by_key > 1:
+            return None
+        if isinstance(batch, bool):
+            raise TypeError(f"batch = {batch} is wrong: it is the most records in a list, as in batch=500.")
+        batch_size = whole_number("batch", batch)
+        if not 1 <= batch_size <= BATCH_MAX:
+            raise ValueError(f"batch = {batch_size} is wrong: 1 to {BATCH_MAX}.")
+        if self.options["parallel_by_key"] > 1:
             raise ValueError(
                 "batch and parallel_by_key cannot be combined: a batch has the records of a partition in order, with"
                 " all keys. Fix: remove parallel_by_key. The batches of several partitions run at the same time."
             )
+        return batch_size
+
+    def _check_retry_and_dlq(self) -> None:
+        retry = self.options["retry"]
+        if not isinstance(retry, Retry):
+            raise TypeError(f"retry = {retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        if self.dlq == self.topic.name:
+            raise ValueError(
+                f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."
+            )
+
+    def _check_settings(self) -> None:
+        """Raise SettingsError for a wrong setting of the consumer. For a misspelt name, it suggests arguments, too."""
+        argument_names = {"topic", "group", "handler", "batch", "batch_wait", *self.options}
+        configure(SubscriptionConfig, None, None, self.settings, shared=True, arguments=argument_names)
 
     def check_handler(self) -> str | None:
-        """Return the log line for a wrong annotation. Raises TypeError if the handler cannot handle these records."""
-        if isinstance(self.handler, EventGroup):  # it has checked each one
+        """Raise TypeError if the handler cannot handle these records.
+
+        If its annotation is wrong, but it may still work, return a line for the log. Otherwise return None.
+        """
+        if isinstance(self.handler, EventGroup):  # it has checked each of its handlers
             return None
         is_batch = self.batch is not None
-        for each in signature_of(self.handler).parameters.values() if callable(self.handler) else ():
-            if is_batch and is_context(each.annotation, Context):
-                raise TypeError(f"With batch, {each.name} cannot be a Context. Fix: annotate it with BatchContext.")
-            if not is_batch and each.annotation is BatchContext:
-                raise TypeError(f"{each.name} is a BatchContext. Fix: add batch=500, or annotate it with Context.")
-        handler = Handler(self.handler, kind=self.context)
-        declared = self.topic.value_type
-        return check_value_type(self.handler, handler.name, handler.value_type, declared, "topic", batch=is_batch)
+        parameters = signature_of(self.handler).parameters.values() if callable(self.handler) else ()
+        for parameter in parameters:
+            name = parameter.name
+            if is_batch and is_context(parameter.annotation, Context):
+                raise TypeError(f"With batch, {name} cannot be a Context. Fix: annotate it with BatchContext.")
+            if not is_batch and parameter.annotation is BatchContext:
+                raise TypeError(f"{name} is a BatchContext. Fix: add batch=500, or annotate it with Context.")
+        handler = Handler(self.handler, kind=self.context_class)
+        return check_value_type(
+            self.handler,
+            name=handler.name,
+            annotation=handler.value_type,
+            declared=self.topic.value_type,
+            source="topic",
+            batch=is_batch,
+        )
+
+    @property
+    def dlq(self) -> str | None:
+        """The name of the dead-letter topic, if there is one."""
+        return self.options["dlq"]
 
     @property
     def functions(self) -> Mapping[Any, Callable[..., Any]]:
-        """The handler by type of event. That of `subscribe` has the type `Any`."""
+        """The handler for each type of event. The single handler of `subscribe` has the key `Any`."""
         return self.handler._handlers if isinstance(self.handler, EventGroup) else {Any: self.handler}
 
     @property
-    def context(self) -> type:
+    def context_class(self) -> type:
         """The class of the handler's context."""
         return Context if self.batch is None else BatchContext
 
     @property
-    def when_undecodable(self) -> Undecodable:
+    def undecodable_policy(self) -> Undecodable:
         """What to do with a record that cannot be decoded. Default: `dead-letter` with a `dlq`, otherwise `raise`."""
-        return self.undecodable or ("raise" if self.dlq is None else "dead-letter")
+        default: Undecodable = "raise" if self.dlq is None else "dead-letter"
+        return self.options["undecodable"] or default
 
     @property
     def retry_topics(self) -> list[str]:
-        """The retry topics that `retry` needs."""
-        return [retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, self.retry.attempts)]
+        """The names of the retry topics: one for each attempt except the last."""
+        attempts = self.options["retry"].attempts
+        return [retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, attempts)]
 
-    def spare_retry_topics(self) -> dict[str, str]:
-        """The name of each one if the process has no right on the usual name."""
-        numbered = enumerate(self.retry_topics, 1)
-        return {name: retry_topic_of_group(self.topic.name, self.group, attempt) for attempt, name in numbered}
+    @property
+    def fallback_retry_topics(self) -> dict[str, str]:
+        """For the usual name of each retry topic, the name to use if the process has no permission for it."""
+        return {
+            name: retry_topic_of_group(self.topic.name, self.group, attempt)
+            for attempt, name in enumerate(self.retry_topics, start=1)
+        }
 
     @property
     def topics(self) -> list[str]:
-        """The topic, and its retry topics."""
+        """The names of the topic and of its retry topics."""
         return [self.topic.name, *self.retry_topics]
 
     def has_work_in(self, name: str) -> bool:
-        """Whether this is one of its retry topics, also one from a time with more attempts."""
+        """Return whether `name` is one of its retry topics, also one from a time when it had more attempts."""
         return re.fullmatch(retry_pattern(self.topic.name, self.group), name) is not None

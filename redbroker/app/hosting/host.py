@@ -20,49 +20,65 @@ if TYPE_CHECKING:
 
 
 class Host:
-    """Has the declarations of `app`, and at most one instance that runs. `is_shared`: as for `Instance`."""
+    """Holds the declarations of `app`, and at most one instance that runs them.
+
+    `is_shared`: the user has opened `connection`, and closes it.
+    """
 
     def __init__(self, app: Any, config: AppConfig, connection: Connection, is_shared: bool) -> None:
         self.config = config
         self._connection = connection
-        self._shared = connection if is_shared else None
-        self.calls = AppLoop(self, config.max_block_ms / 1000 if "max_block_ms" in config.model_fields_set else None)
+        self._shared_connection = connection if is_shared else None
+        patience_s = config.max_block_ms / 1000 if "max_block_ms" in config.model_fields_set else None
+        self.calls = AppLoop(self, patience_s)
         self.declared = Declarations(app, config, self.calls)
         self.instance = self.new_instance()
-        """The one that has started last. Before the first start, one that never runs."""
+        """The instance that has started last. Before the first start, one that never runs."""
         self.under_test = False
-        self.test_data: dict[object, list[tuple[bytes, int, bytes]]] = {}  # see `AppTest._restore`
+        self.test_snapshots: dict[object, list[tuple[bytes, int, bytes]]] = {}
+        """The keys of Redis after the start of the last `app.test()`, with which the next one starts faster."""
         self._stores: Stores | None = None
 
     @property
     def connection(self) -> Connection:
         """That of the instance that starts, runs or stops. Otherwise that of the next one."""
-        return self._connection if self.calls.home is None else self.instance.connection
+        return self._connection if self.calls.claimed_loop is None else self.instance.connection
 
     @connection.setter
     def connection(self, connection: Connection) -> None:
+        """The connection of the instance that starts, runs or stops. Otherwise the one for the next instance."""
         self._connection = connection
 
     def new_instance(self, queues: Collection[str] | None = None) -> Instance:
-        """An instance with the app's connection, for the jobs of `queues`."""
-        return Instance(self.declared, self._connection, is_shared=self._connection is self._shared, only_queues=queues)
+        """Return an instance that has not started, with the app's connection. It runs the jobs of `queues`, or all."""
+        return Instance(
+            self.declared, self._connection, is_shared=self._connection is self._shared_connection, only_queues=queues
+        )
 
     async def start(self, instance: Instance, *, only_sends: bool = False, for_thread: bool = False) -> None:
-        """Start an instance in this event loop. Raises RuntimeError if another one runs, unless for other threads."""
+        """Start an instance in this event loop. One that only sends for other threads is stopped first.
+
+        Raises RuntimeError if any other instance runs.
+        """
         await self.calls.claim(for_thread=for_thread)
         self.instance = instance
         await instance.start(only_sends=only_sends, for_thread=for_thread)
 
     @contextlib.asynccontextmanager
     async def only_sending(self, *, for_thread: bool = False) -> AsyncIterator[None]:
-        """Run an instance without runners. `for_thread`: for `AppLoop`, whose threads try again if Redis is away."""
+        """Run an instance without handlers, jobs and streams during the block.
+
+        `for_thread`: it runs in the thread that serves blocking calls. Those try again if Redis is unreachable.
+        """
         if for_thread and self.under_test:
             raise RuntimeError(
                 "A child process cannot send within `app.test()`, which stores all in the memory of its process. Fix:"
                 " test it with a real server, as the pytest fixture `redbroker_storage` starts one."
             )
-        if for_thread and self._shared is not None:  # it belongs to the event loop of the caller
-            instance = Instance(self.declared, Connection(self._shared.settings, client_id=self._shared.client_id))
+        if for_thread and self._shared_connection is not None:  # it belongs to the event loop of the caller
+            instance = Instance(
+                self.declared, Connection(self._shared_connection.settings, client_id=self._shared_connection.client_id)
+            )
         else:
             instance = self.new_instance()
         await self.start(instance, only_sends=True, for_thread=for_thread)
@@ -72,16 +88,19 @@ class Host:
             await self.instance.stop()
 
     def forget_parent(self) -> object:
-        """In a child process after a fork: the instance does not run here. Returns what must not be deleted."""
-        before = self.instance, self._connection
+        """Replace instance and connection in a child process after a fork, because those of the parent do not run here.
+
+        Return the inherited ones. The caller must keep them, so that they are not garbage-collected.
+        """
+        inherited = self.instance, self._connection
         self._connection = Connection(self._connection.settings, client_id=self._connection.client_id)
-        self._shared = None
+        self._shared_connection = None
         self.instance = self.new_instance()
         self.declared.sender.instance = None
-        return before
+        return inherited
 
     def stores(self) -> StoreReads:
-        """The stores of the streams, for a query of the current event loop."""
+        """Return the reader of the streams' stores for a query. From another event loop, it reads through the app's."""
         engine = on_redis(self.connection.engine)
         if self._stores is None or self._stores.engine is not engine:
             self._stores = Stores(engine, self.declared.application_id, self.declared.topology)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -18,7 +18,7 @@ from redbroker.app.calls.threads import keep_context
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
-from redbroker.app.hosting.restarts import Restarts
+from redbroker.app.hosting.restarts import RestartableRunner
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.outbox.relay import Relay
@@ -32,7 +32,7 @@ from redbroker.client.producer.producer import Producer
 from redbroker.engine.interface import on_redis
 from redbroker.engine.startup import wait_for_storage
 from redbroker.engine.storage_url import is_kafka, storage_name
-from redbroker.settings.config import SettingsError
+from redbroker.settings.config import Settings, SettingsError
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
@@ -53,10 +53,10 @@ NO_STREAMS = (
 
 
 class Instance:
-    """Runs what is declared, once.
+    """One run of what an app has declared: it connects, creates topics, and runs handlers, jobs and streams.
 
     is_shared     the caller has opened the connection, and closes it
-    only_queues   those whose jobs it runs; None is all
+    only_queues   the names of the queues whose jobs it runs; None is all
     failures      within `app.test()`: the list for failed records and their exceptions
     """
 
@@ -81,8 +81,8 @@ class Instance:
         self._processes = OwnProcesses(declared.hooks)
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
-        self._kept: list[Restarts] = []
-        self.restarts = False  # of runners that fail. Otherwise the caller watches the supervisor
+        self._restartable_runners: list[RestartableRunner] = []
+        self.restarts_failed_runners = False  # otherwise the caller watches the supervisor
         self.on_prepared: Callable[[], object] = lambda: None  # topics and groups exist, and no hook has run
         self.on_work: Callable[[], object] = lambda: None  # hooks have run, and no runner has begun
 
@@ -98,40 +98,50 @@ class Instance:
 
     @property
     def failure(self) -> BaseException | None:
-        """What has stopped a runner, unless that works again."""
-        return self.supervisor.failure or next((each.failure for each in self._kept if each.failure), None)
+        """The error that has stopped a runner, unless that runner works again."""
+        runner_failures = (restartable.failure for restartable in self._restartable_runners if restartable.failure)
+        return self.supervisor.failure or next(runner_failures, None)
 
     @property
     def runners(self) -> list[Runner]:
-        """All that run now."""
-        return [each.runner for each in self._kept]
+        """The current runners: of subscriptions, queues, the outbox and the streams, in this order."""
+        return [restartable.runner for restartable in self._restartable_runners]
 
     @property
     def handlers(self) -> list[SubscriptionRunner]:
-        """Those of subscriptions."""
-        return [each for each in self.runners if isinstance(each, SubscriptionRunner)]
+        """The runners of the subscriptions."""
+        return [runner for runner in self.runners if isinstance(runner, SubscriptionRunner)]
 
     @property
     def jobs(self) -> list[QueueRunner]:
-        """Those of queues."""
-        return [each for each in self.runners if isinstance(each, QueueRunner)]
+        """The runners of the queues."""
+        return [runner for runner in self.runners if isinstance(runner, QueueRunner)]
 
     @property
     def streams(self) -> StreamRunner | None:
-        """That of the streams."""
-        return cast("StreamRunner", self.runners[-1]) if self._kept and self._declared.topology.nodes else None
+        """The runner of the streams; None if the app has none, or does not run them."""
+        if not self._restartable_runners or not self._declared.topology.nodes:
+            return None
+        return cast("StreamRunner", self.runners[-1])  # without an import: only apps with streams load its module
 
     def forked(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """The template of child processes exists within this block. `start` enters it, too."""
+        """Return a context within which the template process exists, which forks the child processes for jobs.
+
+        `start` enters it, too.
+        """
         return self._processes.forked(self._workers)
 
     async def start(self, *, only_sends: bool, for_thread: bool) -> None:
-        """Start in this event loop, which the caller has claimed. `for_thread`: try only once to reach Redis."""
+        """Connect, create the topics, and start the runners, in this event loop, which the caller has claimed.
+
+        `only_sends`: start no runners. `for_thread`: try only once to reach Redis. If a step fails, the earlier ones
+        are undone.
+        """
         declared = self._declared
         sender = self._sender
         settings = self.connection.settings
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(sender.calls.stopped)
+            stack.callback(sender.calls.mark_stopped)
             if declared.topology.nodes and is_kafka(settings.storage_url) and not self.under_test:
                 raise SettingsError(NO_STREAMS)
             if not (only_sends or self.under_test):
@@ -141,30 +151,18 @@ class Instance:
                 settings = settings.model_copy(update={"storage_start_ms": 0})
             if not self._is_shared:
                 await wait_for_storage(settings, lambda: stack.enter_async_context(self.connection))
-            self.producer = await Producer(self.connection, **declared.config.given(ProducerConfig)).__aenter__()
+            producer_settings = declared.config.explicit_settings_for(ProducerConfig)
+            self.producer = await Producer(self.connection, **producer_settings).__aenter__()
             stack.callback(setattr, sender, "instance", None)
             stack.push_async_callback(self._finish_sending)
-            queues = [each.options for each in declared.queues.values()]
+            queues = [queue.options for queue in declared.queues.values()]
             self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
             sender.instance = self
             await wait_for_storage(settings, self._create_topics)
             if not only_sends:
-                for queue in declared.queues.values():
-                    await wait_for_storage(settings, queue.begin)
-                with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
-                    subscribed = [(each.topic.name, each.group) for each in declared.subscriptions]
-                    await warn_of_orphaned_retries(self.connection.engine, subscribed)
-                self.on_prepared()
-                if declared.hooks.process:
-                    sender.calls.started()  # plain hooks can send
-                    await stack.enter_async_context(declared.hooks.around_process())
-                stack.push_async_callback(self._processes.end_children)
-                stack.push_async_callback(self._stop_runners)
-                self.on_work()
-                self._start_runners()
-                self._log_work()
+                await self._start_work(stack, settings)
             self._stack = stack.pop_all()
-        sender.calls.started()
+        sender.calls.mark_started()
 
     async def stop(self) -> None:
         """Finish what has begun, commit, and leave the groups. It does nothing if the instance does not run."""
@@ -174,30 +172,54 @@ class Instance:
             await stack.aclose()
 
     def health(self) -> dict[str, Any]:
-        """See `RedBroker.health`."""
-        states = {each: each.health() for each in self.runners}
-        running = self._sender.instance is self and self.failure is None
-        return {
-            "healthy": running and all(each["state"] not in ("stuck", "rejected") for each in states.values()),
+        """Return the result of `app.health()`: whether all is well, and the state of each runner."""
+        states = {runner: runner.health() for runner in self.runners}
+        is_working = self._sender.instance is self and self.failure is None
+        health = {
+            "healthy": is_working and all(state["state"] not in ("stuck", "rejected") for state in states.values()),
             "failure": None if self.failure is None else str(self.failure),
-            "subscriptions": [states[each] for each in self.handlers],
-            "queues": [states[each] for each in self.jobs],
+            "subscriptions": [states[runner] for runner in self.handlers],
+            "queues": [states[runner] for runner in self.jobs],
             "streams": None if self.streams is None else states[self.streams],
             "schema_waits": self._sender.schemas.problems(),
-        } | next(({"outbox": state} for each, state in states.items() if isinstance(each, Relay)), {})
+        }
+        for runner, state in states.items():
+            if isinstance(runner, Relay):
+                health["outbox"] = state
+        return health
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:
-        """See `RedBroker.counts`."""
+        """Return the stored and the undeliverable records by topic. Both are empty if this instance does not run."""
         return self.producer.counts() if self._sender.instance is self else ({}, {})
 
     # --- inside --------------------------------------------------------------------------------------------------
 
     @property
     def _workers(self) -> list[tuple[QueueOptions, Worker]]:
-        """Those that this instance runs."""
-        only = self._only_queues
-        queues = [each for each in self._declared.queues.values() if only is None or each.name in only]
-        return [(queue.options, worker) for queue in queues for worker in queue.workers]
+        """The workers that this instance runs, each with the options of its queue."""
+        workers = []
+        for queue in self._declared.queues.values():
+            if self._only_queues is None or queue.name in self._only_queues:
+                workers += [(queue.options, worker) for worker in queue.workers]
+        return workers
+
+    async def _start_work(self, stack: contextlib.AsyncExitStack, settings: Settings) -> None:
+        """Begin the queues, run the hooks of the process, and start the runners. `stack` gets what stops them."""
+        declared = self._declared
+        for queue in declared.queues.values():
+            await wait_for_storage(settings, queue.begin)
+        with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
+            subscribed = [(subscription.topic.name, subscription.group) for subscription in declared.subscriptions]
+            await warn_of_orphaned_retries(self.connection.engine, subscribed)
+        self.on_prepared()
+        if declared.hooks.process:
+            self._sender.calls.mark_started()  # synchronous hooks can send
+            await stack.enter_async_context(declared.hooks.around_process())
+        stack.push_async_callback(self._processes.end_children)
+        stack.push_async_callback(self._stop_runners)
+        self.on_work()
+        self._start_runners()
+        self._log_work()
 
     async def _create_topics(self) -> None:
         """Create the topics of the app and its streams that are missing, and the share groups of its queues.
@@ -218,69 +240,102 @@ class Instance:
             await prepare(on_redis(engine), declared.application_id, declared.topology)
 
     def _start_runners(self) -> None:
+        """Check the types of the topics that the app reads. Then start all runners and background tasks."""
+        declared = self._declared
+        if any(subscription.options["exactly_once"] for subscription in declared.subscriptions):
+            keep_context(asyncio.get_running_loop())
+        read_topics = [subscription.topic for subscription in declared.subscriptions]
+        read_topics += [queue.topic for queue, _ in self._workers]
+        for topic in read_topics:
+            declared.topics[topic.name].check_types()
+        self._restartable_runners = [RestartableRunner(make_runner) for make_runner in self._list_runner_factories()]
+        for restartable in self._restartable_runners:
+            work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
+            self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")
+        for queue in declared.queues.values():
+            if queue.schedules:
+                self._supervise(queue.keep_schedules(), f"{queue.options.failure_message} until the app restarts")
+        if not self.under_test:
+            for clean_inbox in declared.inbox_cleaners:
+                self._supervise(clean_inbox(), "The inbox deletes no rows until the app restarts")
+        if self._processes.template is not None:
+            self._supervise(self._processes.template.watch(), "The app stops")
+
+    def _list_runner_factories(self) -> list[Callable[[], Runner]]:
+        """Return a function for each runner that creates it, at the start and for each restart. Streams come last."""
         declared = self._declared
         sender = self._sender
-        exclusive = asyncio.Lock()
-        settings = declared.config.given(ConsumerConfig)
-        if any(each.exactly_once for each in declared.subscriptions):
-            keep_context(asyncio.get_running_loop())
-        for topic in [each.topic for each in declared.subscriptions] + [queue.topic for queue, _ in self._workers]:
-            declared.topics[topic.name].check_types()
-        shared = settings, exclusive, declared.hooks.handler
-        makers: list[Callable[[], Runner]] = [
-            *(partial(SubscriptionRunner, each, self, sender, *shared, {}) for each in declared.subscriptions),
-            *(partial(QueueRunner, *each, self, sender, declared.hooks.job, self._processes) for each in self._workers),
-        ]
+        redelivery_lock = asyncio.Lock()
+        consumer_settings = declared.config.explicit_settings_for(ConsumerConfig)
+        factories: list[Callable[[], Runner]] = []
+        for subscription in declared.subscriptions:
+            make_runner = partial(
+                SubscriptionRunner,
+                subscription,
+                instance=self,
+                sender=sender,
+                settings=consumer_settings,
+                redelivery_lock=redelivery_lock,
+                hooks=declared.hooks.handler,
+                restart_positions={},
+            )
+            factories.append(make_runner)
+        for queue, worker in self._workers:
+            factories.append(partial(QueueRunner, queue, worker, self, sender, declared.hooks.job, self._processes))
         if declared.relay is not None:
-            makers.append(declared.relay)
+            factories.append(declared.relay)
         if declared.topology.nodes:
             from redbroker.app.streams.runner import StreamRunner
 
-            makers.append(
+            factories.append(
                 lambda: StreamRunner(
                     declared.topology,
                     declared.application_id,
                     self.connection,
                     sender.clock,
                     declared.config,
-                    settings,
+                    consumer_settings,
                     self._create_topics,
                 )
             )
-        self._kept = [Restarts(each) for each in makers]
-        work = [((each if self.restarts else each.runner).run(), each.runner.failure_message) for each in self._kept]
-        scheduled = [each for each in declared.queues.values() if each.schedules]
-        work += [(each.keep_schedules(), each.options.failure_message) for each in scheduled]
-        work += [(each(), "The inbox deletes no rows") for each in declared.inboxes if not self.under_test]
-        work = [(each, f"{message} until the app restarts") for each, message in work]
-        if self._processes.template is not None:
-            work.append((self._processes.template.watch(), "The app stops"))
-        for each, message in work:
-            self.supervisor.start(each).add_done_callback(partial(log_failure, message))
+        return factories
+
+    def _supervise(self, work: Coroutine[Any, Any, None], failure_message: str) -> None:
+        """Run `work` as a task of the supervisor. If it fails, log its error after `failure_message`."""
+        task = self.supervisor.start(work)
+        task.add_done_callback(partial(log_failure, failure_message))
 
     def _log_work(self) -> None:
-        """Log what this process works on, and where."""
-        queues = [each.queue.name for each in self.jobs]
-        groups = [f"{each.group} ({each.topic.name})" for each in self._declared.subscriptions]
-        work = [f"; {kind}: {', '.join(names)}" for kind, names in (("queues", queues), ("groups", groups)) if names]
+        """Log the storage, and the queues and groups that this process works on, if there are any."""
+        queues = [runner.queue.name for runner in self.jobs]
+        groups = [f"{subscription.group} ({subscription.topic.name})" for subscription in self._declared.subscriptions]
+        work = ""
+        if queues:
+            work += f"; queues: {', '.join(queues)}"
+        if groups:
+            work += f"; groups: {', '.join(groups)}"
         if work:
-            log.info("Storage: %s%s", storage_name(self.connection.settings.storage_url), "".join(work))
+            log.info("Storage: %s%s", storage_name(self.connection.settings.storage_url), work)
 
     async def _stop_runners(self) -> None:
+        """Stop all runners. The supervisor keeps their failure, so `failure` still has it afterwards."""
         await self.supervisor.stop()
         self.supervisor.failure = self.failure
-        self._kept = []
+        self._restartable_runners = []
 
     async def _finish_sending(self) -> None:
-        """Let calls of other threads and records that are not stored finish within the longest `drain_s`."""
-        drains_s = [each.drain_s for each in self._declared.subscriptions]
+        """Let calls of other threads and unsent records finish within the longest `drain_s`, and close the producer."""
+        drain_times_s = [subscription.drain_s for subscription in self._declared.subscriptions]
+        for queue in self._declared.queues.values():
+            drain_times_s += [worker.drain_s for worker in queue.workers]
         calls = self._sender.calls
-        drains_s += [worker.drain_s for queue in self._declared.queues.values() for worker in queue.workers]
-        await self.producer.close(await calls.finish_calls(max(drains_s, default=DRAIN_S)))
+        left_s = await calls.finish_calls(max(drain_times_s, default=DRAIN_S))
+        await self.producer.close(left_s)
         await calls.cancel_calls()
 
 
 def log_failure(message: str, task: asyncio.Task[None]) -> None:
     """Log the error of a task that has ended, if it has one."""
-    if not task.cancelled() and (error := task.exception()) is not None:
+    error = None if task.cancelled() else task.exception()
+    if error is not None:
         log.error("%s: %s", message, cause_of(error), exc_info=error)

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from concurrent.futures import CancelledError
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
@@ -26,8 +26,15 @@ from redbroker.app.jobs.reporter import BOUNDS_S
 from redbroker.app.streams.metrics import stream_metrics
 from redbroker.base.background import running_loop
 
-SentCounts = tuple[dict[str, int], dict[str, int]]
-Values = tuple[dict[str, Any], SentCounts]
+
+class Snapshot(NamedTuple):
+    """The state of an app at one moment. `sent` and `failed` count records by topic."""
+
+    health: dict[str, Any]
+    sent: dict[str, int]
+    failed: dict[str, int]
+    redis_losses: int
+
 
 RESPONSE_S = 2.0
 """How long a scrape waits for the app's event loop. Prometheus waits 10 s for a scrape."""
@@ -57,19 +64,19 @@ class AppMetrics(Collector):
 
     def describe(self) -> Iterable[Metric]:
         """Return the metrics without values. The app does not have to run."""
-        return self._families(None)
+        return self._build_metrics(None)
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics with their current values."""
-        return self._families(self._read())
+        return self._build_metrics(self._read_from_any_thread())
 
-    def _read(self) -> Values | None:
-        """The values, read in the app's event loop; None if the app does not run or its event loop does not respond."""
+    def _read_from_any_thread(self) -> Snapshot | None:
+        """Take a snapshot in the app's event loop. None if the app does not run, or that loop does not respond."""
         loop = self._host.calls.loop
         if loop is None:
             return None
         if running_loop() is loop:
-            return self._values()
+            return self._take_snapshot()
         reading = self._read_in_loop()
         try:
             result = asyncio.run_coroutine_threadsafe(reading, loop)
@@ -82,83 +89,103 @@ class AppMetrics(Collector):
             result.cancel()
             return None
 
-    async def _read_in_loop(self) -> Values:
-        return self._values()
+    async def _read_in_loop(self) -> Snapshot:
+        return self._take_snapshot()
 
-    def _values(self) -> Values:
-        """Health and counts. Declared topics without records count 0, so that their metrics exist from the start.
+    def _take_snapshot(self) -> Snapshot:
+        """Return the app's health and counts. Call it only in the app's event loop.
 
-        Deleted topics have none, unless records have failed: that is also how a wrong name shows.
+        Declared topics without records count 0, so that their metrics exist from the start. Deleted topics have none,
+        unless records have failed: that is also how a wrong name shows.
         """
-        counts = self._host.instance.counts()
-        existing = (name for name in counts[0] if self._host.instance.connection.engine.topics.get(name))
-        topics = sorted({*self._host.declared.topics, *existing, *counts[1]})
-        sent, failed = ({topic: each.get(topic, 0) for topic in topics} for each in counts)
         instance = self._host.instance
-        losses = instance.connection.engine.topics.losses if instance.is_running else 0
-        return instance.health() | {"losses": losses}, (sent, failed)
-
-    def _families(self, values: Values | None) -> list[Metric]:
-        up = GaugeMetricFamily("redbroker_client_up", "1 if the app runs and its event loop responds.")
-        up.add_metric((), float(values is not None))
-        healthy = GaugeMetricFamily("redbroker_client_healthy", "1 if nothing has failed, is stuck, or cannot commit.")
-        sent, failed = (
-            CounterMetricFamily(f"redbroker_client_records_{name}", text, labels=("topic",))
-            for name, text in (("sent", "Records stored."), ("failed", "Records that could not be delivered."))
+        sent, failed = instance.counts()
+        existing_topics = [name for name in sent if instance.connection.engine.topics.get(name)]
+        topics = sorted({*self._host.declared.topics, *existing_topics, *failed})
+        redis_losses = instance.connection.engine.topics.losses if instance.is_running else 0
+        return Snapshot(
+            health=instance.health(),
+            sent={topic: sent.get(topic, 0) for topic in topics},
+            failed={topic: failed.get(topic, 0) for topic in topics},
+            redis_losses=redis_losses,
         )
-        counters = {
-            key: CounterMetricFamily(f"redbroker_client_records_{key}", text, labels=SUBSCRIPTION_LABELS)
-            for key, text in COUNTERS.items()
-        }
-        gauges = {
-            key: GaugeMetricFamily(f"redbroker_client_{name}", text, labels=SUBSCRIPTION_LABELS)
-            for key, (name, text) in GAUGES.items()
-        }
+
+    def _build_metrics(self, snapshot: Snapshot | None) -> list[Metric]:
+        """Return all metrics of the app. Without a snapshot, only `redbroker_client_up` has a value."""
+        up = GaugeMetricFamily("redbroker_client_up", "1 if the app runs and its event loop responds.")
+        up.add_metric((), float(snapshot is not None))
+        healthy = GaugeMetricFamily("redbroker_client_healthy", "1 if nothing has failed, is stuck, or cannot commit.")
         losses = CounterMetricFamily("redbroker_client_redis_losses", "How often Redis has lost all topics.")
-        if values is not None:
-            health, counts = values
-            losses.add_metric((), health["losses"])
+        sent = CounterMetricFamily("redbroker_client_records_sent", "Records stored.", labels=("topic",))
+        failed = CounterMetricFamily(
+            "redbroker_client_records_failed", "Records that could not be delivered.", labels=("topic",)
+        )
+        health: dict[str, Any] = {"subscriptions": [], "queues": [], "streams": None}
+        if snapshot is not None:
+            health = snapshot.health
+            losses.add_metric((), snapshot.redis_losses)
             healthy.add_metric((), float(health["healthy"]))
-            for family, by_topic in zip((sent, failed), counts, strict=True):
-                for topic, count in by_topic.items():
-                    family.add_metric((topic,), count)
-            for each in (*health["subscriptions"], *map(as_subscription, health["queues"])):
-                labels = (each["topic"], each["group"])
-                for key, metric in (counters | gauges).items():
-                    metric.add_metric(labels, each[key])
-        streams = stream_metrics(None if values is None else values[0]["streams"])
-        functions = function_metrics([] if values is None else values[0]["queues"])
-        outbox = outbox_metrics(None if values is None else values[0].get("outbox"))
-        return [up, healthy, losses, sent, failed, *counters.values(), *gauges.values(), *functions, *streams, *outbox]
+            for topic, count in snapshot.sent.items():
+                sent.add_metric((topic,), count)
+            for topic, count in snapshot.failed.items():
+                failed.add_metric((topic,), count)
+        subscriptions = [*health["subscriptions"], *map(as_subscription, health["queues"])]
+        return [
+            up,
+            healthy,
+            losses,
+            sent,
+            failed,
+            *build_subscription_metrics(subscriptions),
+            *build_function_metrics(health["queues"]),
+            *stream_metrics(health["streams"]),
+            *build_outbox_metrics(health.get("outbox")),
+        ]
 
 
-def outbox_metrics(health: Mapping[str, Any] | None) -> Iterable[Metric]:
-    """The backlog of the outbox. All processes report the same table."""
-    for key, name, text in (
+def build_subscription_metrics(subscriptions: Iterable[Mapping[str, Any]]) -> list[Metric]:
+    """Return the metrics of `COUNTERS` and `GAUGES`, with a value from the health of each subscription."""
+    metrics: dict[str, CounterMetricFamily | GaugeMetricFamily] = {}
+    for key, description in COUNTERS.items():
+        metrics[key] = CounterMetricFamily(f"redbroker_client_records_{key}", description, labels=SUBSCRIPTION_LABELS)
+    for key, (name, description) in GAUGES.items():
+        metrics[key] = GaugeMetricFamily(f"redbroker_client_{name}", description, labels=SUBSCRIPTION_LABELS)
+    for health in subscriptions:
+        labels = (health["topic"], health["group"])
+        for key, metric in metrics.items():
+            metric.add_metric(labels, health[key])
+    return list(metrics.values())
+
+
+def build_outbox_metrics(health: Mapping[str, Any] | None) -> Iterable[Metric]:
+    """Yield the metrics of the outbox, without values if `health` is None. All processes report the same table."""
+    values = None if health is None else {**health, "up": health["state"] != "unreachable"}
+    for key, name, description in (
         ("up", "up", "1 if the relay can use its database. Otherwise the other values are old."),
         ("waiting", "waiting_events", "Events in the outbox that are not sent."),
         ("failed", "failed_events", "Events in the outbox whose last attempt has failed."),
         ("oldest_s", "oldest_seconds", "Age of the oldest event in the outbox."),
     ):
-        value = None if health is None else float({**health, "up": health["state"] != "unreachable"}[key])
-        yield GaugeMetricFamily(f"redbroker_client_outbox_{name}", text, value)
+        value = None if values is None else float(values[key])
+        yield GaugeMetricFamily(f"redbroker_client_outbox_{name}", description, value)
 
 
-def function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
-    """The attempts at jobs. The function of a queue with one worker is empty."""
+def build_function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
+    """Return failures and durations of attempts at jobs. For a queue with one worker, the label `function` is empty."""
     labels = ("queue", "function")
     failed = CounterMetricFamily("redbroker_client_job_failures", "Attempts at jobs that failed.", labels=labels)
     seconds = HistogramMetricFamily("redbroker_client_job_seconds", "Duration of attempts at jobs.", labels=labels)
     for queue in queues:
-        for each in queue["functions"]:
-            buckets = list(zip((*map(str, BOUNDS_S), "+Inf"), accumulate(each["durations"]), strict=True))
-            failed.add_metric((queue["queue"], each["function"]), each["failed"])
-            seconds.add_metric((queue["queue"], each["function"]), buckets, each["total_s"])
+        for function in queue["functions"]:
+            upper_bounds = (*map(str, BOUNDS_S), "+Inf")
+            buckets = list(zip(upper_bounds, accumulate(function["durations"]), strict=True))
+            failed.add_metric((queue["queue"], function["function"]), function["failed"])
+            seconds.add_metric((queue["queue"], function["function"]), buckets, function["total_s"])
     return [failed, seconds]
 
 
 def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:
-    """The health of a queue like that of a subscription to its topic, so that both have the same metrics."""
+    """Return the health of a queue in the form of a subscription's, so that both have the same metrics."""
     return {
         **queue,
         "topic": queue["queue"],

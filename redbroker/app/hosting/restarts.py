@@ -15,52 +15,62 @@ from redbroker.base.error_text import cause_of
 
 log = logging.getLogger(logger_name("redbroker.app.app"))
 
-PAUSE_S = 1.0
-PAUSE_S_MAX = 60.0
-LOOK_S = 0.5
+BACKOFF_S = 1.0
+BACKOFF_S_MAX = 60.0
+HEALTH_POLL_S = 0.5
 WORKED_S = 1.0
 JOINING = ("joining", "rebalancing")
 
 
-class Restarts:
-    """Has the `runner` that `make` has made last, and the `failure` of an earlier one until this one works."""
+class RestartableRunner:
+    """Holds the current `runner`, and the `failure` of an earlier one until the current one works."""
 
-    def __init__(self, make: Callable[[], Runner]) -> None:
-        self._make = make
-        self.runner = make()
+    def __init__(self, make_runner: Callable[[], Runner]) -> None:
+        self._make_runner = make_runner
+        self.runner = make_runner()
         self.failure: Exception | None = None
 
     async def run(self) -> None:
-        """Run until cancelled. Raises if too many threads of the runners hang: each new one would add more."""
+        """Run the runner until cancelled. If it fails, log that, and replace it by a new one after a backoff.
+
+        Raises its error if too many threads of the failed runners hang: each new runner would add more.
+        """
         task = asyncio.current_task()
         now_s = asyncio.get_running_loop().time
-        backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
-        threads = list[Threads]()
+        backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
+        hanging_pools = list[Threads]()
         while True:
             began_s = now_s()
-            watching = asyncio.create_task(self._forget_failure())
+            watching = asyncio.create_task(self._clear_failure_when_working())
             try:
                 return await self.runner.run()
             except Exception as error:
-                threads = [each for each in (*threads, self.runner.threads) if each and each.late]
-                if (task and task.cancelling()) or sum(each.late for each in threads) >= LATE_MAX:
+                hanging_pools = [pool for pool in (*hanging_pools, self.runner.threads) if pool and pool.late]
+                is_cancelled = task is not None and task.cancelling()
+                if is_cancelled or sum(pool.late for pool in hanging_pools) >= LATE_MAX:
                     raise
-                if now_s() - began_s > PAUSE_S_MAX:
+                if now_s() - began_s > BACKOFF_S_MAX:  # it has worked for long, so begin with a short delay again
                     backoff.failures = 0
-                self.failure, pause_s, message = error, backoff.next_s(), self.runner.failure_message
-                log.exception("%s until the next start, in %g s: %s", message, pause_s, cause_of(error))
+                self.failure = error
+                delay_s = backoff.next_s()
+                message = self.runner.failure_message
+                log.exception("%s until the next start, in %g s: %s", message, delay_s, cause_of(error))
             finally:
                 watching.cancel()
-            await asyncio.sleep(pause_s)
-            self.runner = self._make()
+            await asyncio.sleep(delay_s)
+            self.runner = self._make_runner()
 
-    async def _forget_failure(self) -> None:
-        """Wait until the runner has joined, and has finished the records with which it began."""
+    async def _clear_failure_when_working(self) -> None:
+        """Set `failure` to None once the runner has joined its group, and has finished the records it began with."""
         worked_s = 0.0
         while self.failure is not None:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(HEALTH_POLL_S)
             health = self.runner.health()
-            begins = health["state"] in JOINING or (health.get("in_flight") and not health["handled"])
-            worked_s = 0.0 if begins or self.runner.is_stopping else worked_s + LOOK_S
+            is_joining = health["state"] in JOINING
+            is_at_first_records = health.get("in_flight") and not health["handled"]
+            if is_joining or is_at_first_records or self.runner.is_stopping:
+                worked_s = 0.0
+            else:
+                worked_s += HEALTH_POLL_S
             if worked_s > WORKED_S + health.get("oldest_s", 0.0):
                 self.failure = None

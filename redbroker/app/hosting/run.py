@@ -15,16 +15,20 @@ from redbroker.base.stop_signals import stop_signals
 
 
 def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
-    """See `RedBroker.run`."""
+    """Run the app in a new event loop until SIGTERM or SIGINT, or until a runner fails: then raise its error.
+
+    `http` is the address for probes and metrics, and `queues` limits the jobs that run. Raises RuntimeError if an event
+    loop runs in this thread already.
+    """
     instance = host.new_instance(queues)
 
-    async def until_ended() -> None:
+    async def run_until_ended() -> None:
         with contextlib.ExitStack() as stack:
             instance.on_work = lambda: stack.enter_context(stop_signals(instance.supervisor.ended.set))
             await host.start(instance)
             if threading.current_thread() is threading.main_thread():
                 gc.collect()
-                gc.freeze()  # what the program has imported lives until the end: each look at it would take 50 ms
+                gc.freeze()  # what the program has imported lives until the end: each scan of it would take 50 ms
             try:
                 await instance.supervisor.ended.wait()
             finally:
@@ -33,14 +37,15 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
 
     async def main() -> None:
         async with instance.forked():  # before the port has its thread
-            await with_probes(host, http, until_ended)
+            await with_probes(host, http, run_until_ended)
 
+    main_coroutine = main()
     try:
-        asyncio.run(running := main())
+        asyncio.run(main_coroutine)
     except RuntimeError:
-        if inspect.getcoroutinestate(running) != inspect.CORO_CREATED:
+        if inspect.getcoroutinestate(main_coroutine) != inspect.CORO_CREATED:
             raise
-        running.close()
+        main_coroutine.close()
         raise RuntimeError(
             "An event loop runs in this thread already, as in Jupyter. Fix: `async with app:`, or run the app in"
             " another thread with threading.Thread(target=app.run).start()."

@@ -35,7 +35,7 @@ class Event(NamedTuple):
     """The columns that `Outbox.add` fills.
 
     key_hash   of topic and key: events with the same one are sent in order
-    details    JSON with `headers` in Latin-1; `schemas`, the texts for a key or value that lacks its schema id; `job`
+    details    JSON with `headers` in Latin-1; `schemas`, their sources if a key or value lacks its schema id; `job`
     """
 
     event_id: str
@@ -46,16 +46,26 @@ class Event(NamedTuple):
     details: str
 
 
-def of_record(topic: TypedTopic[Any, Any], value: Any, *, key: Any = None, headers: Any = ()) -> Event:
-    """Raises `SerializationError`, as `TypedTopic.send` does."""
-    encoders = {"key": topic._key.encode, "value": topic._value.encode}
-    encoders |= {each.part: each.without_id for each in topic.schemas}
-    key, value = encode_parts(topic.name, key, value, encoders["key"], encoders["value"], SerializationError)
-    schemas = {each.part: each.text for each in topic.schemas}
-    return _event(secrets.token_hex(16), topic.name, key, value, headers, schemas=schemas)
+def make_record_event(topic: TypedTopic[Any, Any], value: Any, *, key: Any = None, headers: Any = ()) -> Event:
+    """Encode a record as a row of the outbox. Raises `SerializationError` if key or value does not have its type.
+
+    Data with a schema is stored without the schema's id, so the user's transaction does not wait for the registry.
+    """
+    encoders = {"key": topic._key_serde.encode, "value": topic._value_serde.encode}
+    encoders |= {schema.part: schema.encode_without_id for schema in topic.schemas}
+    key_bytes, value_bytes = encode_parts(
+        topic.name,
+        key,
+        value,
+        encode_key=encoders["key"],
+        encode_value=encoders["value"],
+        error_class=SerializationError,
+    )
+    schemas = {schema.part: schema.text for schema in topic.schemas}
+    return _make_event(secrets.token_hex(16), topic.name, key_bytes, value_bytes, headers, schemas=schemas)
 
 
-def of_job(
+def make_job_event(
     queue: Queue[Any],
     value: Any,
     *,
@@ -66,66 +76,98 @@ def of_job(
     unique: str | None = None,
     priority: Priority = "normal",
     result: bool | Duration = False,
-    **others: Any,
+    **unsupported: Any,
 ) -> Event:
-    """The arguments are those of `Queue.send`."""
-    if others:
-        raise TypeError(f"A job in the outbox cannot have {min(others)}=. Fix: remove it.")
-    id = new_id()
+    """Encode a job as a row of the outbox. A `delay` begins now, not when the row is sent.
+
+    It takes the arguments of `Queue.send`, and raises TypeError for those that the outbox does not support.
+    """
+    if unsupported:
+        raise TypeError(f"A job in the outbox cannot have {min(unsupported)}=. Fix: remove it.")
+    job_id = new_id()
     topic = queue.options.level(priority)
     due_ms, delay_ms = queue._when(delay, at)
-    headers = [*own_headers(headers or ()), (ID, id)]
+    headers = [*own_headers(headers or ()), (ID, job_id)]
     keep_ms = result_keep_ms(result) if result else 0
     if result:
         headers.append((RESULT, str(keep_ms)))
     if unique is not None:
         check_unique(unique)
         headers.append((UNIQUE, unique))
+    if delay_ms and not due_ms:
+        due_ms = queue.sender.clock.now_ms() + delay_ms
     job = {
         "queue": queue.name,
         "function": queue._function_of(value),
         "unique": unique or "",
         "keep_ms": keep_ms,
-        "due_ms": due_ms or (delay_ms and queue.sender.clock.now_ms() + delay_ms),
+        "due_ms": due_ms,  # 0: it has no delay
     }
-    return _event(id, topic, key, queue.sender.to_bytes(topic, None, value)[1], headers, job=job)
+    _, value_bytes = queue.sender.to_bytes(topic, None, value)
+    return _make_event(job_id, topic, key, value_bytes, headers, job=job)
 
 
-def _event(id: str, topic: str, key: Any, value: bytes | None, headers: Any, **details: Any) -> Event:
+def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, headers: Any, **details: Any) -> Event:
+    """Return the row for an encoded record. Add the headers with the trace and the event's id, and hash its key."""
     key, value, headers, _ = encode_record(topic, key, value, headers, None, None)
-    trace = context_headers(api) if (api := opentelemetry()) else ()
-    headers = merge_headers(headers, (*trace, (HEADER, f"{topic}/{id}".encode())))
+    tracing_api = opentelemetry()
+    trace_headers = context_headers(tracing_api) if tracing_api else ()
+    id_header = (HEADER, f"{topic}/{event_id}".encode())
+    headers = merge_headers(headers, (*trace_headers, id_header))
     details["headers"] = [(name, None if data is None else data.decode("latin-1")) for name, data in headers]
-    digest = hashlib.blake2b(id.encode() if key is None else topic.encode() + b"/" + key, digest_size=8).digest()
-    return Event(id, topic, int.from_bytes(digest, signed=True), key, value, json.dumps(details))
+    ordering_key = event_id.encode() if key is None else topic.encode() + b"/" + key  # without a key, it has no order
+    digest = hashlib.blake2b(ordering_key, digest_size=8).digest()
+    key_hash = int.from_bytes(digest, signed=True)
+    return Event(event_id=event_id, topic=topic, key_hash=key_hash, key=key, value=value, details=json.dumps(details))
 
 
-async def send(declared: Declarations, event: Event) -> None:
-    """Return when the event is stored in its topic."""
+async def send_event(declared: Declarations, event: Event) -> None:
+    """Send a row of the outbox, and return when it is stored. Its key and value get their schema ids now.
+
+    Raises LookupError if this process does not declare its topic or schema.
+    """
     details = json.loads(event.details)
     topic = declared.topics.get(event.topic)
-    schemas = details.get("schemas", {})
-    if topic is None or schemas.keys() - {each.part for each in topic.schemas}:
+    schema_sources = details.get("schemas", {})
+    if topic is None or schema_sources.keys() - {schema.part for schema in topic.schemas}:
         raise LookupError(f"The process that sends does not declare {event.topic}, or its schema. Fix: import it there")
-    headers = [(name, None if text is None else text.encode("latin-1")) for name, text in details["headers"]]
+    headers = [(name, None if value is None else value.encode("latin-1")) for name, value in details["headers"]]
     parts = {part: bytes(data) for part, data in (("key", event.key), ("value", event.value)) if data is not None}
-    for each in topic.schemas:
-        if each.part in parts and each.part in schemas:
-            parts[each.part] = await each.head_for(schemas[each.part], REGISTRY_S) + parts[each.part]
+    for schema in topic.schemas:
+        if schema.part in parts and schema.part in schema_sources:
+            id_prefix = await schema.head_for(schema_sources[schema.part], REGISTRY_S)
+            parts[schema.part] = id_prefix + parts[schema.part]
+    key = parts.get("key")
+    value = parts.get("value")
+    job = details.get("job")
+    if job is None:
+        await declared.sender.store(event.topic, value, key, headers)
+    else:
+        await _send_job(declared, event, job, key=key, value=value, headers=headers)
+
+
+async def _send_job(
+    declared: Declarations, event: Event, job: dict[str, Any], *, key: bytes | None, value: bytes | None, headers: Any
+) -> None:
+    """Send a row that is a job. `job` has its options, as `make_job_event` has stored them.
+
+    A delayed or unique job goes to the queue's waiting jobs, and any other one to its topic. One whose result is kept
+    is also registered, so that `app.job(id)` finds it.
+    """
     sender = declared.sender
-    record = (event.topic, parts.get("value"), parts.get("key"), headers)
-    if (job := details.get("job")) is None:
-        await sender.store(*record)
-        return
     queue = declared.queues[job["queue"]]
-    id = event.event_id
+    job_id = event.event_id
     origin = Origin(job["function"], job["keep_ms"], job["due_ms"]) if job["keep_ms"] else None
     if (origin or job["due_ms"] or job["unique"]) and queue._waiting.store.is_plain:
         raise refusal(queue.name, "delay=, at=, unique= or result=")
     if job["due_ms"] or job["unique"]:
-        await queue._waiting.add(await sender.encode_bytes(*record), job["due_ms"], 0, id, job["unique"], origin)
+        record = await sender.encode_bytes(event.topic, value, key, headers)
+        await queue._waiting.add(
+            record, due_ms=job["due_ms"], delay_ms=0, id=job_id, unique=job["unique"], origin=origin
+        )
         return
-    sent = await sender.store(*record, queue._next_partition(event.topic, event.key))
+    partition = queue._next_partition(event.topic, event.key)
+    sent = await sender.store(event.topic, value, key, headers, partition)
     if origin is not None:
-        place = Place(await sender.existing_topic(event.topic), sent.partition, id, sent.offset)
-        await queue._waiting.register(id, origin, place)
+        topic = await sender.existing_topic(event.topic)
+        await queue._waiting.register(job_id, origin, Place(topic, sent.partition, job_id, sent.offset))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, overload
 from redbroker.app.calls.context import Context
 from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.jobs.job import Job
-from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, problem_of
+from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
 from redbroker.app.outbox.events import HEADER
 from redbroker.app.retries import origin_of
 from redbroker.base.durations import LONGEST_MS, Duration, in_ms
@@ -32,83 +32,99 @@ EXPIRE = f"""DELETE FROM redbroker_inbox WHERE expires_ms < NOW_MS AND id IN (
 
 
 class Inbox:
-    """Lets a repeated event or job have no effect in a database: see docs/guides/outbox.md."""
+    """Records in your database which events and jobs were handled, so that a repeated one has no effect there.
+
+    `app.inbox(…)` returns it. See docs/guides/outbox.md.
+    """
 
     def __init__(self, declared: Declarations, database: Any, keep: Duration) -> None:
         declared.check_not_running("an inbox", "declare it")
         self._database = Database(database)
         self._keep_ms = in_ms("keep", keep, least_ms=1_000, most_ms=LONGEST_MS)
         self._declared = declared
-        declared.inboxes.append(self._expire)
+        declared.inbox_cleaners.append(self._delete_expired_rows)
 
     @overload
     def is_new(self, db: AsyncTransaction, of: Context | BatchRecord | Job, /) -> Awaitable[bool]: ...
     @overload
     def is_new(self, db: Any, of: Context | BatchRecord | Job, /) -> bool: ...
     def is_new(self, db: Any, of: Context | BatchRecord | Job, /) -> Any:
-        """Record in a transaction that this group handles an event. Returns False if that is recorded already.
+        """Record in a transaction that this group handles an event. Return False if that is recorded already.
 
-        `db` is as for `Outbox.add`; await the result if it is async. If an open transaction has recorded the same
-        event, the call waits for its end.
+        if inbox.is_new(session, ctx):
+            session.add(invoice)
+
+        db   a session or connection of SQLAlchemy, or Django's `connection`. If it is async, await the result
+        of   the handler's `Context`, one of `ctx.records` of a batch, or the `Job`
+
+        If another open transaction has recorded the same event, the call waits for its end.
+
+        Raises TypeError if an argument has the wrong type, ValueError if `db` belongs to another database, and
+        RuntimeError if it is not in a transaction.
         """
-        id = hashlib.blake2b(_identity(of, self._declared), digest_size=16).hexdigest()
-        found = self._database.within(db, bool, INSERT, id, self._keep_ms)
-        return found if isinstance(found, bool) else Unanswered(found)
+        row_id = hashlib.blake2b(_identify(of, self._declared), digest_size=16).hexdigest()
+        result = self._database.run_in_transaction(db, bool, INSERT, row_id, self._keep_ms)
+        return result if isinstance(result, bool) else PendingResult(result)
 
-    async def _expire(self) -> None:
-        """Delete old rows until cancelled."""
-        sql = Statements(self._database)
+    async def _delete_expired_rows(self) -> None:
+        """Delete the rows that are older than `keep` regularly, until cancelled. Errors are only logged."""
+        statements = Statements(self._database)
         try:
             while True:
                 await asyncio.sleep(min(EXPIRE_S, self._keep_ms / 1000))
                 try:
-                    while len(await sql.run(EXPIRE)) == ROWS_MAX:
-                        pass
+                    while len(await statements.run(EXPIRE)) == ROWS_MAX:
+                        pass  # there may be more
                 except Exception as error:
-                    log.warning("The inbox cannot delete its old rows, and tries again: %s", problem_of(error))
+                    log.warning("The inbox cannot delete its old rows, and tries again: %s", describe_error(error))
         finally:
-            await sql.close()
+            await statements.close()
 
 
-class Unanswered:
+class PendingResult:
     """The result of `is_new` before `await`. A coroutine would count as true, so each event would seem new."""
 
-    def __init__(self, answer: Coroutine[Any, Any, bool]) -> None:
-        self._answer = answer
+    def __init__(self, coroutine: Coroutine[Any, Any, bool]) -> None:
+        self._coroutine = coroutine
 
     def __await__(self) -> Any:
-        return self._answer.__await__()
+        return self._coroutine.__await__()
 
     def __bool__(self) -> bool:
-        self._answer.close()
+        self._coroutine.close()
         raise TypeError("The transaction is async. Fix: `if await inbox.is_new(…)`.")
 
 
-def _identity(of: Context | BatchRecord | Job, declared: Declarations) -> bytes:
-    """The group, and the id from the outbox or else the first place of the record. Stored rows depend on this form.
+def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> bytes:
+    """Return the bytes that identify an event for one group. Stored rows depend on their form, so it must not change.
 
-    Both are in headers, which a handler may copy to other events. So topic, key and value count, too.
+    They have the group, and the event's id from the outbox or else its first partition and offset. Those two are in
+    headers, which a handler may copy to other events. So topic, key and value count, too.
     """
-    if isinstance(of, Job):
+    if isinstance(event, Job):
         group = ""
-        origin = origin_of(of.record)
-        topic = of.record.topic
-        record = of.record
-    elif isinstance(of, Context | BatchRecord):
-        group = of.group if isinstance(of, Context) else of._group
-        origin = of.origin
-        topic = of._topic
-        record = of._stored
+        origin = origin_of(event.record)
+        topic = event.record.topic
+        record = event.record
+    elif isinstance(event, Context | BatchRecord):
+        group = event.group if isinstance(event, Context) else event._group
+        origin = event.origin
+        topic = event._topic
+        record = event._stored
     else:
-        raise TypeError(f"A {type(of).__name__} is no event. Fix: pass the Context, the Job, or one of ctx.records.")
+        raise TypeError(f"A {type(event).__name__} is no event. Fix: pass the Context, the Job, or one of ctx.records.")
     if origin.offset < 0:  # a direct call of a job function
         return secrets.token_bytes()
-    id = dict(of.record.headers).get(HEADER) or b""
-    if not id.startswith((f"{topic}/".encode(), f"{origin.topic}/".encode())):  # a recreated topic has other times
-        id = f"{origin.topic}/{origin.partition}/{origin.offset}/{origin.timestamp_ms}".encode()
+    event_id = dict(event.record.headers).get(HEADER) or b""
+    if not event_id.startswith(
+        (f"{topic}/".encode(), f"{origin.topic}/".encode())
+    ):  # a recreated topic has other times
+        event_id = f"{origin.topic}/{origin.partition}/{origin.offset}/{origin.timestamp_ms}".encode()
     parts = {"key": record.key, "value": record.value}
-    for each in declared.topics[topic].schemas if topic in declared.topics else ():
-        if isinstance(data := parts[each.part], bytes):  # two relays can give an event different schema ids
-            parts[each.part] = data.removeprefix(head_of(data))
+    schemas = declared.topics[topic].schemas if topic in declared.topics else ()
+    for schema in schemas:
+        data = parts[schema.part]
+        if isinstance(data, bytes):  # two relays can give an event different schema ids
+            parts[schema.part] = data.removeprefix(head_of(data))
     hashes = (hashlib.blake2b(data if isinstance(data, bytes) else b"").digest() for data in parts.values())
-    return b" ".join((id, topic.encode(), group.encode(), *hashes))
+    return b" ".join((event_id, topic.encode(), group.encode(), *hashes))

@@ -9,8 +9,8 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.jobs.function import FunctionSender
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
-from redbroker.app.outbox.events import Event, of_job, of_record
-from redbroker.app.outbox.relay import Relay
+from redbroker.app.outbox.events import Event, make_job_event, make_record_event
+from redbroker.app.outbox.relay import OutboxUsage, Relay
 from redbroker.base.durations import Duration, in_ms
 from redbroker.settings.config import SettingsError
 
@@ -26,20 +26,24 @@ INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) V
 
 
 class Outbox:
-    """Events and jobs that are sent if, and only if, a transaction commits: see docs/guides/outbox.md."""
+    """Stores events and jobs in your database, so that they are sent if, and only if, its transaction commits.
+
+    `app.outbox(…)` returns it. A relay in the running app sends the stored rows. See docs/guides/outbox.md.
+    """
 
     def __init__(self, declared: Declarations, database: Any, poll: Duration, lock: Duration) -> None:
         declared.check_not_running("an outbox", "declare it")
         if declared.relay is not None:
             raise ValueError("The app has an outbox already. Fix: declare it once, and import it.")
-        if (acks := declared.config.acks) in (0, 1):
+        acks = declared.config.acks
+        if acks in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
         poll_ms = in_ms("poll", poll, least_ms=1)
         lock_ms = in_ms("lock", lock, least_ms=1_000)
         self._declared = declared
         self._database = Database(database)
-        self._is_used = False
-        declared.relay = lambda: Relay(declared, self._database, poll_ms, lock_ms, self._used)
+        self._usage = OutboxUsage()
+        declared.relay = lambda: Relay(declared, self._database, poll_ms, lock_ms, self._usage)
 
     @overload
     def add(
@@ -58,23 +62,27 @@ class Outbox:
     @overload
     def add(self, db: Any, to: FunctionSender[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     def add(self, db: Any, to: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Store an event or a job in a transaction, and return its id. Await it if `db` is async.
+        """Store an event or a job in a transaction, and return its id. It is sent after the commit.
 
-        db   a session or connection of SQLAlchemy, or Django's `connection`. A session is flushed first
+        outbox.add(session, orders, Order(id=1), key="42")
+
+        db   a session or connection of SQLAlchemy, or Django's `connection`. A session is flushed first. If it is
+             async, await the result
         to   a topic, a queue or a job function. The other arguments are those of its `send`, except for `partition`,
              `timestamp_ms` and `every`. A `delay` begins now
+
+        Raises `SerializationError` if a value cannot be encoded. Raises TypeError if `db` or `to` is wrong, ValueError
+        if `db` belongs to another database, and RuntimeError if it is not in a transaction.
         """
         if isinstance(to, FunctionSender):
-            to, args, kwargs = to.queue, (to.signature.encode(args, kwargs),), dict(to._options)
+            function = to  # its call becomes one value, which is sent to its queue
+            to = function.queue
+            args = (function.signature.encode(args, kwargs),)
+            kwargs = dict(function._options)
         if not isinstance(to, TypedTopic | Queue) or to.app is not self._declared.sender.app:
             raise TypeError(
                 "The second argument is no topic, queue or job function of this app. Fix: outbox.add(db, topic, …)."
             )
-        event = of_job(to, *args, **kwargs) if isinstance(to, Queue) else of_record(to, *args, **kwargs)
-        self._is_used = True
-        return self._database.within(db, lambda _: event.event_id, INSERT, *event)
-
-    def _used(self, forget: bool) -> bool:
-        """Whether a test has added something. Other tests may have no database."""
-        self._is_used &= not forget
-        return self._is_used
+        event = make_job_event(to, *args, **kwargs) if isinstance(to, Queue) else make_record_event(to, *args, **kwargs)
+        self._usage.has_added = True
+        return self._database.run_in_transaction(db, lambda _: event.event_id, INSERT, *event)

@@ -20,8 +20,8 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.runner import Runner
-from redbroker.app.outbox.database import CLOSE_S, Database, Rows, Statements, problem_of
-from redbroker.app.outbox.events import Event, send
+from redbroker.app.outbox.database import CLOSE_S, Database, Statements, describe_error
+from redbroker.app.outbox.events import Event, send_event
 from redbroker.base.background import Tasks, all_of
 from redbroker.base.timeouts import timeout
 
@@ -29,6 +29,9 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
 
 log = logging.getLogger(__name__)
+
+RowIds = tuple[int, str]
+"""The `id` and the `event_id` of a row."""
 
 ROWS_MAX = 1_000
 BYTES_MAX = 8 << 20
@@ -48,9 +51,9 @@ READ = f"""SELECT {COLUMNS} FROM (
 FAILED_KEYS = "SELECT key_hash FROM redbroker_outbox WHERE retry_ms > 0"
 NEW = READ.format(which=f"retry_ms IS NULL AND key_hash NOT IN ({FAILED_KEYS})", order="id")
 DUE = READ.format(which="retry_ms <= NOW_MS", order="retry_ms, id")
-THESE = "id IN ? AND event_id IN ?"  # SQLite uses an id again, and so can PostgreSQL after a failover
-DELETE = f"DELETE FROM redbroker_outbox WHERE {THESE}"
-FAIL = f"UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE {THESE}"
+SELECTED_ROWS = "id IN ? AND event_id IN ?"  # SQLite uses an id again, and so can PostgreSQL after a failover
+DELETE = f"DELETE FROM redbroker_outbox WHERE {SELECTED_ROWS}"
+FAIL = f"UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE {SELECTED_ROWS}"
 COUNT = "SELECT count(*), count(retry_ms), coalesce(NOW_MS - min(added_ms), 0), min(error) FROM redbroker_outbox"
 LOCK = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('relay', ?, NOW_MS + ?)
     ON CONFLICT (id) DO UPDATE SET owner = excluded.owner, until_ms = excluded.until_ms
@@ -58,16 +61,28 @@ LOCK = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('relay', ?, 
 UNLOCK = "DELETE FROM redbroker_relay WHERE owner = ?"
 
 
+class OutboxUsage:
+    """Whether something was added to the outbox since its last relay has stopped.
+
+    In `app.test()`, the relay reads the table only then, because other tests may have no database.
+    """
+
+    has_added = False
+
+
 class Relay(Runner):
-    """Each process has one; that with the lock sends. In `app.test()`, it sends only while the test waits."""
+    """Sends the rows of the outbox. Each process has a relay, and the one that holds the lock in the database sends.
+
+    In `app.test()`, it needs no lock, and sends only while the test waits.
+    """
 
     def __init__(
-        self, declared: Declarations, database: Database, poll_ms: int, lock_ms: int, used: Callable[[bool], bool]
+        self, declared: Declarations, database: Database, poll_ms: int, lock_ms: int, usage: OutboxUsage
     ) -> None:
         super().__init__()
         self._declared = declared
         self._sql = Statements(database)
-        self._used = used
+        self._usage = usage
         self._poll_s = poll_ms / 1000
         self._lock_ms = lock_ms
         self._owner = secrets.token_hex(8)
@@ -77,7 +92,7 @@ class Relay(Runner):
         self._logged_s = -math.inf
         self._problems: dict[object, str] = {}  # of the database, by step
         self._backlog: dict[str, Any] = {"waiting": 0, "failed": 0, "oldest_s": 0.0, "error": None}
-        self._sent = 0
+        self._sent_count = 0
         self._steps = Tasks()
         self._stopped = asyncio.Event()
         self._settling = asyncio.Lock()
@@ -87,26 +102,42 @@ class Relay(Runner):
         return "The relay of the outbox failed and sends no more events"
 
     def health(self) -> dict[str, Any]:
-        found = {"state": "sending" if self._may_send else "standby", "sent": self._sent, **self._backlog}
-        return found | {"state": "unreachable", "error": min(self._problems.values())} if self._problems else found
+        """Return the state of the relay, and the backlog as it was last counted: `app.health()["outbox"]`."""
+        health = {"state": "sending" if self._may_send else "standby", "sent": self._sent_count, **self._backlog}
+        if self._problems:
+            health["state"] = "unreachable"
+            health["error"] = min(self._problems.values())
+        return health
 
     async def is_settled(self) -> bool:
+        """Send the new rows for `app.test()`, and return whether there were none."""
         async with self._settling:
-            return not (self._used(False) and await self._relay(NEW))
+            if not self._usage.has_added:
+                return True
+            had_rows = await self._send_rows(NEW)
+            return not had_rows
 
     @property
     def _may_send(self) -> bool:
+        """Whether this process holds the lock, and is not stopping."""
         return time.monotonic() < self._locked_until_s and not self.is_stopping
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
-        steps = () if self._under_test else (self._lock, self._poll, self._count)
-        return [self._steps.keep(self._supervisor.start(self._repeat(each))) for each in steps]
+        """Start the tasks that hold the lock, send rows, and count the backlog. `app.test()` needs none."""
+        if self._under_test:
+            return []
+        tasks = []
+        for step in (self._take_lock, self._poll, self._count_backlog):
+            task = self._supervisor.start(self._repeat(step))
+            tasks.append(self._steps.keep(task))
+        return tasks
 
     async def _drain(self) -> None:
+        """Let the running steps finish within `DRAIN_S`, release the lock, and close the connection."""
         self._stopped.set()
         await self._steps.wait(DRAIN_S)
         await self._supervisor.stop()
-        self._used(True)
+        self._usage.has_added = False
         if math.isfinite(self._locked_until_s):
             with contextlib.suppress(Exception):  # the lock expires anyway
                 async with timeout(CLOSE_S):
@@ -114,21 +145,25 @@ class Relay(Runner):
         await self._sql.close()
 
     async def _repeat(self, step: Callable[[], Awaitable[float]]) -> None:
-        """Call a step until the app stops. It returns the pause before its next call."""
+        """Call a step until the app stops. The step returns the seconds until its next call. Its errors are logged."""
         while not self.is_stopping:
             try:
-                pause_s = await step()
+                delay_s = await step()
                 if self._problems.pop(step, None) and not self._problems:
                     log.info("The outbox can use its database again.")
             except Exception as error:
-                pause_s, self._problems[step] = LOOK_S, problem_of(error)
-                self._log(f"The outbox cannot use its database, and tries again: {self._problems[step]}")
+                delay_s = LOOK_S
+                self._problems[step] = describe_error(error)
+                self._log_throttled(f"The outbox cannot use its database, and tries again: {self._problems[step]}")
             with contextlib.suppress(TimeoutError):
-                async with timeout(pause_s):
+                async with timeout(delay_s):
                     await self._stopped.wait()
 
-    async def _lock(self) -> float:
-        """Take or renew the lock. A process that cannot reach Redis leaves it to others."""
+    async def _take_lock(self) -> float:
+        """Take or renew the lock, and return the seconds until the next renewal.
+
+        A process that cannot reach Redis leaves the lock to others.
+        """
         began_s = time.monotonic()
         lock_s = self._lock_ms / 1000
         is_reachable = False
@@ -140,50 +175,71 @@ class Relay(Runner):
             self._locked_until_s = began_s + lock_s if is_ours else -math.inf
         return min(LOOK_S, lock_s / 5)
 
-    async def _count(self) -> float:
+    async def _count_backlog(self) -> float:
+        """Count the rows that are not sent, for `health`. Return the seconds until the next count."""
         [(waiting, failed, oldest_ms, error)] = await self._sql.run(COUNT)
         self._backlog = {"waiting": waiting, "failed": failed, "oldest_s": max(0, oldest_ms) / 1000, "error": error}
         return max(LOOK_S, int(waiting) / COUNTED_PER_S)
 
     async def _poll(self) -> float:
+        """Send new rows, and every `LOOK_S` failed ones that are due. Return the seconds until the next poll."""
         if self._may_send and time.monotonic() - self._retried_s > LOOK_S:
-            await self._relay(DUE)
+            await self._send_rows(DUE)
             self._retried_s = time.monotonic()
-        return 0 if self._may_send and await self._relay(NEW) else self._poll_s
+        if self._may_send and await self._send_rows(NEW):
+            return 0  # there may be more
+        return self._poll_s
 
-    async def _relay(self, query: str) -> bool:
-        """Send the rows of a query, and return whether it had any."""
-        by_key = defaultdict[int, Rows](list)
-        failed = defaultdict[str, Rows](list)
-        stored = Rows()
-        for id, *columns in await self._sql.run(query):
+    async def _send_rows(self, query: str) -> bool:
+        """Send the rows that a query selects, and return whether there were any.
+
+        Keys are sent concurrently, and the rows of one key in order, up to the first that fails. Stored rows are
+        deleted. A failed one gets its error, and the time of its retry.
+        """
+        events_by_key = defaultdict[int, list[tuple[int, Event]]](list)
+        failed_by_problem = defaultdict[str, list[RowIds]](list)
+        stored: list[RowIds] = []
+        for row_id, *columns in await self._sql.run(query):
             event = Event(*columns)
-            by_key[event.key_hash].append((id, event))
+            events_by_key[event.key_hash].append((row_id, event))
 
-        async def in_order(rows: Rows) -> None:
-            for id, event in rows:
+        async def send_in_order(events: list[tuple[int, Event]]) -> None:
+            for row_id, event in events:
                 if not self._may_send:
                     return
                 try:
-                    await send(self._declared, event)
+                    await send_event(self._declared, event)
                 except Exception as error:
                     if self._under_test:
                         raise
-                    failed[problem_of(error)].append((id, event.event_id))
+                    failed_by_problem[describe_error(error)].append((row_id, event.event_id))
                     return
-                stored.append((id, event.event_id))
+                stored.append((row_id, event.event_id))
 
-        empty = contextvars.Context  # a span around the start of the app must not replace the traces of the events
-        await all_of(*(asyncio.create_task(in_order(each), context=empty()) for each in by_key.values()))
+        # Each task has an empty context: a span around the start of the app must not replace the traces of the events.
+        tasks = [
+            asyncio.create_task(send_in_order(events), context=contextvars.Context())
+            for events in events_by_key.values()
+        ]
+        await all_of(*tasks)
         if stored:
-            self._sent += len(stored)
-            await self._sql.run(DELETE, *map(list, zip(*stored, strict=True)))
-        for problem, rows in failed.items():
-            self._log(f"Row {rows[0][0]} of redbroker_outbox is not sent, so later ones with its key wait: {problem}")
-            await self._sql.run(FAIL, problem, RETRY_MS, *map(list, zip(*rows, strict=True)))
-        return bool(by_key)
+            self._sent_count += len(stored)
+            await self._sql.run(DELETE, *_split_ids(stored))
+        for problem, rows in failed_by_problem.items():
+            first_row_id, _ = rows[0]
+            self._log_throttled(
+                f"Row {first_row_id} of redbroker_outbox is not sent, so later ones with its key wait: {problem}"
+            )
+            await self._sql.run(FAIL, problem, RETRY_MS, *_split_ids(rows))
+        return bool(events_by_key)
 
-    def _log(self, message: str) -> None:
+    def _log_throttled(self, message: str) -> None:
+        """Log an error, unless one was logged within the last `LOG_S`."""
         if time.monotonic() - self._logged_s > LOG_S:
             self._logged_s = time.monotonic()
             log.error("%s", message)
+
+
+def _split_ids(rows: list[RowIds]) -> tuple[list[int], list[str]]:
+    """Return the two arguments of `SELECTED_ROWS`: a list of the rows' ids, and one of their event ids."""
+    return [row_id for row_id, _ in rows], [event_id for _, event_id in rows]

@@ -29,39 +29,59 @@ TABLES = {
     "redbroker_relay": {"id": "text", "owner": "text", "until_ms": "number"},
     "redbroker_inbox": {"id": "text", "expires_ms": "number"},
 }
-OPTIONAL = ("key", "value", "retry_ms", "error")
-INDEXED = ("retry_ms", "expires_ms")
+NULLABLE_COLUMNS = ("key", "value", "retry_ms", "error")
+INDEXED_COLUMNS = ("retry_ms", "expires_ms")
 
 
 def outbox_tables(models: Any) -> None:
     """Add the tables of the outbox and the inbox to your models. Your next migration creates them.
 
-    `models` is the `MetaData` of SQLAlchemy, or `__name__` in the `models.py` of a Django app.
+    `models` is the `MetaData` of SQLAlchemy, or `__name__` in the `models.py` of a Django app. Anything else raises
+    TypeError.
+
+    outbox_tables(Base.metadata)  # SQLAlchemy
+    outbox_tables(__name__)  # Django
     """
+    add_table = _add_django_model if isinstance(models, str) else _add_sqlalchemy_table
     for table, columns in TABLES.items():
-        (_for_django if isinstance(models, str) else _for_sqlalchemy)(models, table, columns)
+        add_table(models, table, columns)
 
 
-def _for_django(module: str, table: str, columns: dict[str, str]) -> None:
+def _add_django_model(module: str, table: str, columns: dict[str, str]) -> None:
+    """Create the model class for a table, as if the module with this name had defined it."""
     db = import_module("django.db.models")
-    kinds = {"serial": db.BigAutoField, "text": db.TextField, "number": db.BigIntegerField, "bytes": db.BinaryField}
-    fields = {
-        name: kinds[kind](primary_key=name == "id", null=name in OPTIONAL, db_index=name in INDEXED)
-        for name, kind in columns.items()
+    column_types = {
+        "serial": db.BigAutoField,
+        "text": db.TextField,
+        "number": db.BigIntegerField,
+        "bytes": db.BinaryField,
     }
-    name = table.title().replace("_", "")
+    fields = {
+        name: column_types[type_name](
+            primary_key=name == "id", null=name in NULLABLE_COLUMNS, db_index=name in INDEXED_COLUMNS
+        )
+        for name, type_name in columns.items()
+    }
+    class_name = table.title().replace("_", "")
     meta = type("Meta", (), {"db_table": table, "default_permissions": ()})
-    setattr(sys.modules[module], name, type(name, (db.Model,), {"__module__": module, "Meta": meta, **fields}))
+    model = type(class_name, (db.Model,), {"__module__": module, "Meta": meta, **fields})
+    setattr(sys.modules[module], class_name, model)
 
 
-def _for_sqlalchemy(metadata: Any, table: str, columns: dict[str, str]) -> None:
+def _add_sqlalchemy_table(metadata: Any, table: str, columns: dict[str, str]) -> None:
     db = import_module("sqlalchemy")
     if not isinstance(metadata, db.MetaData):
         raise TypeError(f"{metadata!r} is no MetaData. Fix: outbox_tables(Base.metadata).")
     serial = db.BigInteger().with_variant(db.Integer(), "sqlite")
-    kinds = {"serial": serial, "text": db.Text, "number": db.BigInteger, "bytes": db.LargeBinary}
+    column_types = {"serial": serial, "text": db.Text, "number": db.BigInteger, "bytes": db.LargeBinary}
     fields = [
-        db.Column(name, kinds[kind], primary_key=name == "id", nullable=name in OPTIONAL, index=name in INDEXED)
-        for name, kind in columns.items()
+        db.Column(
+            name,
+            column_types[type_name],
+            primary_key=name == "id",
+            nullable=name in NULLABLE_COLUMNS,
+            index=name in INDEXED_COLUMNS,
+        )
+        for name, type_name in columns.items()
     ]
     db.Table(table, metadata, *fields, schema=db.BLANK_SCHEMA)  # the statements name no schema

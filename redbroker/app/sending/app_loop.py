@@ -5,7 +5,7 @@ workers and streams. That thread ends with the process, or when the app starts t
 
 An app that stops accepts no new calls. Those that have begun may finish within a time limit, then they fail:
 
-    finish_calls ─► the producer closes ─► cancel_calls ─► stopped: the next call starts the app in a thread
+    finish_calls ─► the producer closes ─► cancel_calls ─► mark_stopped: the next call starts the app in a thread
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ PATIENCE_S = 2.0
 """How long a call repeats an attempt to connect that has failed, unless `max_block_ms` is set: a web request waits."""
 START_S = 10.0
 """How long a call waits while the app starts and no attempt has failed."""
-PAUSE_S = 0.1
+START_POLL_S = 0.1
 BLOCKED_S = 30.0
 """How long a call waits until the event loop begins with it."""
-LOOK_S = 0.005
+STOP_POLL_S = 0.005
 """How often an app that stops looks for calls that still run."""
 CANCEL_S = 5.0
-"""How long it waits for cancelled calls."""
+"""How long an app that stops waits for cancelled calls."""
 NOT_RUNNING = (
     "The app is not running, so it cannot send. Fix: start it with `async with app`, `app.run()` or `app.lifespan`, or"
     " call `.blocking.send(…)`, which needs none of them."
 )
-NOT_ITS_LOOP = (
+LOOP_NOT_RUNNING = (
     "The event loop in which the app has started does not run now, so the app cannot send. Fix: start the app in the"
     " event loop that uses it. In pytest, the fixture that starts it needs the same loop scope as the tests."
 )
@@ -76,7 +76,7 @@ class ThreadedApp(Protocol):
 
 
 class SendingApp:
-    """What `SendingThread` opens: the app, without its handlers."""
+    """The async context manager that `SendingThread` opens: it runs the app without its handlers, jobs and streams."""
 
     def __init__(self, app: ThreadedApp) -> None:
         self._app = app
@@ -93,13 +93,14 @@ class SendingApp:
             self._opening = None
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Cancel a start that is in progress, or stop the app if it runs."""
         await stop(self._opening)
         running = self._running
         self._running = None
         if running is not None:
-            await running.__aexit__(kind, error, trace)
+            await running.__aexit__(error_type, error, trace)
 
 
 class SendingThread(blocking.Blocking):
@@ -108,145 +109,165 @@ class SendingThread(blocking.Blocking):
     async_class = SendingApp
 
     def begin(self) -> Future[None]:
-        """Try to open the app, and return at once. May be repeated after a failure."""
+        """Begin to start the app in the shared thread, and return the future of that attempt. It may be repeated."""
         if self._portal is None:
             self._portal = blocking.LOOP.acquire()
             blocking.OPEN.add(self)
-        return contextvars.Context().run(self._portal.start_task_soon, self._client.__aenter__)
+        empty_context = contextvars.Context()  # the app must not inherit the context variables of its first caller
+        return empty_context.run(self._portal.start_task_soon, self._client.__aenter__)
 
 
 class AppLoop:
-    """Runs calls of other threads in the event loop of an app."""
+    """Runs calls of other threads and event loops in the event loop of an app.
+
+    `patience_s`: how long a call repeats failed attempts to start the app. None means `PATIENCE_S`.
+    """
 
     def __init__(self, app: ThreadedApp, patience_s: float | None) -> None:
         self._app = app
         self._patience_s = patience_s
         self.thread = SendingThread(app)
         self._reset()
-        APPS.add(self)
+        APP_LOOPS.add(self)
 
     def _reset(self) -> None:
+        """Set the state of an app that has never started."""
         self.loop: asyncio.AbstractEventLoop | None = None
-        """None while the app does not run."""
-        self.home: asyncio.AbstractEventLoop | None = None
-        """The same, also while the app starts and stops."""
-        self._thread = 0  # of `home`. With gevent, each greenlet has a number of its own
+        """The event loop of the app, while that accepts calls."""
+        self.claimed_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the app, also while the app starts and stops."""
+        self._loop_thread_id = 0  # of `claimed_loop`. With gevent, each greenlet has a number of its own
         self._changed = threading.Condition()
-        self._user: Literal["app", "thread"] | None = None
-        self._closing = False
-        self._opening = False
-        self._tasks = Tasks()  # the calls that run
-        self._unfinished = 0  # calls that a stop waits for, also those that have not begun to run
-        self._failures = 0
-        self._error: BaseException | None = None
+        self._claimed_by: Literal["app", "thread"] | None = None  # "thread": it only sends, in `self.thread`
+        self._closing = False  # the sending thread stops, so that the whole app can start
+        self._opening = False  # the sending thread tries to start
+        self._running_calls = Tasks()
+        self._unfinished_count = 0  # calls that a stop waits for, also those that have not begun to run
+        self._start_failure_count = 0
+        self._start_error: BaseException | None = None
 
     def after_fork(self) -> None:
-        """The app of the parent process does not run in its child."""
-        if self._user or self._opening:
+        """Reset the state in a child process after a fork: the app of the parent does not run there."""
+        if self._claimed_by or self._opening:
             blocking.BEFORE_FORK.append(self._app.forget_parent())
         self._reset()
 
     # --- called by the app, in its event loop --------------------------------------------------------------------
 
     async def claim(self, *, for_thread: bool) -> None:
-        """The app starts in this event loop. If it only sends for other threads, that ends first.
+        """Make the current event loop that of the app. If the app only sends in a thread so far, stop that first.
 
-        Raises RuntimeError if the app runs already.
+        `for_thread`: the caller is that sending thread. Raises `RunningError` if the app runs already.
         """
         check_fork()
         while True:
             with self._changed:
-                if self._user is None:
-                    self._user = "thread" if for_thread else "app"
+                if self._claimed_by is None:
+                    self._claimed_by = "thread" if for_thread else "app"
                     self._closing = False
-                    self.home, self._thread = asyncio.get_running_loop(), threading.get_ident()
+                    self.claimed_loop = asyncio.get_running_loop()
+                    self._loop_thread_id = threading.get_ident()
                     return
-                if self._user == "app" or for_thread:
+                if self._claimed_by == "app" or for_thread:
                     raise RunningError("The app is running already. Fix: start it once.")
                 self._closing = True  # new calls wait until the app has started
             await asyncio.to_thread(self.thread.close)
 
-    def started(self) -> None:
-        """The app has started in this event loop."""
+    def mark_started(self) -> None:
+        """Begin to accept calls in the claimed event loop, and wake the threads that wait for that."""
         with self._changed:
-            self.loop = self.home
+            self.loop = self.claimed_loop
             self._changed.notify_all()
 
     async def finish_calls(self, timeout_s: float) -> float:
-        """The app begins to stop: accept no more calls, and wait for those that send. Returns the time that is left."""
+        """Accept no more calls, and wait up to `timeout_s` for those that send. Return the seconds that are left."""
         with self._changed:
             self.loop = None
-        end_s = time.monotonic() + timeout_s
-        while self._unfinished and time.monotonic() < end_s:  # noqa: ASYNC110 - threads change it
-            await asyncio.sleep(LOOK_S)
-        return max(0.0, end_s - time.monotonic())
+        deadline_s = time.monotonic() + timeout_s
+        while self._unfinished_count and time.monotonic() < deadline_s:  # noqa: ASYNC110 - threads change it
+            await asyncio.sleep(STOP_POLL_S)
+        return max(0.0, deadline_s - time.monotonic())
 
     async def cancel_calls(self) -> None:
-        """End the calls that still run. Those whose record has just failed can say so."""
-        await self._tasks.wait(LOOK_S)
-        self._tasks.cancel()
-        await self._tasks.wait(CANCEL_S)
+        """Cancel the calls that still run. First wait briefly, so that one whose record has failed can say so."""
+        await self._running_calls.wait(STOP_POLL_S)
+        self._running_calls.cancel()
+        await self._running_calls.wait(CANCEL_S)
 
-    def stopped(self) -> None:
-        """The app has stopped, or could not start."""
+    def mark_stopped(self) -> None:
+        """Give up the claim on the event loop, because the app has stopped or could not start. Wake waiting threads."""
         with self._changed:
             self.loop = None
-            self.home = None
-            self._user = None
-            self._thread = 0
+            self.claimed_loop = None
+            self._claimed_by = None
+            self._loop_thread_id = 0
             self._changed.notify_all()
 
     # --- called by other threads ---------------------------------------------------------------------------------
 
     def run(self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool = False) -> T:
-        """Run a call in the event loop of the app, and return its result.
+        """Run a call in the event loop of the app, block until it ends, and return its result.
 
-        `only_reads`: if the app stops, the call begins again when the app has started.
+        If the app does not run, this starts it in a thread. If it stops during the call, this raises `StoppedError`,
+        unless the call `only_reads`: then it begins again when the app has started.
         """
         check_fork()
         while True:
             try:
-                return self._wait(*self._enter(work, only_reads=only_reads))
+                result, begun = self._submit_when_running(work, only_reads=only_reads)
+                return self._wait_for_result(result, begun)
             except StoppedError:
                 if not only_reads:
                     raise
 
     async def run_async(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """The same for a call of any event loop. It does not start the app. Raises RuntimeError while that stops."""
+        """Run a call in the event loop of the app, and return its result. Any event loop can await this.
+
+        It does not start the app. Raises RuntimeError if the app is starting or stopping in another event loop, or if
+        that loop does not begin the call within `BLOCKED_S`.
+        """
         check_fork()
         with self._changed:
-            if self.home not in (None, asyncio.get_running_loop()):
+            if self.claimed_loop not in (None, asyncio.get_running_loop()):
                 if self.loop is None:
                     raise RuntimeError(NOT_RUNNING)
-                result, begun = self._begin(self.loop, work, only_reads=False)
+                result, begun = self._submit(self.loop, work, only_reads=False)
             else:
                 result = None
         if result is None:
             return await work()
-        limit = asyncio.get_running_loop().call_later(BLOCKED_S, lambda: begun.is_set() or result.cancel())
+
+        def cancel_unless_begun() -> None:
+            if not begun.is_set():
+                result.cancel()
+
+        timer = asyncio.get_running_loop().call_later(BLOCKED_S, cancel_unless_begun)
         try:
             return await asyncio.wrap_future(result)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if begun.is_set() or (task is not None and task.cancelling()):
                 raise
-            raise RuntimeError(BLOCKED) from None
+            raise RuntimeError(BLOCKED) from None  # the timer has cancelled it
         finally:
-            limit.cancel()
+            timer.cancel()
 
-    def _begin(
+    def _submit(
         self, loop: asyncio.AbstractEventLoop, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool
     ) -> tuple[Future[T], threading.Event]:
-        """Begin a call, with `_changed` locked. Returns its result, and an event that is set when it runs."""
+        """Schedule a call in `loop`. Return the future of its result, and an event that is set when it begins to run.
+
+        The caller must hold the lock of `_changed`. Raises RuntimeError if `loop` does not run.
+        """
         if not loop.is_running():
-            raise RuntimeError(NOT_ITS_LOOP)
+            raise RuntimeError(LOOP_NOT_RUNNING)
         begun = threading.Event()
 
         async def call() -> T:
             begun.set()
             task = asyncio.current_task()
             assert task is not None
-            self._tasks.add(task)
+            self._running_calls.add(task)
             try:
                 if only_reads and self.loop is None:
                     raise StoppedError
@@ -256,19 +277,20 @@ class AppLoop:
                     raise
                 raise StoppedError from None
             finally:
-                self._tasks.discard(task)
+                self._running_calls.discard(task)
 
         result = asyncio.run_coroutine_threadsafe(call(), loop)
         if not only_reads:
-            self._unfinished += 1
-            result.add_done_callback(self._finished)
+            self._unfinished_count += 1
+            result.add_done_callback(self._on_call_finished)
         return result, begun
 
-    def _finished(self, _: Future[Any]) -> None:
+    def _on_call_finished(self, _: Future[Any]) -> None:
         with self._changed:
-            self._unfinished -= 1
+            self._unfinished_count -= 1
 
-    def _wait(self, result: Future[T], begun: threading.Event) -> T:
+    def _wait_for_result(self, result: Future[T], begun: threading.Event) -> T:
+        """Block until a call ends. Cancel it if it does not begin within `BLOCKED_S`, or if the wait is interrupted."""
         try:
             if not begun.wait(BLOCKED_S) and not result.done():
                 raise RuntimeError(BLOCKED)
@@ -277,66 +299,75 @@ class AppLoop:
             result.cancel()
             raise
 
-    def _enter(
+    def _submit_when_running(
         self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool
     ) -> tuple[Future[T], threading.Event]:
-        """`_begin` when the app runs. Starts it in a thread if it does not run."""
+        """Block until the app runs, then schedule the call. If nothing is starting the app, start it in a thread.
+
+        Return the future of the result, and an event that is set when the call begins. Raises the error of a failed
+        start, if it is permanent or the patience is used up. Raises RuntimeError in the thread of the app's own loop.
+        """
         began_s = time.monotonic()
         error = None
         patience_s = PATIENCE_S if self._patience_s is None else self._patience_s
         with self._changed:
-            if threading.get_ident() == self._thread and self.home is not None and self.home.is_running():
+            if (
+                threading.get_ident() == self._loop_thread_id
+                and self.claimed_loop is not None
+                and self.claimed_loop.is_running()
+            ):
                 raise RuntimeError(
                     "This call would block the event loop of the app. Fix: `await queue.send(…)`, without `.blocking`."
                 )
-            seen = self._failures
+            seen_failure_count = self._start_failure_count
             while self.loop is None or self._closing:
                 waited_s = time.monotonic() - began_s
-                if self._failures > seen:
-                    seen = self._failures
-                    error = self._error
+                if self._start_failure_count > seen_failure_count:
+                    seen_failure_count = self._start_failure_count
+                    error = self._start_error
                 if error is not None and (waited_s >= patience_s or not is_temporary(error)):
                     raise error.with_traceback(None)
                 if waited_s >= max(START_S, patience_s):
                     raise KafkaError(
                         ErrorCode.REQUEST_TIMED_OUT, f"The app has not started within {waited_s:.0f} s. See its log."
                     )
-                if not (self._closing or self._user or self._opening):
-                    self._open()
-                self._changed.wait(PAUSE_S)
-            return self._begin(self.loop, work, only_reads=only_reads)
+                if not (self._closing or self._claimed_by or self._opening):
+                    self._start_in_thread()
+                self._changed.wait(START_POLL_S)
+            return self._submit(self.loop, work, only_reads=only_reads)
 
-    def _open(self) -> None:
-        """Start the app in a thread."""
+    def _start_in_thread(self) -> None:
+        """Begin an attempt to start the app in the sending thread, and return at once."""
         self._opening = True
         try:
-            self.thread.begin().add_done_callback(self._opened)
+            self.thread.begin().add_done_callback(self._on_start_attempt_done)
         except BaseException:
             self._opening = False
             raise
 
-    def _opened(self, attempt: Future[None]) -> None:
+    def _on_start_attempt_done(self, attempt: Future[None]) -> None:
+        """Note the error of an attempt to start in the sending thread, if it has one, and wake the waiting calls."""
         with self._changed:
             self._opening = False
             error = None if attempt.cancelled() else attempt.exception()
             if error is not None and not isinstance(error, RunningError):
-                self._failures = self._failures + 1
-                self._error = error
+                self._start_failure_count += 1
+                self._start_error = error
             self._changed.notify_all()
 
 
 def is_temporary(error: BaseException) -> bool:
-    """Whether another attempt to connect can succeed."""
+    """Return whether another attempt to connect can succeed after this error."""
     return isinstance(error, KafkaError) and (error.retriable or error.code is ErrorCode.BROKER_NOT_AVAILABLE)
 
 
-APPS: weakref.WeakSet[AppLoop] = weakref.WeakSet()
+APP_LOOPS: weakref.WeakSet[AppLoop] = weakref.WeakSet()
 
 
 @after_fork
 def _after_fork() -> None:
     """Reset all apps in the child process."""
-    for each in list(APPS):
-        each.after_fork()
-    if APPS:  # the import alone changes nothing
+    for app_loop in list(APP_LOOPS):
+        app_loop.after_fork()
+    if APP_LOOPS:  # the import alone changes nothing
         forget_pool_thread()

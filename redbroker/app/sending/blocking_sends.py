@@ -29,19 +29,27 @@ class AsyncSender(Protocol):
 
 
 class BlockingApp:
-    """Sends to topics by name, without async. Any thread can use it."""
+    """Sends to topics by name, without async: `app.blocking` or `ctx.blocking`. Any thread can use it."""
 
     def __init__(self, calls: AppLoop, sender: AsyncSender) -> None:
         self._calls = calls
         self._sender = sender
 
     def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
-        """Send a record, and return when it is stored. See `send` of the object that has this `blocking`."""
+        """Send a record to the topic with this name, block until it is stored, and return its partition and offset.
+
+        app.blocking.send("invoices", invoice, key="42")
+
+        If the app does not run in this process, the first call starts it in a thread, without its handlers.
+
+        Raises `SerializationError` if key or value cannot be encoded, `DeliveryError` if the record cannot be stored,
+        and RuntimeError if the call would block the event loop of the app.
+        """
         return self._calls.run(lambda: self._sender.send(topic, value, key=key, headers=headers))
 
 
 class BlockingTopic(Generic[K, V]):
-    """A topic without async. Any thread can use it."""
+    """Sends to one topic, without async: `topic.blocking`. Any thread can use it."""
 
     def __init__(self, calls: AppLoop, topic: AsyncSender) -> None:
         self._calls = calls
@@ -56,6 +64,14 @@ class BlockingTopic(Generic[K, V]):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Sent:
-        """Send a record, and return when it is stored; see `TypedTopic.send`."""
+        """Send one record, block until it is stored, and return its partition and offset.
+
+        orders.blocking.send(Order(id=1), key="42")
+
+        If the app does not run in this process, the first call starts it in a thread, without its handlers.
+
+        Raises `SerializationError` if key or value does not have its type, `DeliveryError` if the record cannot be
+        stored, and RuntimeError if the call would block the event loop of the app.
+        """
         fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": timestamp_ms}
         return self._calls.run(lambda: self._topic.send(value, **fields))

@@ -17,7 +17,7 @@ from redbroker.client.types import ConsumerRecord, Sent
 log = logging.getLogger(logger_name(__name__))
 
 SEND_AGAIN_S = 0.1
-"""Pause before a copy is sent again, after the producer's `delivery_timeout_ms`."""
+"""Delay before a copy is sent again, after the producer's `delivery_timeout_ms`."""
 
 
 class ByteSender(Protocol):
@@ -27,26 +27,34 @@ class ByteSender(Protocol):
 
 
 async def send_copy(sender: ByteSender, topic: str, record: ConsumerRecord, headers: Headers, name: str) -> Sent:
-    """Store a copy of a failed record, and return where. `name` is the record's name in log lines.
+    """Store a copy of a failed record in `topic`, and return where. `name` is the record's name in log lines.
 
-    While Redis is unreachable, retry until the caller is cancelled.
+    While Redis is unreachable, retry until the caller is cancelled. Other errors are raised.
     """
 
-    def again(error: KafkaError) -> bool:
-        if timed_out := error.code is ErrorCode.REQUEST_TIMED_OUT:
-            log.warning("%s is not stored in %s yet, and is sent again: %s", name, topic, error)
-        return timed_out
+    def should_retry(error: KafkaError) -> bool:
+        if error.code is not ErrorCode.REQUEST_TIMED_OUT:
+            return False
+        log.warning("%s is not stored in %s yet, and is sent again: %s", name, topic, error)
+        return True
 
     send = partial(sender.store, topic, record.value, record.key, headers)
-    return await Backoff(SEND_AGAIN_S).retry(send, again)
+    return await Backoff(SEND_AGAIN_S).retry(send, should_retry)
 
 
 async def send_to_dlq(
     sender: ByteSender, dlq: str, record: ConsumerRecord, error: BaseException, group: str, before: History
 ) -> None:
-    """Store a record in the dead-letter topic, with the error in its headers. `before`: its earlier attempts."""
+    """Store a record in the dead-letter topic, with the error in its headers, and log the command that shows it.
+
+    `before` has the record's earlier attempts and its origin.
+    """
     name = record_name(before.topic, before.partition, before.offset)
-    letter = await send_copy(sender, dlq, record, headers_after(record, error, group, before=before), name)
-    show = f"show {letter.topic} {letter.partition}:{letter.offset}" if letter.offset >= 0 else f"list {letter.topic}"
-    why = cause_of(error) + line_of(error)
-    log.error("%s is now a dead letter (redbroker dlq %s): %s", name, show, why, exc_info=error)
+    headers = headers_after(record, error, group, before=before)
+    dead_letter = await send_copy(sender, dlq, record, headers, name)
+    if dead_letter.offset >= 0:
+        command = f"show {dead_letter.topic} {dead_letter.partition}:{dead_letter.offset}"
+    else:  # it waits for a transaction, so it has no offset yet
+        command = f"list {dead_letter.topic}"
+    cause = cause_of(error) + line_of(error)
+    log.error("%s is now a dead letter (redbroker dlq %s): %s", name, command, cause, exc_info=error)

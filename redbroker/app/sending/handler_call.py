@@ -1,7 +1,7 @@
 """What a handler sends belongs to its call: also in helpers, in tasks that it starts, and in threads.
 
     await invoices.send(…)          with `exactly_once`, it joins the transaction of the handler
-    invoices.send(…)                without `await`, as in a plain function: sent when the function has returned
+    invoices.send(…)                without `await`, as in a synchronous function: sent when that has returned
     asyncio.run(invoices.send(…))   in a thread: sent in the event loop of the app
 
 A context variable has the call, because tasks and `asyncio.to_thread` copy it.
@@ -31,74 +31,79 @@ T = TypeVar("T")
 
 STEPS_TO_BEGIN = 3
 """Iterations of the event loop until a task that the handler has started, also by `wait_for`, begins to send."""
-CHILD = (
+SENT_BY_CHILD = (
     "A child process cannot send in the transaction of its parent's handler (exactly_once=True). Fix: return the result"
     " to the handler, and send it there."
 )
 
 
 class HandlerCall:
-    """One call of a handler. `results`: of its transaction, with `exactly_once`."""
+    """Tracks the sends of one call of a handler, so that its record is done only when all of them are stored.
 
-    __slots__ = ("_ended", "_new", "_returned", "_running", "limit", "results")
+    `results`: where they wait for the handler's transaction, with `exactly_once`.
+    """
+
+    __slots__ = ("_all_sends_ended", "_has_returned", "_new", "_running", "limit", "results")
 
     def __init__(self, results: Results | None = None) -> None:
         self.results = results
         self.limit: asyncio.Timeout | None = None  # of `timeout_s`
         self._new: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
-        self._running = 0
-        self._returned = False  # later sends belong to tasks that the handler has started, and may never end
-        self._ended: asyncio.Future[None] | None = None  # for `finish`: no send runs any more
+        self._running = 0  # sends that have begun and not ended
+        self._has_returned = False  # later sends belong to tasks that the handler has started, and may never end
+        self._all_sends_ended: asyncio.Future[None] | None = None  # for `finish`: no send runs any more
 
     def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine that sends. If the handler does not await it, `finish` does."""
-        if self._returned:
+        if self._has_returned:
             return calls.run_async(send)
         key = object()
-        self._new[key] = coroutine = self._run(key, calls, send)
+        coroutine = self._run_send(key, calls, send)
+        self._new[key] = coroutine
         return coroutine
 
-    async def _run(self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_send(self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a send in the event loop of the app. Until the handler has returned, count it for `finish`."""
         self._new.pop(key, None)
-        if calls.home not in (None, asyncio.get_running_loop()):
-            return await calls.run_async(functools.partial(self._run, key, calls, send))
-        if self._returned:
+        if calls.claimed_loop not in (None, asyncio.get_running_loop()):
+            return await calls.run_async(functools.partial(self._run_send, key, calls, send))
+        if self._has_returned:
             return await send()
         self._running += 1
         try:
             return await send()
         finally:
             self._running -= 1
-            if self._ended is not None and not self._running and not self._ended.done():
-                self._ended.set_result(None)
+            if self._all_sends_ended is not None and not self._running and not self._all_sends_ended.done():
+                self._all_sends_ended.set_result(None)
 
     async def finish(self) -> None:
-        """The handler has returned: wait until all that it has sent is stored.
+        """Run the sends that the handler has not awaited, and wait until all its sends are stored.
 
-        Raises errors of sends without `await`.
+        Call it when the handler has returned. Raises the errors of sends without `await`.
         """
         if self._new:
             for _ in range(STEPS_TO_BEGIN):
                 await asyncio.sleep(0)
-        self._returned = True
-        for each in list(self._new.values()):
-            if inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
-                await each
+        self._has_returned = True
+        for send in list(self._new.values()):
+            if inspect.getcoroutinestate(send) == inspect.CORO_CREATED:
+                await send
         if self._running:
-            self._ended = asyncio.get_running_loop().create_future()
-            await self._ended
+            self._all_sends_ended = asyncio.get_running_loop().create_future()
+            await self._all_sends_ended
 
     def discard(self) -> None:
-        """The handler has ended. If it has failed, its sends without `await` do not begin."""
-        self._returned = True
+        """Close the sends that have not begun. A handler that has failed may have left some."""
+        self._has_returned = True
         while self._new:
-            _, each = self._new.popitem()
-            if inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
-                each.close()
+            _, send = self._new.popitem()
+            if inspect.getcoroutinestate(send) == inspect.CORO_CREATED:
+                send.close()
 
 
 CURRENT: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)
-"""The handler's call that runs."""
+"""The call of a handler to which the running code belongs, if there is one."""
 
 
 class Sends(Protocol):
@@ -109,18 +114,22 @@ class Sends(Protocol):
 
 
 def calls_of(owner: Sends) -> AppLoop | None:
-    """The way into the event loop of its app; None if it belongs to no app."""
+    """Return the `AppLoop` that runs calls in the event loop of the owner's app; None if it belongs to no app."""
     return owner._calls
 
 
 def sends(
     method: Callable[Concatenate[S, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
-    """Decorate a method that sends. Any event loop can await the call."""
+    """Decorate an async method that sends, so that it runs in the app's event loop, whichever loop awaits it.
+
+    Within a handler, the send also belongs to the handler's call, which runs it even if it is not awaited.
+    """
 
     @functools.wraps(method)
     def send(self: S, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
-        if (calls := self._calls) is None:
+        calls = self._calls
+        if calls is None:
             return method(self, *args, **kwargs)
         call = CURRENT.get()
         if call is not None:
@@ -133,10 +142,13 @@ def sends(
 
 
 def _after_fork() -> None:
-    """The child process has a copy of the handler's call, which ends in the parent."""
+    """Detach a child process from the handler's call that it has inherited, because that call ends in the parent.
+
+    With `exactly_once`, sends of the child raise. Otherwise they no longer belong to a handler.
+    """
     call = CURRENT.get()
     if call is not None and call.results is not None:
-        call.results.close(CHILD)
+        call.results.close(SENT_BY_CHILD)
     else:
         CURRENT.set(None)
 

@@ -31,12 +31,13 @@ if TYPE_CHECKING:
 
 
 UNKNOWN = -1
+"""The partition, offset or timestamp of a record that is not stored yet."""
 OBJECTS_BYTES = 300
 """The memory of a result besides its key, value and headers."""
 RECORDS_AT_ONCE = 100
 """Records that a handler adds before other tasks run. Nothing else interrupts a loop that only sends."""
 JOBS_AT_ONCE = 100
-LATE = (
+SENT_TOO_LATE = (
     "The handler has ended, so this record cannot be stored in its transaction (exactly_once=True). Fix: await each"
     " task that sends before the handler returns, or start the task before the app handles records."
 )
@@ -65,19 +66,19 @@ class Results:
     made from the record. So if the process dies in between, the next attempt stores the same job.
     """
 
-    def __init__(self, app: Encoder, source: str) -> None:
-        self._app = app
-        self.engine = app.engine
-        self._source = source
+    def __init__(self, encoder: Encoder, record_identity: str) -> None:
+        self._encoder = encoder
+        self.engine = encoder.engine
+        self._record_identity = record_identity
         self.records: list[EncodedRecord] = []
         self.jobs: list[DelayedJob] = []
         self.ids: set[str] = set()
         """The ids of jobs, which cannot run before the transaction is committed."""
-        self._closed = ""
+        self._closed_reason = ""
 
-    def close(self, reason: str = LATE) -> None:
-        """Accept nothing more. `reason`: the error of later calls."""
-        self._closed = reason
+    def close(self, reason: str = SENT_TOO_LATE) -> None:
+        """Accept nothing more. Later calls raise a RuntimeError with `reason` as its message."""
+        self._closed_reason = reason
 
     async def add(self, record: EncodedRecord) -> Sent:
         """Add a record. Its partition and offset are unknown until the transaction commits: -1."""
@@ -88,11 +89,12 @@ class Results:
         return Sent(record.topic, UNKNOWN, UNKNOWN, record.timestamp_ms or UNKNOWN)
 
     def new_job(self) -> str:
-        """The id for a job. It is the same if the record is handled again."""
+        """Return the id for the handler's next job, and add it to `ids`. A repeated attempt gets the same ids."""
         self._check_open()
-        id = hashlib.blake2b(f"{self._source}/{len(self.ids)}".encode(), digest_size=ID_CHARACTERS // 2).hexdigest()
-        self.ids.add(id)
-        return id
+        seed = f"{self._record_identity}/{len(self.ids)}".encode()
+        job_id = hashlib.blake2b(seed, digest_size=ID_CHARACTERS // 2).hexdigest()
+        self.ids.add(job_id)
+        return job_id
 
     def delay(self, job: DelayedJob) -> None:
         """Add a job that waits for its time."""
@@ -100,28 +102,31 @@ class Results:
         self.jobs.append(job)
 
     async def store_jobs(self) -> None:
-        """Store the jobs that wait for their time."""
+        """Store the delayed jobs in Redis, in chunks, and remove those that are stored from `jobs`."""
         while self.jobs:
-            await asyncio.gather(*(each.store() for each in self.jobs[:JOBS_AT_ONCE]))
+            await asyncio.gather(*(job.store() for job in self.jobs[:JOBS_AT_ONCE]))
             del self.jobs[:JOBS_AT_ONCE]
 
     async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
-        """Add a record, with the arguments of `Context.send`."""
-        return await self.add(await self._app.encode(topic, value, key=key, headers=headers))
+        """Encode a record with the types of its topic, and add it. It is stored when the transaction commits."""
+        record = await self._encoder.encode(topic, value, key=key, headers=headers)
+        return await self.add(record)
 
     async def store(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Sent:
-        """Add a record that has the bytes of a failed one."""
-        return await self.add(await self._app.encode_bytes(topic, value, key, headers))
+        """Add a record whose key and value are bytes, such as a retry. It is stored when the transaction commits."""
+        record = await self._encoder.encode_bytes(topic, value, key, headers)
+        return await self.add(record)
 
     @property
     def nbytes(self) -> int:
-        """The memory of all that is not stored yet."""
-        stored = sum(each.nbytes for each in self.records) + sum(each.nbytes for each in self.jobs)
-        return stored + OBJECTS_BYTES * (len(self.records) + len(self.jobs))
+        """The memory of the records and jobs that are not stored yet."""
+        records_bytes = sum(record.nbytes for record in self.records)
+        jobs_bytes = sum(job.nbytes for job in self.jobs)
+        return records_bytes + jobs_bytes + OBJECTS_BYTES * (len(self.records) + len(self.jobs))
 
     def _check_open(self) -> None:
-        if self._closed:
-            raise RuntimeError(self._closed)
+        if self._closed_reason:
+            raise RuntimeError(self._closed_reason)
 
 
 class ResultBuffer:
@@ -130,96 +135,111 @@ class ResultBuffer:
     With more than `buffer_bytes`, no new records are polled until some are stored.
     """
 
-    def __init__(self, app: Encoder, consumer: Consumer, transactions: MemberTransactions, buffer_bytes: int) -> None:
-        self._app = app
+    def __init__(
+        self, encoder: Encoder, consumer: Consumer, transactions: MemberTransactions, buffer_bytes: int
+    ) -> None:
+        self._encoder = encoder
         self._consumer = consumer
         self._transactions = transactions
         self._buffer_bytes = buffer_bytes
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
         self._forgotten_count = 0
-        self._stored = asyncio.Event()
+        self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
 
-    def begin(self, record: ConsumerRecord, first: ConsumerRecord | History | None = None) -> Results:
-        """New results for an attempt at a record. Those of an earlier attempt are discarded.
+    def begin(self, record: ConsumerRecord, origin: ConsumerRecord | History | None = None) -> Results:
+        """Return new, empty results for an attempt at a record. Those of an earlier attempt are closed and discarded.
 
-        `first`: where the first attempt found the record, if this one is in a retry topic.
+        `origin`: where the first attempt found the record, if this one is in a retry topic.
         """
-        of_partition = self._results.setdefault(TopicPartition(record.topic, record.partition), {})
-        if (before := of_partition.get(record.offset)) is not None:
-            before.close()
-        results = of_partition[record.offset] = Results(self._app, self.source_of(first or record))
+        results_by_offset = self._results.setdefault(TopicPartition(record.topic, record.partition), {})
+        earlier_results = results_by_offset.get(record.offset)
+        if earlier_results is not None:
+            earlier_results.close()
+        results = Results(self._encoder, self.identify(origin or record))
+        results_by_offset[record.offset] = results
         return results
 
-    def source_of(self, at: ConsumerRecord | History) -> str:
+    def identify(self, record: ConsumerRecord | History) -> str:
         """Return a string that identifies this group and a record.
 
         It contains the timestamp, because another record can have the same offset after a failover truncated the log.
         """
-        topic = self._app.engine.topics.get(at.topic)
-        timestamp_ms = max(0, at.timestamp_ms)
-        return f"{self._consumer.config.group_id}/{topic and topic.id}/{at.partition}/{at.offset}/{timestamp_ms}"
+        topic = self._encoder.engine.topics.get(record.topic)
+        timestamp_ms = max(0, record.timestamp_ms)
+        topic_id = None if topic is None else topic.id
+        return f"{self._consumer.config.group_id}/{topic_id}/{record.partition}/{record.offset}/{timestamp_ms}"
 
-    def of(self, record: ConsumerRecord) -> Results:
-        """The results of the current attempt at a record."""
-        found = self._results.get(TopicPartition(record.topic, record.partition), {}).get(record.offset)
-        return found or self.begin(record)
+    def results_of(self, record: ConsumerRecord) -> Results:
+        """Return the results of the current attempt at a record. If it has none yet, begin them."""
+        results_by_offset = self._results.get(TopicPartition(record.topic, record.partition), {})
+        return results_by_offset.get(record.offset) or self.begin(record)
 
     @property
     def nbytes(self) -> int:
         """The memory of all results."""
-        return sum(each.nbytes for of_partition in self._results.values() for each in of_partition.values())
+        total = 0
+        for results_by_offset in self._results.values():
+            total += sum(results.nbytes for results in results_by_offset.values())
+        return total
 
     async def wait_for_space(self) -> None:
         """Wait until the results need less than `buffer_bytes`."""
         while self.nbytes >= self._buffer_bytes:
-            self._stored.clear()
-            await self._stored.wait()
+            self._space_freed.clear()
+            await self._space_freed.wait()
 
     async def commit(self, offsets: Mapping[TopicPartition, OffsetAndMetadata], timeout_ms: float | None) -> None:
-        """Commit offsets with the results of all records before them. Errors as `MemberTransactions.commit`.
+        """Commit offsets in one transaction with the results of all records before them.
 
-        After REQUEST_TIMED_OUT, the commit continues, and the next call waits for it.
+        Raises `KafkaError` if the transaction fails or a partition was lost. After `timeout_ms`, the error is
+        REQUEST_TIMED_OUT: then the commit continues, and the next call waits for it.
         """
         if self._committing is not None:
             forgotten_before = self._forgotten_count
             with contextlib.suppress(KafkaError):  # this commit repeats the failed one
-                await self._wait(self._committing, timeout_ms)
+                await self._wait_for_commit(self._committing, timeout_ms)
             if self._committing is not None:
-                raise not_committed()
+                raise _still_committing_error()
             if self._forgotten_count != forgotten_before:  # the offsets would be stored without their results
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost while a commit was waiting.")
         self._committing = asyncio.create_task(self._store(dict(offsets)))
-        await self._wait(self._committing, timeout_ms)
+        await self._wait_for_commit(self._committing, timeout_ms)
 
     async def _store(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
-        due = [
-            (partition, offset, results)
-            for partition, at in offsets.items()
-            for offset, results in sorted(self._results.get(partition, {}).items())
-            if offset < at.offset
-        ]
-        for *_, results in due:
+        """Store the results before these offsets, and remove them: first delayed jobs, then records with offsets."""
+        finished: list[tuple[TopicPartition, int, Results]] = []
+        for partition, commit in offsets.items():
+            for offset, results in sorted(self._results.get(partition, {}).items()):
+                if offset < commit.offset:
+                    finished.append((partition, offset, results))
+        for _, _, results in finished:
             await results.store_jobs()
-        if any(self._results.get(partition, {}).get(offset) is not results for partition, offset, results in due):
+        if not all(self._is_buffered(partition, offset, results) for partition, offset, results in finished):
             message = "A partition was lost while delayed jobs were stored. Its next owner handles the records again."
             raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, message)
-        records = [each for *_, results in due for each in results.records]
+        records: list[EncodedRecord] = []
+        for _, _, results in finished:
+            records += results.records
         if records:
             await self._transactions.commit(records, offsets)
         else:
             await self._consumer.commit(offsets)
-        for partition, offset, results in due:
-            of_partition = self._results.get(partition, {})
-            if of_partition.get(offset) is results:
-                del of_partition[offset]
-        self._stored.set()
+        for partition, offset, results in finished:
+            if self._is_buffered(partition, offset, results):
+                del self._results[partition][offset]
+        self._space_freed.set()
 
-    async def _wait(self, committing: asyncio.Task[None], timeout_ms: float | None) -> None:
+    def _is_buffered(self, partition: TopicPartition, offset: int, results: Results) -> bool:
+        """Return whether the buffer still has these very results. It does not if the partition was lost meanwhile."""
+        return self._results.get(partition, {}).get(offset) is results
+
+    async def _wait_for_commit(self, committing: asyncio.Task[None], timeout_ms: float | None) -> None:
+        """Wait for the task of a commit, and raise its error. After `timeout_ms`, raise, but let the task continue."""
         await asyncio.wait({committing}, timeout=None if timeout_ms is None else timeout_ms / 1000)
         if not committing.done():
-            raise not_committed()
+            raise _still_committing_error()
         self._committing = None
         committing.result()
 
@@ -227,15 +247,15 @@ class ResultBuffer:
         """Discard the results of a partition that another member owns now."""
         self._results.pop(partition, None)
         self._forgotten_count += 1
-        self._stored.set()
+        self._space_freed.set()
 
     async def close(self) -> None:
         """Stop a running commit."""
         await stop(self._committing)
 
 
-def not_committed() -> KafkaError:
-    """The error while a commit is still running."""
+def _still_committing_error() -> KafkaError:
+    """Return the error for a commit that has not ended within its time limit."""
     return KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The server has not committed the transaction yet.")
 
 

@@ -47,7 +47,7 @@ class JobQueue(Protocol):
 
 
 class Sender:
-    """Its methods run in the event loop of the app; `calls` leads there.
+    """Encodes and sends the records of an app. Its methods run in the app's event loop, which `calls` gives access to.
 
     app        the `RedBroker`, which topics and contexts show to users
     to_bytes   encodes key and value as the app declares them for a topic
@@ -80,7 +80,7 @@ class Sender:
 
     @property
     def engine(self) -> ClientEngine:
-        """The engine of the running app. It is another one after a restart."""
+        """The engine of the running app; another one after a restart. Raises RuntimeError if the app does not run."""
         if self.instance is None:
             raise RuntimeError(NOT_RUNNING)
         return self.instance.connection.engine
@@ -91,10 +91,14 @@ class Sender:
         call = CURRENT.get()
         if call is None or call.results is None or self.instance is None:
             return None
-        of_handler = call.results.engine
+        # The handler may belong to another app. Its transaction can have our records only in the same cluster.
+        handler_engine = call.results.engine
         engine = self.engine
-        same = of_handler is engine or (not self.instance.under_test and of_handler.cluster_id == engine.cluster_id)
-        return call.results if same else None
+        if handler_engine is engine:
+            return call.results
+        if not self.instance.under_test and handler_engine.cluster_id == engine.cluster_id:
+            return call.results
+        return None
 
     async def send(
         self,
@@ -105,9 +109,12 @@ class Sender:
         headers: Any = (),
         on_accepted: Callable[[], object] | None = None,
     ) -> Sent:
-        """Send for a handler: it waits for a schema registry without a time limit."""
+        """Encode a record of a handler with the types of its topic, and `store` it.
+
+        It waits for a schema registry without a time limit, because the handler's record would fail otherwise.
+        """
         if topic in self.schemas:
-            await self.schemas.register(topic, patient=True)
+            await self.schemas.register(topic, without_time_limit=True)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
         return await self.store(topic, value_bytes, key_bytes, headers, on_accepted=on_accepted)
 
@@ -122,15 +129,19 @@ class Sender:
         *,
         on_accepted: Callable[[], object] | None = None,
     ) -> Sent:
-        """Send a record, or add it to the transaction of the handler that runs.
+        """Send a record of bytes and wait until it is stored, or add it to the transaction of the handler that runs.
 
-        `on_accepted` is called if the record is valid and gets its place in the order of its partition at once.
+        `on_accepted` is called before the wait, if the record is valid and at once gets its position in the order of
+        its partition. If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record
+        cannot be stored, and RuntimeError if the app does not run.
         """
-        if (results := self.results) is not None:
-            return await results.add(await self.encode_bytes(topic, value, key, headers, partition, timestamp_ms))
-        producer = await self._producer_for(topic)
-        stamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
-        fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": stamp}
+        results = self.results
+        if results is not None:
+            record = await self.encode_bytes(topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms)
+            return await results.add(record)
+        producer = await self._prepare_producer(topic)
+        timestamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
+        fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": timestamp}
         try:
             if on_accepted is not None and self.engine.topics.get(topic) is not None:
                 with contextlib.suppress(BufferFullError):
@@ -142,13 +153,13 @@ class Sender:
         except DeliveryError as error:
             if error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION or self.engine.topics.get(topic) is not None:
                 raise
-        producer = await self._producer_for(topic)  # the topic was deleted, which the app has learned only now
+        producer = await self._prepare_producer(topic)  # the topic was deleted, which the app has learned only now
         return await producer.send(topic, value, **fields)
 
     async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord:
-        """Encode a record as `send` does, to store it later. Raises `DeliveryError` if the topic rejects it."""
+        """Encode a record with the types of its topic, to store it later. Raises `DeliveryError` if it is rejected."""
         if topic in self.schemas:
-            await self.schemas.register(topic, patient=True)
+            await self.schemas.register(topic, without_time_limit=True)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
         return await self.encode_bytes(topic, value_bytes, key_bytes, headers)
 
@@ -161,23 +172,30 @@ class Sender:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> EncodedRecord:
-        """The same with bytes."""
-        producer = await self._producer_for(topic)
-        stamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
-        return await producer.sessions.check(topic, value, key, headers, partition, stamp)
+        """Check and return a record of bytes, to store it later. Raises `DeliveryError` if the topic rejects it."""
+        producer = await self._prepare_producer(topic)
+        timestamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
+        return await producer.sessions.check(topic, value, key, headers, partition, timestamp)
 
     async def existing_topic(self, name: str) -> Topic:
-        """A topic of this app. If it was deleted, or Redis has lost its data, it is created as declared."""
-        await self._producer_for(name)
+        """Return a topic of this app. If it was deleted, or Redis has lost its data, create it as declared.
+
+        Raises `KafkaError` if it still does not exist.
+        """
+        await self._prepare_producer(name)
         topic = self.engine.topics.get(name)
         if topic is None:
             message = f"The topic {name} was deleted. Fix: restart the app, which creates it."
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
         return topic
 
-    async def _producer_for(self, topic: str) -> Producer:
-        """The app's producer. If the topic was deleted, it is created as declared."""
-        if (instance := self.instance) is None:
+    async def _prepare_producer(self, topic: str) -> Producer:
+        """Return the app's producer, after creating `topic` again if it is one of the app and was deleted.
+
+        Raises RuntimeError if the app does not run.
+        """
+        instance = self.instance
+        if instance is None:
             raise RuntimeError(NOT_RUNNING)
         if instance.connection.engine.topics.get(topic) is None:
             await instance.topics.create_again(topic)

@@ -17,7 +17,6 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime
-from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -75,19 +74,23 @@ class MemoryConnection(Connection):
         assert isinstance(self._engine.storage, MemoryStorage)
         self.server = self._engine.storage.server
         self._context = context
-        self.server.added = self._added
+        self.server.added = self._on_key_added
         return self
 
-    def _added(self, key: bytes) -> None:
-        if found := JOBS_KEY.search(key):
-            for name in (found[1], found[1].rpartition(b".")[0]):  # the topic can be that of a priority
+    def _on_key_added(self, key: bytes) -> None:
+        """Set the event in `first_jobs` if this key of Redis has jobs or schedules of a queue."""
+        if match := JOBS_KEY.search(key):
+            topic = match[1]
+            without_priority, _, _ = topic.rpartition(b".")  # the topic can be `<queue>.high` or `<queue>.low`
+            for name in (topic, without_priority):
                 self.first_jobs[name.decode()].set()
 
 
 class AppTest:
-    """The `t` of `async with app.test() as t`.
+    """Runs an app in memory, and lets a test send records, move the clock, and look at the results.
 
-    `clock`, `engine` and `schema_registry` are those of the test. Everything else:
+    It is the `t` of `async with app.test() as t`. `t.failures` lists each failed record with its exception. `clock`,
+    `engine` and `schema_registry` are those of the test. Everything else:
 
         app = RedBroker()
         lines = app.topic("lines", value=str, partitions=1)
@@ -115,7 +118,7 @@ class AppTest:
         self._host = hosts[0]
         self._sender = hosts[0].declared.sender
         self._queues = queues
-        if len({each.connection.settings.key_prefix for each in hosts}) > 1:
+        if len({host.connection.settings.key_prefix for host in hosts}) > 1:
             raise ValueError("These apps have different values of key_prefix, so they share no topic. Fix: use one.")
         if start is not None and start.tzinfo is None:
             raise ValueError(f"start = {start!r} has no time zone. Fix: app.test(start=datetime(…, tzinfo=UTC)).")
@@ -135,108 +138,123 @@ class AppTest:
 
     async def __aenter__(self) -> AppTest:
         connection = MemoryConnection(self.clock, self._host.connection.settings)
-        new = partial(Instance, connection=connection, is_shared=True, only_queues=self._queues, failures=self.failures)
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(connection)
             self._server = connection.server
             for host in self._hosts:
-                sender = host.declared.sender
-                instance = new(host.declared)
-                if host is self._host:
-                    instance.on_prepared = self._restore()
-                for owner, name in ((host, "under_test"), (sender, "clock"), (sender.schemas, "first")):
-                    stack.callback(setattr, owner, name, getattr(owner, name))
-                host.under_test = True
-                sender.clock = self.clock
-                sender.schemas.first = self._sender.schemas
-                await host.start(instance)
-                stack.push_async_callback(lambda of: of.instance.stop(), host)
-                for each in instance.jobs:  # their tasks have not begun yet
-                    each.first_job = connection.first_jobs[each.queue.name]
+                await self._start_app(host, connection, stack)
             self._stack = stack.pop_all()
         await self.settle()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._stack.aclose()
 
     def __enter__(self) -> BlockingAppTest:
         blocking = BlockingAppTest(self, self._runners)
-        self._end = blocking._close
+        self._close_blocking_test = blocking._close
         return blocking
 
     def __exit__(self, *_: object) -> None:
-        self._end()
+        self._close_blocking_test()
 
     async def send(
         self, topic: str, value: Any, *, key: Any = None, headers: Any = (), timestamp_ms: int | None = None
     ) -> Sent:
-        """Send a record, and return when the handlers of all subscriptions have finished.
+        """Send a record, and return when all handlers, jobs and streams have finished what is due.
+
+        await t.send("orders", Order(id=1), key="42")
 
         `timestamp_ms` is its time in ms since 1970. Default: the time of the test's clock. If the topic has no declared
-        type, text is stored as other clients store it.
+        type, a string is stored as other clients store it.
+
+        Raises `SerializationError` if key or value does not have its type, the error that has stopped the app if there
+        is one, and TimeoutError if handlers still run after 10 s.
         """
-        app = self._declaring(topic)
-        await app.sender.schemas.register(topic)
-        declared = app.topics.get(topic)
-        if declared is not None and declared.is_untyped and type(value) is str and reads_as_text(value):
-            key = declared.encode(key, None)[0]
+        declarations = self._declarations_for(topic)
+        await declarations.sender.schemas.register(topic)
+        typed_topic = declarations.topics.get(topic)
+        if typed_topic is not None and typed_topic.is_untyped and type(value) is str and reads_as_text(value):
+            key, _ = typed_topic.encode(key, value=None)
             value = value.encode()
         else:
-            key, value = app.to_bytes(topic, key, value)
-        send = app.sender.app.send_bytes  # it works in any event loop
-        sent: Sent = await send(topic, value, key=key, headers=headers, timestamp_ms=timestamp_ms)
+            key, value = declarations.to_bytes(topic, key, value)
+        send_bytes = declarations.sender.app.send_bytes  # it works in any event loop
+        sent: Sent = await send_bytes(topic, value, key=key, headers=headers, timestamp_ms=timestamp_ms)
         await self.settle()
         return sent
 
     async def advance(self, seconds: Duration) -> None:
-        """Move the clock. Each retry and each time limit on the way happens at its own time.
+        """Move the test's clock forward. Each retry, delayed job and time limit on the way happens at its own time.
 
-        What can run now finishes first. A handler that still runs after `STEP_S` of real time does not hold the clock
-        back.
+        await t.advance("5m")
+
+        What can run now finishes first. A handler that still runs after 1 s of real time does not hold the clock back.
+        Raises the error that has stopped the app, or TimeoutError if handlers still run 10 s after the last step.
         """
-        ms = in_ms("seconds", seconds, most_ms=LONGEST_MS)
+        duration_ms = in_ms("seconds", seconds, most_ms=LONGEST_MS)
         await self._wait_until(self._all_submitted)
         step_s = await self._finish_step(STEP_S)
-        end_ms = self.clock.now_ms() + ms
-        while (due_ms := await self._next_due_ms()) is not None and due_ms < end_ms:
+        end_ms = self.clock.now_ms() + duration_ms
+        while True:
+            due_ms = await self._next_due_ms()
+            if due_ms is None or due_ms >= end_ms:
+                break
             self._move_clock(due_ms)
             step_s = await self._finish_step(step_s)
         self._move_clock(end_ms)
         await self.settle()
 
     async def records(self, topic: str) -> list[ConsumerRecord]:
-        """Return all records of a topic, partition by partition, with the declared types."""
-        found = self.engine.topics.get(topic)
-        declared = self._declaring(topic).topics.get(topic)
-        if found is None:
+        """Return all records of a topic, partition by partition, with the declared types. An unknown topic has none.
+
+        Raises `DeserializationError` if a record does not have these types.
+        """
+        stored_topic = self.engine.topics.get(topic)
+        typed_topic = self._declarations_for(topic).topics.get(topic)
+        if stored_topic is None:
             return []
-        raw = [record for number in range(found.partitions) for record in await self._partition(found, number)]
-        if declared is None:
-            return raw
-        await declared.load_schemas(raw)
-        return [declared.decode(record) for record in raw]
+        records: list[ConsumerRecord] = []
+        for partition in range(stored_topic.partitions):
+            records += await self._read_partition(stored_topic, partition)
+        if typed_topic is None:
+            return records
+        await typed_topic.load_schemas(records)
+        return [typed_topic.decode(record) for record in records]
 
     async def sent(self, topic: str) -> list[Any]:
-        """Return the values of all records of a topic."""
+        """Return the values of all records of a topic, partition by partition, with the declared type.
+
+        assert await t.sent("invoices") == [Invoice(order=1)]
+
+        Raises `DeserializationError` if a record does not have the declared types.
+        """
         return [record.value for record in await self.records(topic)]
 
     async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]:
-        """Return the arguments of all jobs of a function, by name: those in its queue, then the delayed ones."""
-        topics = [topic for name in level_names(function.queue.name) if (topic := self.engine.topics.get(name))]
-        partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
-        values = [record.value for each in partitions for record in await self._partition(*each)]
-        for topic, number in partitions:
-            delayed = await self.engine.delayed.next(topic, number, ALL_JOBS)
-            values += [record.value for each in delayed for record in iter_records(each.batch)]
-        found = []
+        """Return the arguments of all jobs of a function, by name: first those in its queue, then the delayed ones.
+
+        assert await t.jobs(resize) == [{"image": 7}]
+        """
+        partitions: list[tuple[Topic, int]] = []
+        for name in level_names(function.queue.name):
+            if topic := self.engine.topics.get(name):
+                partitions += [(topic, partition) for partition in range(topic.partitions)]
+        values = []
+        for topic, partition in partitions:
+            records = await self._read_partition(topic, partition)
+            values += [record.value for record in records]
+        for topic, partition in partitions:
+            for delayed in await self.engine.delayed.next(topic, partition, ALL_JOBS):
+                values += [record.value for record in iter_records(delayed.batch)]
+        arguments = []
         for value in values:
             with contextlib.suppress(ValueError):  # a test may send what is no job
                 if function_of(value) == function.name:
-                    found.append(function.signature.decode(value))
-        return found
+                    arguments.append(function.signature.decode(value))
+        return arguments
 
     async def settle(self) -> None:
         """Wait until every record that is due is done. Raises what stopped the app, or TimeoutError after 10 s."""
@@ -244,29 +262,59 @@ class AppTest:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
+    async def _start_app(self, host: Host, connection: MemoryConnection, stack: contextlib.AsyncExitStack) -> None:
+        """Start one app with the test's storage, clock and schema registry. `stack` gets what stops and resets it."""
+        sender = host.declared.sender
+        instance = Instance(host.declared, connection, is_shared=True, only_queues=self._queues, failures=self.failures)
+        if host is self._host:
+            instance.on_prepared = self._restore_snapshot()
+        for owner, attribute in ((host, "under_test"), (sender, "clock"), (sender.schemas, "registry_owner")):
+            stack.callback(setattr, owner, attribute, getattr(owner, attribute))
+        host.under_test = True
+        sender.clock = self.clock
+        sender.schemas.registry_owner = self._sender.schemas
+        await host.start(instance)
+        stack.push_async_callback(lambda: host.instance.stop())  # a fork may replace the instance until then
+        for runner in instance.jobs:  # their tasks have not begun yet
+            runner.first_job = connection.first_jobs[runner.queue.name]
+
     def _runners(self) -> list[Runner]:
-        return [runner for each in self._hosts for runner in each.instance.runners]
+        """Return the runners of all apps in the test."""
+        runners: list[Runner] = []
+        for host in self._hosts:
+            runners += host.instance.runners
+        return runners
 
-    def _declaring(self, topic: str) -> Declarations:
-        """Those of the first app that declares a topic."""
-        return next((each for each in self._hosts if topic in each.declared.topics), self._host).declared
+    def _declarations_for(self, topic: str) -> Declarations:
+        """Return the declarations of the first app that declares this topic, or of the first app if none does."""
+        for host in self._hosts:
+            if topic in host.declared.topics:
+                return host.declared
+        return self._host.declared
 
-    def _restore(self) -> Callable[[], None]:
-        """Begin with the topics and groups that the last test has created. Returns what keeps them for the next one."""
+    def _restore_snapshot(self) -> Callable[[], None]:
+        """Load the topics and groups that the start of the last test has created, if the app is unchanged since.
+
+        That saves the time to create them. Return a function that takes this snapshot for the next test, if needed.
+        """
         host = self._host
-        declared = self._host.declared
-        call = self._server.command
-        sizes = len(declared.subscriptions), len(declared.topology.nodes)
-        key = host.connection.settings, self.clock.now_ms(), *declared.topics, sizes
-        for each in host.test_data.get(key, ()):
-            call("RESTORE", *each, "REPLACE")
+        declared = host.declared
+        run_command = self._server.command
+        declaration_counts = len(declared.subscriptions), len(declared.topology.nodes)
+        fingerprint = host.connection.settings, self.clock.now_ms(), *declared.topics, declaration_counts
+        for key, ttl_ms, dump in host.test_snapshots.get(fingerprint, ()):
+            run_command("RESTORE", key, ttl_ms, dump, "REPLACE")
 
-        def keep() -> None:
-            if key not in host.test_data:
-                names = call("KEYS", "*")
-                host.test_data = {key: [(each, max(0, call("PTTL", each)), call("DUMP", each)) for each in names]}
+        def take_snapshot() -> None:
+            if fingerprint in host.test_snapshots:
+                return
+            snapshot = []
+            for key in run_command("KEYS", "*"):
+                ttl_ms = max(0, run_command("PTTL", key))  # for RESTORE, 0 means that it does not expire
+                snapshot.append((key, ttl_ms, run_command("DUMP", key)))
+            host.test_snapshots = {fingerprint: snapshot}
 
-        return keep
+        return take_snapshot
 
     async def _finish_step(self, step_s: float) -> float:
         """Wait until all that is due is done, but at most for `step_s`. Returns how long the next step may take.
@@ -286,79 +334,94 @@ class AppTest:
         return HANGING_STEP_S
 
     async def _next_due_ms(self) -> int | None:
-        """When the next time limit, retry or job on the way is due."""
-        found = [self.clock.next_due_ms]
-        later = (self.clock.now_ms() + 1, APPENDED - 1, "WITHSCORES", "LIMIT", 0, 1)
+        """Return the next future time at which a time limit, retry or delayed job is due; None if there is none."""
+        due_times = [self.clock.next_due_ms]
+        first_future_job = (self.clock.now_ms() + 1, APPENDED - 1, "WITHSCORES", "LIMIT", 0, 1)
         for topic in self.engine.topics.all().values():
-            for number in range(topic.partitions):
-                key = self.engine.log.partitions.get(topic, number).keys.delayed
-                found += map(int, self._server.command("ZRANGEBYSCORE", key, *later)[1:])
-        found += [await each.next_due_ms() for each in self._runners()]
-        return min((each for each in found if each is not None and each > self.clock.now_ms()), default=None)
+            for partition in range(topic.partitions):
+                key = self.engine.log.partitions.get(topic, partition).keys.delayed
+                if job_and_score := self._server.command("ZRANGEBYSCORE", key, *first_future_job):
+                    due_times.append(int(job_and_score[1]))  # the score is its due time
+        for runner in self._runners():
+            due_times.append(await runner.next_due_ms())  # noqa: PERF401
+        future_times = [due_ms for due_ms in due_times if due_ms is not None and due_ms > self.clock.now_ms()]
+        return min(future_times, default=None)
 
     def _move_clock(self, now_ms: int) -> None:
+        """Set the test's clock to `now_ms`, and notify the storage, so that waits for that time end."""
         self.clock.advance((now_ms - self.clock.now_ms()) / 1000)
         notifications = self.engine.notifications
         assert isinstance(notifications, MemoryNotifications)
         notifications.moved_clock()
 
-    async def _wait_until(self, reached: Callable[[], Awaitable[bool]], timeout_s: float = SETTLE_S) -> None:
+    async def _wait_until(self, condition: Callable[[], Awaitable[bool]], timeout_s: float = SETTLE_S) -> None:
+        """Poll until `condition()` is true. After `timeout_s`, raise a TimeoutError with the health of the apps."""
         try:
             async with timeout(timeout_s):
-                while not await reached():  # noqa: ASYNC110
+                while not await condition():  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
-            health = ", ".join(str(each.instance.health()) for each in self._hosts)
+            health = ", ".join(str(host.instance.health()) for host in self._hosts)
             raise TimeoutError(
                 f"Handlers still run after {timeout_s} s: {health}. To test a handler that hangs,"
                 " send with `app.send`, then move the clock with `advance`."
             ) from None
 
     async def _all_done(self) -> bool:
-        """Whether subscriptions, queues and streams have handled all records that are due.
+        """Return whether subscriptions, queues and streams have handled all records that are due.
 
         One of them may send records to another that was checked before. Then the check does not count.
         """
-        before = self._server.appended
-        return await self._all(lambda each: each.is_settled()) and before == self._server.appended
+        appended_before = self._server.appended
+        return (
+            await self._check_all_runners(lambda runner: runner.is_settled())
+            and appended_before == self._server.appended
+        )
 
     async def _all_submitted(self) -> bool:
-        """Whether all handlers that are due have begun, or wait for others."""
-        return await self._all(lambda each: each.has_started_all())
+        """Return whether all handlers that are due have begun, or wait for others."""
+        return await self._check_all_runners(lambda runner: runner.has_started_all())
 
-    async def _all(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
-        """Whether all runners pass. The check awaits, so it counts only if no record has begun or ended meanwhile."""
-        before = self._activity()
-        runners = self._runners()
-        return all([await check(each) for each in runners]) and before == self._activity()
+    async def _check_all_runners(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
+        """Return whether all runners pass. Checks await, so they count only if no record began or ended meanwhile."""
+        activity_before = self._collect_activity()
+        all_pass = True
+        for runner in self._runners():
+            if not await check(runner):  # check the others, too: the relay of an outbox sends during its check
+                all_pass = False
+        return all_pass and activity_before == self._collect_activity()
 
-    def _activity(self) -> list[object]:
-        """See `Runner.activity`. Raises what stopped the app."""
-        activity = [each.activity() for each in self._runners()]
+    def _collect_activity(self) -> list[object]:
+        """Return a value for each runner that changes whenever a record begins or ends. Raises what stopped the app."""
+        activity = [runner.activity() for runner in self._runners()]
         for host in self._hosts:
             host.instance.supervisor.check()
         return activity
 
-    async def _partition(self, topic: Topic, number: int) -> list[ConsumerRecord]:
-        [bounds] = await self.engine.log.bounds([(topic, number)])
+    async def _read_partition(self, topic: Topic, partition: int) -> list[ConsumerRecord]:
+        """Return all records of a partition as bytes, without those of aborted or open transactions."""
+        [bounds] = await self.engine.log.bounds([(topic, partition)])
         if isinstance(bounds, KafkaError):
             raise bounds
-        read = Read(topic, number, bounds.log_start_offset, ALL_BYTES, committed=True)
+        read = Read(topic, partition, bounds.log_start_offset, ALL_BYTES, committed=True)
         [result] = await self.engine.log.read([read], max_bytes=ALL_BYTES)
         if isinstance(result, KafkaError):
             raise result
-        return [
-            ConsumerRecord(
-                topic.name,
-                number,
-                stored.base_offset + record.offset,
-                record.timestamp,
-                record.key,
-                record.value,
-                record.headers,
-                stored.leader_epoch,
-            )
-            for stored in hide_aborted(result.batches, result.aborted)
-            if not read_header(stored.batch).control
-            for record in iter_records(stored.batch)
-        ]
+        records = []
+        for stored in hide_aborted(result.batches, result.aborted):
+            if read_header(stored.batch).control:  # the marker of a transaction
+                continue
+            records += [
+                ConsumerRecord(
+                    topic=topic.name,
+                    partition=partition,
+                    offset=stored.base_offset + record.offset,
+                    timestamp_ms=record.timestamp,
+                    key=record.key,
+                    value=record.value,
+                    headers=record.headers,
+                    leader_epoch=stored.leader_epoch,
+                )
+                for record in iter_records(stored.batch)
+            ]
+        return records

@@ -5,8 +5,8 @@
         assert t.jobs(confirm) == [{"order": 1}]
         t.settle()                          # runs it
 
-The app's event loop runs in another thread. Plain functions run in the thread of the test, while that is in a method of
-`t`. So they see its database transaction, and never run beside it.
+The app's event loop runs in another thread. Synchronous functions run in the thread of the test, while that is in a
+method of `t`. So they see its database transaction, and never run beside it.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class AsyncTest(Protocol):
 
 
 class BlockingAppTest:
-    """The `t` of `with app.test() as t`. Jobs run in `send`, `settle` and `advance`."""
+    """Runs an app in memory for a test without async. It is the `t` of `with app.test() as t`.
+
+    Jobs run only during `send`, `settle` and `advance`. `t.failures` lists each failed record with its exception.
+    """
 
     def __init__(self, test: AsyncTest, runners: Callable[[], Sequence[Runner]]) -> None:
         """Start the app."""
@@ -64,66 +67,89 @@ class BlockingAppTest:
         self._runners = runners
         self.clock = test.clock
         self.failures = test.failures
-        self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()  # None: look at the result
+        # The synchronous functions that wait for the test's thread. None only wakes it, because a call has ended.
+        self._functions: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._context = contextvars.copy_context()
-        self._context.run(TEST_THREAD.set, self._calls.put)
+        self._context.run(TEST_THREAD.set, self._functions.put)
         with contextlib.ExitStack() as stack:
             self._portal = stack.enter_context(start_blocking_portal())
-            self._run(test.__aenter__)
+            self._run_with_jobs(test.__aenter__)
             self._stack = stack.pop_all()
 
     def _close(self) -> None:
         """Stop the app. Jobs that wait do not run."""
         with self._stack:
-            self._wait(functools.partial(self._test.__aexit__, None, None, None), runs_calls=True)
+            self._run_in_app_loop(functools.partial(self._test.__aexit__, None, None, None), runs_functions=True)
 
     def send(
         self, topic: str, value: Any, *, key: Any = None, headers: Any = (), timestamp_ms: int | None = None
     ) -> Sent:
-        """Send a record, and return when all handlers and jobs have finished."""
-        return self._run(lambda: self._test.send(topic, value, key=key, headers=headers, timestamp_ms=timestamp_ms))
+        """Send a record, and return when all handlers and jobs have finished.
+
+        t.send("orders", Order(id=1), key="42")
+
+        Raises `SerializationError` if key or value does not have its type, the error that has stopped the app if there
+        is one, and TimeoutError if handlers still run after 10 s.
+        """
+        return self._run_with_jobs(
+            lambda: self._test.send(topic, value, key=key, headers=headers, timestamp_ms=timestamp_ms)
+        )
 
     def settle(self) -> None:
-        """Run all jobs and handlers that are due, also for what they send."""
-        self._run(self._test.settle)
+        """Run all jobs and handlers that are due, also for what they send.
+
+        Raises the error that has stopped the app, or TimeoutError if they still run after 10 s.
+        """
+        self._run_with_jobs(self._test.settle)
 
     def advance(self, seconds: Duration) -> None:
-        """Move the clock. Each retry and each delayed job on the way runs at its own time."""
-        self._run(lambda: self._test.advance(seconds))
+        """Move the test's clock forward. Each retry and each delayed job on the way runs at its own time.
+
+        t.advance("5m")
+
+        Raises the error that has stopped the app, or TimeoutError if handlers still run 10 s after the last step.
+        """
+        self._run_with_jobs(lambda: self._test.advance(seconds))
 
     def records(self, topic: str) -> list[ConsumerRecord]:
         """Return all records of a topic, partition by partition, with the declared types."""
-        return self._wait(lambda: self._test.records(topic))
+        return self._run_in_app_loop(lambda: self._test.records(topic))
 
     def sent(self, topic: str) -> list[Any]:
         """Return the values of all records of a topic."""
-        return self._wait(lambda: self._test.sent(topic))
+        return self._run_in_app_loop(lambda: self._test.sent(topic))
 
     def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]:
         """Return the arguments of all jobs of a function, by name, whether they have run or not."""
-        return self._wait(lambda: self._test.jobs(function))
+        return self._run_in_app_loop(lambda: self._test.jobs(function))
 
-    def _run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Wait for a call of the async test, during which jobs begin."""
+    def _run_with_jobs(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a call of the async test, and return its result. The runners are unpaused only meanwhile."""
 
         async def with_jobs() -> T:
-            for each in self._runners():
-                await each.pause(False)
+            for runner in self._runners():
+                await runner.pause(False)
             try:
                 return await work()
             finally:
-                for each in self._runners():
-                    await each.pause(True)
+                for runner in self._runners():
+                    await runner.pause(True)
 
-        return self._wait(with_jobs, runs_calls=True)
+        return self._run_in_app_loop(with_jobs, runs_functions=True)
 
-    def _wait(self, work: Callable[[], Coroutine[Any, Any, T]], *, runs_calls: bool = False) -> T:
+    def _run_in_app_loop(self, work: Callable[[], Coroutine[Any, Any, T]], *, runs_functions: bool = False) -> T:
+        """Run a call in the app's event loop, block until it ends, and return its result.
+
+        With `runs_functions`, this thread meanwhile runs the app's synchronous handlers and jobs.
+        """
+
         async def call() -> T:
             return await work()
 
         result = self._context.copy().run(self._portal.start_task_soon, call)
-        result.add_done_callback(lambda _: self._calls.put(None))
-        while runs_calls and not result.done():
-            if (plain := self._calls.get()) is not None:
-                plain()
+        result.add_done_callback(lambda _: self._functions.put(None))
+        while runs_functions and not result.done():
+            function = self._functions.get()
+            if function is not None:
+                function()
         return result.result()

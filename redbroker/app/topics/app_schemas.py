@@ -22,40 +22,47 @@ class Registered(Protocol):
 
 
 class AppSchemas(dict[str, Sequence[Registered]]):
-    """By topic; most apps have none. `max_block_s`: how long a send outside of handlers waits for the registry."""
+    """The schemas of an app's keys and values, by topic. Most apps have none.
+
+    `max_block_s`: how long a send outside of handlers waits for the registry.
+    """
 
     def __init__(self, max_block_s: float) -> None:
         super().__init__()
         self._max_block_s = max_block_s
-        self._started: tuple[Settings, bool] | None = None
+        self._started_with: tuple[Settings, bool] | None = None  # the arguments of `start`
         self._registry: Registry | None = None
-        self.first = self  # of the first app of a test: all its apps have one registry
+        self.registry_owner = self  # in a test with several apps, all use the registry of the first
 
     def add(self, topic: str, schemas: Sequence[Registered]) -> None:
-        """Add those of a topic, also while the app runs."""
-        for each in schemas if self._started else ():
-            each.connect(self.registry)
+        """Add the schemas of a topic. If the app has started, connect them to its registry."""
+        if self._started_with:
+            for schema in schemas:
+                schema.connect(self.registry)
         if schemas:
             self[topic] = schemas
 
     def start(self, settings: Settings, *, under_test: bool) -> None:
-        """The app starts. Nothing is requested yet."""
-        self._started = (settings, under_test)
+        """Connect all schemas to a new registry, because the app starts. This sends no request."""
+        self._started_with = (settings, under_test)
         self._registry = None
         for schemas in self.values():
-            for each in schemas:
-                each.connect(self.registry)
+            for schema in schemas:
+                schema.connect(self.registry)
 
     @property
     def registry(self) -> Registry:
-        """That of the started app. A test has one in memory: its own, unless the URL names one."""
+        """The registry of the started app, created on first use. Raises `SettingsError` if the app has no URL for one.
+
+        A test has a registry in memory: its own, unless a `mock://` URL names one.
+        """
         from redbroker.schemas.registry import Registry, mock_client
 
-        if self.first is not self:
-            return self.first.registry
+        if self.registry_owner is not self:
+            return self.registry_owner.registry
         if self._registry is None:
-            assert self._started is not None
-            settings, under_test = self._started
+            assert self._started_with is not None
+            settings, under_test = self._started_with
             url = settings.schema_registry_url
             timeout_s = settings.schema_registry_timeout_ms / 1000
             is_mock = url is not None and url.startswith("mock://")
@@ -71,10 +78,20 @@ class AppSchemas(dict[str, Sequence[Registered]]):
         return self._registry
 
     def problems(self) -> dict[str, str]:
-        """Why records wait for a schema, by topic."""
-        return {topic: each.problem for topic, schemas in self.items() for each in schemas if each.problem}
+        """Return why records wait for the schema registry, by topic."""
+        problems = {}
+        for topic, schemas in self.items():
+            for schema in schemas:
+                if schema.problem:
+                    problems[topic] = schema.problem
+        return problems
 
-    async def register(self, topic: str, *, patient: bool = False) -> None:
-        """Wait until records for a topic can be encoded. `patient`: without a time limit, for results of handlers."""
-        for each in self.get(topic, ()):
-            await each.register(None if patient else self._max_block_s)
+    async def register(self, topic: str, *, without_time_limit: bool = False) -> None:
+        """Register the schemas of a topic, so that its records can be encoded.
+
+        Raises `SerializationError` if the registry rejects one, and `DeliveryError` after `max_block_s`. Results of
+        handlers wait `without_time_limit`.
+        """
+        limit_s = None if without_time_limit else self._max_block_s
+        for schema in self.get(topic, ()):
+            await schema.register(limit_s)

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.retries import FAILURE_BYTES_MAX
 from redbroker.app.topics.declared import DeclaredTopic, Subscriber, TopicReader
@@ -33,6 +33,14 @@ READABLE_BYTES = int(ConsumerConfig.model_fields["batch_bytes_max"].default) + F
 """The largest record that a consumer can read, plus the headers of a failure."""
 
 
+class FailureTopic(NamedTuple):
+    """What a retry or dead-letter topic needs. `record_bytes` is the size of the largest record that it may get."""
+
+    partitions: int
+    record_bytes: int
+    configs: Mapping[str, ConfigValue]
+
+
 class AppTopics:
     """Creates the topics of a running app."""
 
@@ -45,122 +53,152 @@ class AppTopics:
     ) -> None:
         self._engine = engine
         self._declared = declared
-        self._users = [*subscriptions, *queues]
+        self._readers = [*subscriptions, *queues]
         self._queues = queues
-        self._spare = {name: spare for each in subscriptions for name, spare in each.spare_retry_topics().items()}
+        self._fallback_names: dict[str, str] = {}  # of retry topics, if there is no permission for the usual name
+        for subscription in subscriptions:
+            self._fallback_names.update(subscription.fallback_retry_topics)
         self._creating = asyncio.Lock()
 
     async def create(self) -> None:
-        """Create the missing topics. One that another team must create is a retriable error."""
+        """Create the missing topics.
+
+        If this login may not create one, another team may have to. Then create the declared topics that it may, and
+        raise UNKNOWN_TOPIC_OR_PARTITION, which is retriable.
+        """
         try:
-            await self._create()
+            await self._create_all()
         except KafkaError as error:
             if error.code is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
                 raise
-            for name in sorted(self._declared.keys() - {each.dlq for each in self._users}):  # that team may wait, too
+            dead_letter_topics = {reader.dlq for reader in self._readers}
+            for name in sorted(self._declared.keys() - dead_letter_topics):  # the other team may wait for these
+                declared = self._declared[name]
                 with contextlib.suppress(KafkaError):
-                    await self._engine.topics.ensure(
-                        name, self._declared[name].new_partitions, self._declared[name].configs
-                    )
+                    await self._engine.topics.ensure(name, declared.new_partitions, declared.configs)
             if "right Create" not in error.message:
                 raise
             message = f"A topic does not exist. If it is that of another team, they must create it. {error.message}"
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message) from None
 
-    async def _create(self) -> None:
-        """Subscribed dead-letter topics come last, because their size depends on others."""
+    async def _create_all(self) -> None:
+        """Create all missing topics, warn of existing ones that differ, and add the configs that work topics lack.
+
+        Dead-letter topics that the app reads itself come last, because their size depends on other topics.
+        """
         topics = self._engine.topics
         await topics.reload()
-        dead = {each.dlq for each in self._users}
-        await self._create_for([each for each in self._users if each.topic.name not in dead])
-        await self._create_for([each for each in self._users if each.topic.name in dead])
+        dead_letter_topics = {reader.dlq for reader in self._readers}
+        await self._create_for_readers(
+            [reader for reader in self._readers if reader.topic.name not in dead_letter_topics]
+        )
+        await self._create_for_readers([reader for reader in self._readers if reader.topic.name in dead_letter_topics])
         for name, declared in self._declared.items():
-            found = await topics.ensure(name, declared.new_partitions, declared.configs)
-            _compare_partitions(declared, found)
-            if not any(each.has_work_in(name) for each in self._queues):
-                _compare_configs(declared, found)
-        for name, found in list(topics.all().items()):
-            if any(each.has_work_in(name) for each in self._users):
-                await complete_for_work(topics, found)
+            topic = await topics.ensure(name, declared.new_partitions, declared.configs)
+            _warn_if_partitions_differ(declared, topic)
+            if not any(reader.has_work_in(name) for reader in self._queues):
+                _warn_if_configs_differ(declared, topic)
+        for name, topic in list(topics.all().items()):
+            if any(reader.has_work_in(name) for reader in self._readers):
+                await complete_for_work(topics, topic)
 
     async def create_again(self, name: str) -> None:
         """Create a topic of this app that was deleted, as declared. The producer would create it with the defaults."""
         topics = self._engine.topics
-        ours = name in self._declared or any(
-            name in (each.dlq, each.topic.name, *each.retry_topics, *self._spare.values()) for each in self._users
+        belongs_to_app = name in self._declared or any(
+            name in (reader.dlq, reader.topic.name, *reader.retry_topics, *self._fallback_names.values())
+            for reader in self._readers
         )
-        if not ours or topics.forbids_creation:
+        if not belongs_to_app or topics.forbids_creation:
             return
         async with self._creating:
             if topics.get(name) is None:
                 with contextlib.suppress(KafkaError):  # the producer tries it again and reports the error
                     await self.create()
 
-    async def _create_for(self, users: list[TopicReader]) -> None:
+    async def _create_for_readers(self, readers: list[TopicReader]) -> None:
         """Create the topics of subscriptions and queues, with their retry and dead-letter topics.
 
-        A retry or dead-letter topic has as many partitions as the largest topic whose records it stores. It accepts
-        every record that a consumer can read, because a record that arrived compressed may be far larger than the
-        max.message.bytes of its topic.
+        A retry or dead-letter topic has as many partitions as the largest topic whose records it stores.
+        """
+        failure_topics: dict[str, FailureTopic] = {}
+        for reader in readers:
+            declared = reader.topic
+            source = await self._engine.topics.ensure(declared.name, declared.new_partitions, declared.configs)
+            names = list(reader.retry_topics)
+            if reader.dlq:
+                names.append(reader.dlq)
+            for name in names:
+                partitions = source.partitions
+                record_bytes = min(BYTES_MAX, source.max_message_bytes + FAILURE_BYTES_MAX)
+                if shared := failure_topics.get(name):
+                    partitions = max(partitions, shared.partitions)
+                    record_bytes = max(record_bytes, shared.record_bytes)
+                configs = for_dead_letters(source) if name == reader.dlq else FOR_WORK
+                failure_topics[name] = FailureTopic(partitions, record_bytes, configs)
+        for name, needs in failure_topics.items():
+            await self._create_failure_topic(name, needs)
+
+    async def _create_failure_topic(self, name: str, needs: FailureTopic) -> None:
+        """Create a retry or dead-letter topic, or add the configs that it lacks. The app's declaration of it wins.
+
+        It accepts every record that a consumer can read, because a record that arrived compressed may be far larger
+        than the max.message.bytes of its topic. Log a warning if the topic has a limit that is too low.
         """
         topics = self._engine.topics
-        needed: dict[str, tuple[int, int]] = {}  # partitions, and bytes of the largest record
-        own: dict[str, Mapping[str, ConfigValue]] = {}
-        for each in users:
-            source = await topics.ensure(each.topic.name, each.topic.new_partitions, each.topic.configs)
-            size = source.partitions, min(BYTES_MAX, source.max_message_bytes + FAILURE_BYTES_MAX)
-            for name in (*each.retry_topics, *((each.dlq,) if each.dlq else ())):
-                needed[name] = max(size[0], needed.get(name, size)[0]), max(size[1], needed.get(name, size)[1])
-                own[name] = for_dead_letters(source) if name == each.dlq else FOR_WORK
-        for name, (partitions, nbytes) in needed.items():
-            configs = {**own[name], "max.message.bytes": max(nbytes, READABLE_BYTES)}
-            more = dict[str, ConfigValue]()
-            if declared := self._declared.get(name):
-                partitions = declared.partitions or partitions
-                more = dict(declared.configs)
-            if name in self._spare and (self._spare[name] in topics.all() or not await topics.may_write(name)):
-                name = self._spare[name]
-            made = await topics.ensure(name, partitions, {**configs, **more})
-            made = await complete(topics, made, {config: more.get(config, value) for config, value in configs.items()})
-            if made.max_message_bytes < nbytes and made.defaults is not HIDDEN_CONFIGS:
-                log.warning(
-                    "Topic %s accepts records of up to %d bytes, but a failed record may be larger: set its"
-                    " max.message.bytes to %d.",
-                    name,
-                    made.max_message_bytes,
-                    nbytes,
-                )
+        partitions = needs.partitions
+        default_configs = {**needs.configs, "max.message.bytes": max(needs.record_bytes, READABLE_BYTES)}
+        declared_configs: Mapping[str, ConfigValue] = {}
+        if declared := self._declared.get(name):
+            partitions = declared.partitions or partitions
+            declared_configs = declared.configs
+        fallback_name = self._fallback_names.get(name)
+        if fallback_name is not None and (fallback_name in topics.all() or not await topics.may_write(name)):
+            name = fallback_name
+        configs = {**default_configs, **declared_configs}
+        topic = await topics.ensure(name, partitions, configs)
+        required_configs = {config: configs[config] for config in default_configs}
+        topic = await complete(topics, topic, required_configs)
+        if topic.max_message_bytes < needs.record_bytes and topic.defaults is not HIDDEN_CONFIGS:
+            log.warning(
+                "Topic %s accepts records of up to %d bytes, but a failed record may be larger: set its"
+                " max.message.bytes to %d.",
+                name,
+                topic.max_message_bytes,
+                needs.record_bytes,
+            )
 
 
-def _compare_partitions(declared: DeclaredTopic, found: Topic) -> None:
-    """Warn if an existing topic has not as many partitions as it is declared with."""
-    name = found.name
-    wanted = declared.partitions or found.partitions
-    if wanted != found.partitions:
-        log.warning(
-            "Topic %s has %d partitions, but the app declares partitions=%d. An existing topic is not changed. Fix: %s",
-            name,
-            found.partitions,
-            wanted,
-            f"redbroker topic add-partitions {name} --to {wanted}"
-            if wanted > found.partitions
-            else f"declare partitions={found.partitions}, because partitions cannot be removed",
-        )
+def _warn_if_partitions_differ(declared: DeclaredTopic, existing: Topic) -> None:
+    """Warn if an existing topic has another number of partitions than the app declares."""
+    if not declared.partitions or declared.partitions == existing.partitions:
+        return
+    if declared.partitions > existing.partitions:
+        fix = f"redbroker topic add-partitions {existing.name} --to {declared.partitions}"
+    else:
+        fix = f"declare partitions={existing.partitions}, because partitions cannot be removed"
+    log.warning(
+        "Topic %s has %d partitions, but the app declares partitions=%d. An existing topic is not changed. Fix: %s",
+        existing.name,
+        existing.partitions,
+        declared.partitions,
+        fix,
+    )
 
 
-def _compare_configs(declared: DeclaredTopic, found: Topic) -> None:
+def _warn_if_configs_differ(declared: DeclaredTopic, existing: Topic) -> None:
     """Warn if an existing topic lacks declared configs."""
-    name = found.name
+    name = existing.name
     configs = declared.configs
     with contextlib.suppress(KafkaError):  # show an invalid one as it was declared
         configs = parse_configs(configs)
-    different = [f"{key}={value}" for key, value in configs.items() if found.configs.get(key) != value]
-    if different and found.defaults is not HIDDEN_CONFIGS:
+    differences = [f"{key}={value}" for key, value in configs.items() if existing.configs.get(key) != value]
+    if differences and existing.defaults is not HIDDEN_CONFIGS:
         log.warning(
             "Topic %s exists without the declared %s. An existing topic is not changed."
             " Fix: redbroker topic config %s --set %s",
             name,
-            ", ".join(different),
+            ", ".join(differences),
             name,
-            " --set ".join(different),
+            " --set ".join(differences),
         )

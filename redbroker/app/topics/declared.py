@@ -39,4 +39,5 @@ class TopicReader(Protocol):
 class Subscriber(TopicReader, Protocol):
     """A subscription."""
 
-    def spare_retry_topics(self) -> Mapping[str, str]: ...
+    @property
+    def fallback_retry_topics(self) -> Mapping[str, str]: ...

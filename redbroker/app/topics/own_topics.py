@@ -29,53 +29,66 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name(__name__))
 
-FOR_WORK: Mapping[str, ConfigValue] = {"cleanup.policy": "delete", "retention.ms": -1, "retention.bytes": -1}
-DEAD_LETTERS_MS = 30 * 86_400_000
+NO_LIMIT = -1
+FOR_WORK: Mapping[str, ConfigValue] = {
+    "cleanup.policy": "delete",
+    "retention.ms": NO_LIMIT,
+    "retention.bytes": NO_LIMIT,
+}
+"""The configs of a work topic: one with jobs or retries, or an internal topic of streams."""
+DEAD_LETTER_RETENTION_MS = 30 * 86_400_000
 
 
 def for_dead_letters(source: Topic) -> Mapping[str, ConfigValue]:
-    """The configs of a dead-letter topic. `source` is any topic of the cluster."""
-    others_ms = int((source.defaults or topic_defaults({}, {}))["retention.ms"])
-    return {**FOR_WORK, "retention.ms": -1 if others_ms < 0 else max(DEAD_LETTERS_MS, others_ms)}
+    """Return the configs of a dead-letter topic. `source` is any topic: it only supplies the cluster's defaults."""
+    cluster_defaults = source.defaults or topic_defaults({}, {})
+    default_retention_ms = int(cluster_defaults["retention.ms"])
+    retention_ms = NO_LIMIT if default_retention_ms < 0 else max(DEAD_LETTER_RETENTION_MS, default_retention_ms)
+    return {**FOR_WORK, "retention.ms": retention_ms}
 
 
 async def complete(topics: ClientTopics, topic: Topic, configs: Mapping[str, ConfigValue]) -> Topic:
-    """Set those of the configs that are not set on the topic."""
+    """Set those of the configs that are not set on the topic yet, and return the topic as it is then.
+
+    If the cluster refuses, log a warning. Only retriable errors are raised.
+    """
     missing = {name: value for name, value in configs.items() if name not in topic.configs}
     if not missing or topic.defaults is HIDDEN_CONFIGS:
         return topic
     inherited = topic.defaults or topic_defaults({}, {})
-    text = _text({name: value for name, value in missing.items() if inherited[name] != str(value)})
+    changes = _format_configs({name: value for name, value in missing.items() if inherited[name] != str(value)})
     try:
         topic = await topics.configure(topic.name, missing)
     except KafkaError as error:
         if error.retriable:
             raise
-        log.warning("Topic %s may lose records that are needed, because it cannot get %s: %s", topic.name, text, error)
+        log.warning(
+            "Topic %s may lose records that are needed, because it cannot get %s: %s", topic.name, changes, error
+        )
     else:
-        if text:
+        if changes:
             log.info(
                 "Topic %s now has %s. With the defaults of the cluster, it could lose records that are needed.",
                 topic.name,
-                text,
+                changes,
             )
     return topic
 
 
 async def complete_for_work(topics: ClientTopics, topic: Topic) -> None:
-    """The same for a topic with work. Warn if it has other configs, with which it can lose some."""
+    """Set the configs of `FOR_WORK` that a topic lacks. Warn if it has other values, with which it can lose records."""
     topic = await complete(topics, topic, FOR_WORK)
-    others = {name: value for name, value in topic.configs.items() if str(FOR_WORK.get(name, value)) != value}
-    if others:
+    unsafe_configs = {name: value for name, value in topic.configs.items() if str(FOR_WORK.get(name, value)) != value}
+    if unsafe_configs:
         log.warning(
             "Topic %s has %s, so records can be deleted before they are handled. Fix, unless you want that: redbroker"
             " topic config %s --set %s",
             topic.name,
-            _text(others),
+            _format_configs(unsafe_configs),
             topic.name,
-            " --set ".join(f"{name}={FOR_WORK[name]}" for name in others),
+            " --set ".join(f"{name}={FOR_WORK[name]}" for name in unsafe_configs),
         )
 
 
-def _text(configs: Mapping[str, ConfigValue]) -> str:
+def _format_configs(configs: Mapping[str, ConfigValue]) -> str:
     return ", ".join(f"{name}={value}" for name, value in configs.items())

@@ -18,101 +18,124 @@ from redbroker.schemas.named import Named, NamedFields, named
 
 
 class ClassNames:
-    """Converts plain values with names to a type."""
+    """Converts plain values to a type, and chooses among the classes of a union by the names in the schema.
+
+    A plain value consists of dicts, lists and scalars. A `Named` one also has the name of its Avro or Protobuf record.
+    """
 
     def __init__(self, adapter: TypeAdapter[Any]) -> None:
         self._adapter = adapter
-        parts = list(_dicts(adapter.core_schema))
+        parts = list(walk_schema(adapter.core_schema))
         self.has_classes = any(map(_is_class, parts))
-        by_ref = {each["ref"]: each for each in parts if isinstance(each.get("ref"), str)}
-        self.declared = Declared([adapter.core_schema], by_ref)
-        self._unions = [
-            {
-                found["cls"]
-                for choice in _dicts(each["choices"], _is_class)
-                for found in _dicts(by_ref.get(choice.get("schema_ref", ""), choice), _is_class)
-                if _is_class(found)
-            }
-            for each in parts
-            if each.get("type") == "union"
-        ]
+        parts_by_ref = {part["ref"]: part for part in parts if isinstance(part.get("ref"), str)}
+        self.declared = Declared([adapter.core_schema], parts_by_ref)
+        self._unions = [_find_classes(part, parts_by_ref) for part in parts if part.get("type") == "union"]
 
     def typed(self, plain: Any, adapter: TypeAdapter[Any] | None = None) -> Any:
-        """Raises ValueError if the plain value does not fit, or would get the class of another record."""
-        value = _validated(adapter or self._adapter, plain)
-        corrected = _mapped(value, plain, self._corrected)
-        return value if corrected is plain else _validated(adapter or self._adapter, corrected)
+        """Convert a plain value to the type, or to that of `adapter`.
 
-    def _corrected(self, value: Any, plain: Any) -> Any:
-        """The plain value if its class is right, or else an instance of the right one."""
-        kind = type(value)
-        if not isinstance(plain, Named) or kind.__name__ == plain.name:
+        Raises ValueError if it does not fit, or if a part of it would get the class of another record.
+        """
+        adapter = adapter or self._adapter
+        value = _validate(adapter, plain)
+        corrected = _map_instances(value, plain, self._correct_class)
+        return value if corrected is plain else _validate(adapter, corrected)
+
+    def _correct_class(self, instance: Any, plain: Any) -> Any:
+        """Return `plain` if pydantic has chosen its class correctly, or else an instance of the class with its name.
+
+        Raises ValueError if no class has that name, and the choice would be wrong or a guess.
+        """
+        chosen = type(instance)
+        if not isinstance(plain, Named) or chosen.__name__ == plain.name:
             return plain
-        rivals = {each for union in self._unions if kind in union for each in union} - {kind}
-        if right := next((each for each in rivals if each.__name__ == plain.name), None):
-            return self.typed(plain, _adapter_of(right))
-        if kind.__name__ in plain.others or any(_fits(each, plain, kind) for each in rivals):
+        rivals: set[type] = set()
+        for union in self._unions:
+            if chosen in union:
+                rivals |= union - {chosen}
+        for rival in rivals:
+            if rival.__name__ == plain.name:
+                return self.typed(plain, _adapter_of(rival))
+        if chosen.__name__ in plain.others or any(_fits(rival, plain, chosen) for rival in rivals):
             raise ValueError(
-                f"it has a {plain.name}, which would be read as {kind.__name__}. Fix: add a class with the name"
+                f"it has a {plain.name}, which would be read as {chosen.__name__}. Fix: add a class with the name"
                 f" {plain.name} to the type"
             )
         return plain
 
 
 def with_names(value: Any, plain: Any) -> Any:
-    """The plain form of a value, in which each part has the name of its class."""
-    return _mapped(value, plain, _with_name)
+    """Return `plain`, the plain form of `value`, with the name of its class attached to each part."""
+    return _map_instances(value, plain, _with_name)
 
 
-def _with_name(value: Any, plain: Any) -> Any:
-    kind: type = type(value)
-    if isinstance(found := named(plain, kind.__name__), NamedFields):
-        found.is_tagged = _is_tagged(kind)
-    return found
+def _find_classes(union: dict[str, Any], parts_by_ref: dict[str, dict[str, Any]]) -> set[type]:
+    """Return the classes among which a union of a pydantic schema chooses, also those behind references."""
+    classes = set()
+    for choice in walk_schema(union["choices"], stop_at=_is_class):
+        resolved = parts_by_ref.get(choice.get("schema_ref", ""), choice)
+        for part in walk_schema(resolved, stop_at=_is_class):
+            if _is_class(part):
+                classes.add(part["cls"])
+    return classes
+
+
+def _with_name(instance: Any, plain: Any) -> Any:
+    """Return the plain form of one instance with the name of its class attached."""
+    cls: type = type(instance)
+    named_plain = named(plain, cls.__name__)
+    if isinstance(named_plain, NamedFields):
+        named_plain.is_tagged = _is_tagged(cls)
+    return named_plain
 
 
 @functools.lru_cache(1_024)
-def _is_tagged(kind: Any) -> bool:
-    """Whether a class has the tag of msgspec, or a field that is a `Literal`."""
-    if config := getattr(kind, "__struct_config__", None):
+def _is_tagged(cls: Any) -> bool:
+    """Return whether a class has the tag of msgspec, or a field that is a `Literal`."""
+    if config := getattr(cls, "__struct_config__", None):
         return config.tag is not None
-    fields = getattr(kind, "__pydantic_fields__", None)
-    types = (
-        [each.type for each in dataclasses.fields(kind)]
-        if fields is None
-        else [one.annotation for one in fields.values()]
-    )
-    return any(str(each).removeprefix("typing.").startswith("Literal[") for each in types)
+    pydantic_fields = getattr(cls, "__pydantic_fields__", None)
+    if pydantic_fields is None:
+        annotations = [field.type for field in dataclasses.fields(cls)]
+    else:
+        annotations = [field.annotation for field in pydantic_fields.values()]
+    return any(str(annotation).removeprefix("typing.").startswith("Literal[") for annotation in annotations)
 
 
-def _mapped(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:
-    """A plain value with `change(instance, its plain form)` for each instance in `value`; the same if none changes."""
+def _map_instances(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:
+    """Walk through `value` and its plain form together, and return `plain` with changed parts.
+
+    The part for each enum or instance of a record class is replaced by `change(instance, part)`. Containers are copied
+    before a change, so the result is `plain` itself only if nothing has changed. It is one function, because it runs
+    for each part of each record.
+    """
     if not isinstance(plain, dict | list):
         return change(value, plain) if isinstance(value, Enum) else plain
-    pairs: Any = ()
+    children: Any = ()  # pairs of a key or index in `plain`, and the part of `value` that belongs to it
     if isinstance(value, BaseModel) or dataclasses.is_dataclass(value) or hasattr(value, "__struct_fields__"):
         if getattr(value, "__pydantic_root_model__", False):
-            return _mapped(getattr(value, "root", None), plain, change)
+            return _map_instances(getattr(value, "root", None), plain, change)
         plain = change(value, plain)
         if not isinstance(plain, dict):
             return plain
-        kind: type = type(value)
-        pairs = [(key, getattr(value, name, None)) for key, name in _names_of(kind).items() if key in plain]
-    elif isinstance(value, set | frozenset):  # it has no order, so any instance may have come from any part
-        pairs = [
-            (at, next((one for one in value if type(one).__name__ != each.name), None))
-            for at, each in enumerate(plain)
-            if isinstance(each, Named)
-        ]
+        cls: type = type(value)
+        field_names = _field_names_by_key(cls)
+        children = [(key, getattr(value, name, None)) for key, name in field_names.items() if key in plain]
+    elif isinstance(value, set | frozenset):
+        # A set has no order, so any instance may have come from any part. Assume one whose class has another name.
+        children = []
+        for index, item in enumerate(plain):
+            if isinstance(item, Named):
+                mismatches = (member for member in value if type(member).__name__ != item.name)
+                children.append((index, next(mismatches, None)))
     elif isinstance(value, dict | list | tuple | deque) and len(value) == len(plain):
-        pairs = zip(
-            plain if isinstance(plain, dict) else range(len(plain)),
-            value.values() if isinstance(value, dict) else value,
-            strict=True,
-        )
+        keys = plain if isinstance(plain, dict) else range(len(plain))
+        members = value.values() if isinstance(value, dict) else value
+        children = zip(keys, members, strict=True)
     changed = plain
-    for key, each in pairs:
-        if (part := _mapped(each, plain[key], change)) is not plain[key]:
+    for key, child in children:
+        part = _map_instances(child, plain[key], change)
+        if part is not plain[key]:
             if changed is plain:
                 changed = copy.copy(plain)
             changed[key] = part
@@ -120,28 +143,33 @@ def _mapped(value: Any, plain: Any, change: Callable[[Any, Any], Any]) -> Any:
 
 
 @functools.lru_cache(1_024)
-def _names_of(kind: Any) -> dict[str, str]:
-    """The names of the fields of a class, by each key that they can have in its plain form."""
-    if hasattr(kind, "__struct_fields__"):
-        return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
-    if (fields := getattr(kind, "__pydantic_fields__", None)) is None:
-        return {each.name: each.name for each in dataclasses.fields(kind)}
-    keys = ((key, name) for name, each in fields.items() for key in (each.serialization_alias, each.validation_alias))
-    return {name: name for name in fields} | {key: name for key, name in keys if isinstance(key, str)}
+def _field_names_by_key(cls: Any) -> dict[str, str]:
+    """Return the names of the fields of a class, by each key that they can have in its plain form: name or alias."""
+    if hasattr(cls, "__struct_fields__"):
+        return dict(zip(cls.__struct_encode_fields__, cls.__struct_fields__, strict=True))
+    pydantic_fields = getattr(cls, "__pydantic_fields__", None)
+    if pydantic_fields is None:
+        return {field.name: field.name for field in dataclasses.fields(cls)}
+    names = {name: name for name in pydantic_fields}
+    for name, field in pydantic_fields.items():
+        for alias in (field.serialization_alias, field.validation_alias):
+            if isinstance(alias, str):
+                names[alias] = name
+    return names
 
 
 def _fits(rival: type, plain: Any, chosen: type) -> bool:
-    """Whether another class is as good for a plain value as the chosen one."""
+    """Return whether the class `rival` accepts a plain value, and has as many of its fields as the chosen class."""
     try:
-        _validated(_adapter_of(rival), plain)
+        _validate(_adapter_of(rival), plain)
     except ValueError:
         return False
     if not isinstance(plain, dict):
         return True
-    return len(plain.keys() & _names_of(rival)) >= len(plain.keys() & _names_of(chosen))
+    return len(plain.keys() & _field_names_by_key(rival)) >= len(plain.keys() & _field_names_by_key(chosen))
 
 
-def _validated(adapter: TypeAdapter[Any], plain: Any) -> Any:
+def _validate(adapter: TypeAdapter[Any], plain: Any) -> Any:
     return adapter.validator.validate_python(plain, strict=False, **BOTH_NAMES)
 
 
@@ -149,13 +177,15 @@ def _is_class(schema: dict[str, Any]) -> bool:
     return schema.get("type") in ("model", "dataclass", "enum")
 
 
-def _dicts(schema: Any, is_last: Callable[[dict[str, Any]], bool] = lambda _: False) -> Iterator[dict[str, Any]]:
-    """The parts of a schema of pydantic, but not those within the `is_last` ones."""
+def walk_schema(schema: Any, stop_at: Callable[[dict[str, Any]], bool] = lambda _: False) -> Iterator[dict[str, Any]]:
+    """Yield each dictionary in a schema of pydantic. Do not descend into those for which `stop_at` is true."""
     if isinstance(schema, dict):
         yield schema
-        schema = [] if is_last(schema) else list(schema.values())
-    for each in schema if isinstance(schema, list | tuple) else ():
-        yield from _dicts(each, is_last)
+        if not stop_at(schema):
+            yield from walk_schema(list(schema.values()), stop_at)
+    elif isinstance(schema, list | tuple):
+        for child in schema:
+            yield from walk_schema(child, stop_at)
 
 
 _adapter_of: Callable[[type], TypeAdapter[Any]] = functools.lru_cache(1_024)(TypeAdapter)

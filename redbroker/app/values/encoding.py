@@ -7,7 +7,7 @@ from asyncio import CancelledError
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.values.own_serializers import own_serdes
+from redbroker.app.values.own_serializers import build_user_serdes
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
 from redbroker.client.serializers import serializer_for
@@ -35,20 +35,23 @@ class Serdes(NamedTuple):
     schema: TopicSchema | None = None
 
 
-def serdes_of(topic: str, part: str, kind: Any, encoding: Encoding) -> Serdes:
-    """`part` is `key` or `value`, and `kind` its type. Raises TypeError if the arguments of the topic are wrong."""
+def build_serdes(topic: str, part: str, data_type: Any, encoding: Encoding) -> Serdes:
+    """Return how the keys or the values of a topic are encoded: by the user's functions, a schema, or their type.
+
+    `part` is `key` or `value`. Raises TypeError if the arguments of the topic are wrong.
+    """
     serializer, deserializer, schema = encoding
     if serializer is not None or deserializer is not None:
         if schema is not None:
             raise TypeError(f"{topic} has a {part}_schema and serializers for the {part}. Fix: remove one of them.")
-        return Serdes(*own_serdes(part, kind, serializer, deserializer))
+        return Serdes(*build_user_serdes(part, data_type, serializer, deserializer))
     if schema is None:
-        usual = serializer_for(kind)
-        return Serdes(usual, usual)
+        serde = serializer_for(data_type)
+        return Serdes(serde, serde)
     from redbroker.app.values.topic_schema import TopicSchema
 
-    found = TopicSchema(topic, part, kind, schema)
-    return Serdes(found.serde, found.stored, found)
+    topic_schema = TopicSchema(topic, part, data_type, schema)
+    return Serdes(topic_schema.serde, topic_schema.state_serde, topic_schema)
 
 
 def encode_parts(
@@ -57,9 +60,9 @@ def encode_parts(
     value: Any,
     encode_key: Callable[[Any], bytes | None],
     encode_value: Callable[[Any], bytes | None],
-    failure: type[SerializationError],
+    error_class: type[SerializationError],
 ) -> tuple[bytes | None, bytes | None]:
-    """Return key and value as bytes. Raises `failure`, which names the part that cannot be encoded."""
+    """Return key and value as bytes. If that fails, raise an `error_class` that says which of the two is wrong."""
     part = "key"
     try:
         key_bytes = encode_key(key)
@@ -67,47 +70,53 @@ def encode_parts(
         return key_bytes, encode_value(value)
     except (Exception, CancelledError, SystemExit) as error:  # all that a serializer of the user may raise
         message = f"The {part} of a record for {topic} is wrong: {str(error) or type(error).__name__}"
-        raise failure(ErrorCode.INVALID_RECORD, message, ProducerRecord(topic, value, key)) from error
+        raise error_class(ErrorCode.INVALID_RECORD, message, ProducerRecord(topic, value, key)) from error
 
 
 def as_bytes(value: Any) -> bytes | None:
-    """Encode a value for a topic that is not declared: bytes unchanged, text as UTF-8, anything else as JSON."""
+    """Encode a value for a topic that is not declared: bytes unchanged, a string as UTF-8, anything else as JSON."""
     if value is None or isinstance(value, bytes):
         return value
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, WindowedKey):
         return str(value).encode()
-    kind: Any = type(value)
+    value_class: Any = type(value)
     try:
-        return cached_serializer(kind).encode(value)
+        return cached_serializer(value_class).encode(value)
     except ValueError:
-        if kind not in PLAIN:
+        if value_class not in JSON_TYPES:
             raise
-        return encode_json(value, None)  # no type was declared, so dates in a dict may become text
+        return encode_json(value, None)  # no type was declared, so dates in a dict may become strings
 
 
 def result_as_bytes(value: Any) -> bytes | None:
-    """As `as_bytes`, but plain JSON may only contain what JSON preserves. Streams do the same in their state."""
-    return JSON.encode(value) if type(value) in PLAIN else as_bytes(value)
+    """Encode what a stream sends to an undeclared topic: bytes unchanged, a string as UTF-8, anything else as JSON.
+
+    Unlike in `as_bytes`, a dict or list may only contain what JSON preserves, as in the state of streams.
+    """
+    return JSON.encode(value) if type(value) in JSON_TYPES else as_bytes(value)
 
 
-def undeclared_serdes(results: Serde) -> tuple[Serde, Serde]:
-    """How streams encode keys and values for such a topic. `results` encodes values of the app's own types."""
+def undeclared_serdes(result_serde: Serde) -> tuple[Serde, Serde]:
+    """Return how streams encode keys and values for a topic that is not declared.
+
+    `result_serde` encodes dicts and lists that contain values of the app's own types.
+    """
 
     def encode(value: Any) -> bytes | None:
-        if type(value) not in PLAIN:
+        if type(value) not in JSON_TYPES:
             return as_bytes(value)
         try:
             return JSON.encode(value)
         except TypeError:  # it contains values of other types
-            return results.encode(value)
+            return result_serde.encode(value)
 
     return AS_BYTES, Serde(encode, AS_BYTES.decode)
 
 
 BY_TYPE = Encoding()
-PLAIN = frozenset((dict, list, int, float, bool))
+JSON_TYPES = frozenset((dict, list, int, float, bool))
 AS_BYTES = Serde(result_as_bytes, lambda data: data)
 cached_serializer = functools.lru_cache(maxsize=256)(serializer_for)
 """Creating a serializer takes a millisecond."""

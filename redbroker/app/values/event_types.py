@@ -9,11 +9,12 @@ So the type is in the value, and stays with each copy: a retry, a dead letter, a
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import NoneType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic import ValidationError
+from pydantic.json_schema import JsonSchemaMode
 
 from redbroker.app.values.json_schemas import json_schema_of
 from redbroker.app.values.value_types import class_of, members_of, text_of
@@ -29,100 +30,167 @@ if TYPE_CHECKING:
 
 
 class EventTypes:
-    """The members of `kind`. Raises TypeError if records would not show which one they are."""
+    """The types of events in a topic: the members of the union `value_type`, and how to find that of a record.
+
+    Raises TypeError if records would not show which member they are. `has_deserializer`: the user's function decodes.
+    """
 
     def __init__(
-        self, kind: Any, decode: Callable[[ConsumerRecord], ConsumerRecord], schema: TopicSchema | None, is_own: bool
+        self,
+        value_type: Any,
+        decode: Callable[[ConsumerRecord], ConsumerRecord],
+        schema: TopicSchema | None,
+        has_deserializer: bool,
     ) -> None:
-        self.members = [each for each in members_of(kind, with_aliases=True) if each is not NoneType]
+        self.members = [member for member in members_of(value_type, with_aliases=True) if member is not NoneType]
         self._decode = decode
         self._schema = schema
-        self._is_own = is_own
-        self._classes = {each: class_of(each) or object for each in self.members}
-        self._keys: tuple[str, ...] = ()
-        self._by_name: dict[Any, Any] = {text_of(each): each for each in self.members}
-        if is_own:
-            if any(each is not found for each, found in self._classes.items()):
-                raise TypeError(f"{text_of(kind)} is no union of classes. Fix: declare one, as value=Paid | Refunded.")
-        elif schema is None or schema.given._format == "JSON":
-            self._keys, self._by_name = _tags(self.members)
+        self._has_deserializer = has_deserializer
+        self._classes = {member: class_of(member) or object for member in self.members}
+        self._tag_keys: tuple[str, ...] = ()  # the names that the field with the tag can have in JSON
+        self._members_by_name: dict[Any, Any] = {text_of(member): member for member in self.members}  # or by tag
+        if has_deserializer:
+            if any(member is not cls for member, cls in self._classes.items()):
+                raise TypeError(
+                    f"{text_of(value_type)} is no union of classes. Fix: declare one, as value=Paid | Refunded."
+                )
+        elif schema is None or schema.definition._format == "JSON":
+            self._tag_keys, self._members_by_name = _find_tag_field(self.members)
         else:
-            names = schema.given._names()
-            for each in self.members:
-                name = text_of(each)
-                is_class = isinstance(each, type) and self._classes[each] not in (dict, object)
-                if not is_class or self._by_name[name] is not each or (names is not None and names.count(name) != 1):
-                    raise TypeError(
-                        f"{name} is not the name of one record or message of the schema. Fix: declare a class for each"
-                        " type of event, with the name that it has there."
-                    )
+            self._check_names(schema.definition._names())
+
+    def _check_names(self, record_names: Sequence[str] | None) -> None:
+        """Raise TypeError unless each member is a class that shares its name with exactly one record of the schema.
+
+        `record_names` is None if the schema's records are not known.
+        """
+        for member in self.members:
+            name = text_of(member)
+            is_class = isinstance(member, type) and self._classes[member] not in (dict, object)
+            is_unique = self._members_by_name[name] is member
+            is_in_schema = record_names is None or record_names.count(name) == 1
+            if not (is_class and is_unique and is_in_schema):
+                raise TypeError(
+                    f"{name} is not the name of one record or message of the schema. Fix: declare a class for each"
+                    " type of event, with the name that it has there."
+                )
 
     def read(self, record: ConsumerRecord) -> tuple[Any, ConsumerRecord]:
-        """The member and the decoded record. For another type, its name and the record as it is."""
-        if self._is_own or record.value is None:
-            kind = type((decoded := self._decode(record)).value)
-            return next((each for each in kind.__mro__ if each in self._classes), kind), decoded
+        """Return the member of the union that a record is, and the decoded record.
+
+        If the record names a type that is no member, return that name as a string, and the record undecoded. Raises
+        `DeserializationError` if it names no type, or does not fit the one that it names.
+        """
+        if self._has_deserializer or record.value is None:
+            decoded = self._decode(record)
+            value_class = type(decoded.value)
+            member_bases = (base for base in value_class.__mro__ if base in self._classes)
+            return next(member_bases, value_class), decoded
         try:
-            name = self._name_of(record)
+            name = self._read_type_name(record)
         except Exception as error:
-            raise _undecodable(record, reason(error)) from error
-        if (member := self._by_name.get(name)) is None:
+            raise _undecodable_error(record, reason(error)) from error
+        member = self._members_by_name.get(name)
+        if member is None:
             return str(name), record
         try:
             decoded = self._decode(record)
         except DeserializationError as error:  # it says why the record is not the first member
-            for each in error.__cause__.errors() if isinstance(error.__cause__, ValidationError) else ():
-                if each["loc"][:1] == (text_of(member),):
-                    raise _undecodable(record, f"{'.'.join(map(str, each['loc']))}: {each['msg']}") from error.__cause__
+            if problem := _describe_member_error(error.__cause__, member):
+                raise _undecodable_error(record, problem) from error.__cause__
             raise
         if not isinstance(decoded.value, self._classes[member]):
-            raise _undecodable(record, f"it is a {text_of(member)}, but is read as {type(decoded.value).__name__}")
+            problem = f"it is a {text_of(member)}, but is read as {type(decoded.value).__name__}"
+            raise _undecodable_error(record, problem)
         return member, decoded
 
-    def _name_of(self, record: ConsumerRecord) -> Any:
-        found = record.value
+    def _read_type_name(self, record: ConsumerRecord) -> Any:
+        """Return the tag in a record's JSON, or the name of its Avro or Protobuf record. Raises if it has no tag."""
+        content = record.value
         if self._schema is not None:
-            found = self._schema.peek(with_id(found, record.headers, "value") or b"")
-        if not self._keys:
-            return found
-        fields = JSON.decode(found)
-        tag = next((fields[key] for key in self._keys if key in fields), None) if isinstance(fields, dict) else None
-        if type(tag) not in map(type, self._by_name):
-            raise ValueError(f"it does not name its type in the field {self._keys[0]!r}")
+            data = with_id(content, record.headers, "value") or b""
+            content = self._schema.peek(data)  # JSON, or the name of the record
+        if not self._tag_keys:
+            return content
+        fields = JSON.decode(content)
+        tag = None
+        if isinstance(fields, dict):
+            tag = next((fields[key] for key in self._tag_keys if key in fields), None)
+        if type(tag) not in map(
+            type, self._members_by_name
+        ):  # an unknown tag is valid if it has the type of a known one
+            raise ValueError(f"it does not name its type in the field {self._tag_keys[0]!r}")
         return tag
 
 
-def _tags(members: list[Any]) -> tuple[tuple[str, ...], dict[Any, Any]]:
-    """The alias and the name of the field that shows the member, and the member for each of its values."""
-    literals = [_literals(each) for each in members]
-    found = {}
-    for keys in set(literals[0]).intersection(*literals):
-        pairs = [(tag, member) for member, fields in zip(members, literals, strict=True) for tag in fields[keys]]
-        if len(dict(pairs)) == len(pairs) and (len(members) > 1 or len(pairs) == 1 or keys[1] in TAGS):
-            found[keys] = dict(pairs)
-    usual = [keys for keys in found if keys[1] in TAGS]
-    best = [keys for keys in usual if keys[1] == "type"] or usual or list(found)
+class FieldKeys(NamedTuple):
+    """The names that a field can have in JSON."""
+
+    read_alias: str
+    name: str
+    written_alias: str
+
+
+def _find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
+    """Return the `Literal` field whose value, the tag, shows which member a record is, and the member for each tag.
+
+    Among several such fields, `type` is preferred, then the other usual names. Raises TypeError unless one is left.
+    """
+    literal_fields = [_find_literal_fields(member) for member in members]
+    candidates: dict[FieldKeys, dict[Any, Any]] = {}
+    for keys in set(literal_fields[0]).intersection(*literal_fields):
+        tagged_members = []
+        for member, fields in zip(members, literal_fields, strict=True):
+            tagged_members += [(tag, member) for tag in fields[keys]]
+        members_by_tag = dict(tagged_members)
+        are_tags_unique = len(members_by_tag) == len(tagged_members)
+        # In a single class, a field with several values may be an ordinary enum.
+        looks_like_tag = len(members) > 1 or len(tagged_members) == 1 or keys.name in TAGS
+        if are_tags_unique and looks_like_tag:
+            candidates[keys] = members_by_tag
+    with_usual_name = [keys for keys in candidates if keys.name in TAGS]
+    named_type = [keys for keys in with_usual_name if keys.name == "type"]
+    best = named_type or with_usual_name or list(candidates)
     if len(best) != 1:
         name = text_of(members[0]).lower()
         raise TypeError(
             f"No single field shows the type of a record in {' | '.join(map(text_of, members))}. Fix: give each class"
-            f' the field `type` with a text of its own, as in `type: Literal["{name}"] = "{name}"`.'
+            f' the field `type` with a string of its own, as in `type: Literal["{name}"] = "{name}"`.'
         )
-    return best[0], found[best[0]]
+    return best[0], candidates[best[0]]
 
 
-def _literals(member: Any) -> dict[tuple[str, ...], list[Any]]:
-    """The values of each `Literal` field, by the alias that is read, its name, and the alias that is written."""
-    aliased, named = (json_schema_of(member, "validation", each).get("properties", {}) for each in (True, False))
-    forms = (json_schema_of(member, by_alias=each).get("properties", {}) for each in (False, True))
-    written = dict(zip(*forms, strict=True))
-    return {
-        (alias, name, written.get(name, name)): field.get("enum") or [field["const"]]
-        for (alias, field), name in zip(aliased.items(), named, strict=True)
-        if field.keys() & {"enum", "const"} and None not in field.get("enum", ())
-    }
+def _find_literal_fields(member: Any) -> dict[FieldKeys, list[Any]]:
+    """Return the possible values of each `Literal` or enum field of a class, except for fields that can be None."""
+
+    def fields_in(mode: JsonSchemaMode, *, by_alias: bool) -> dict[str, Any]:
+        fields: dict[str, Any] = json_schema_of(member, mode, by_alias).get("properties", {})
+        return fields
+
+    # Each pair of schemas lists the same fields in the same order.
+    read_by_alias = fields_in("validation", by_alias=True)
+    read_by_name = fields_in("validation", by_alias=False)
+    written_by_name = fields_in("serialization", by_alias=False)
+    written_by_alias = fields_in("serialization", by_alias=True)
+    written_aliases = dict(zip(written_by_name, written_by_alias, strict=True))
+    literal_fields = {}
+    for (read_alias, field), name in zip(read_by_alias.items(), read_by_name, strict=True):
+        if field.keys() & {"enum", "const"} and None not in field.get("enum", ()):
+            keys = FieldKeys(read_alias, name, written_aliases.get(name, name))
+            literal_fields[keys] = field.get("enum") or [field["const"]]
+    return literal_fields
 
 
-def _undecodable(record: ConsumerRecord, why: str) -> DeserializationError:
+def _describe_member_error(error: BaseException | None, member: Any) -> str | None:
+    """Return why a value is not this member, from pydantic's error for the whole union. None if that does not say."""
+    if isinstance(error, ValidationError):
+        for detail in error.errors():
+            if detail["loc"][:1] == (text_of(member),):
+                path = ".".join(map(str, detail["loc"]))
+                return f"{path}: {detail['msg']}"
+    return None
+
+
+def _undecodable_error(record: ConsumerRecord, problem: str) -> DeserializationError:
     name = record_name(record.topic, record.partition, record.offset)
-    return DeserializationError(f"{why.rstrip('.')}. The value of {name} cannot be decoded.", record)
+    return DeserializationError(f"{problem.rstrip('.')}. The value of {name} cannot be decoded.", record)

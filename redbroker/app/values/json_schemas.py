@@ -7,14 +7,21 @@ from typing import Any
 from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
-from redbroker.app.values.class_names import _dicts
+from redbroker.app.values.class_names import walk_schema
 from redbroker.client.serializers import has_structs
 
-BY_NAME = ("properties", "patternProperties", "$defs", "definitions", "dependencies", "dependentSchemas")
+KEYWORDS_WITH_NAMED_SCHEMAS = (
+    "properties",
+    "patternProperties",
+    "$defs",
+    "definitions",
+    "dependencies",
+    "dependentSchemas",
+)
 
 
 class _Generator(GenerateJsonSchema):
-    """A field that only the user's code can read may have any value."""
+    """Pydantic's generator of JSON Schemas, in which a field that only the user's code can read may have any value."""
 
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
 
@@ -22,50 +29,73 @@ class _Generator(GenerateJsonSchema):
         return {}
 
     def model_fields_schema(self, schema: Any) -> dict[str, Any]:
-        """Computed fields are not sent if the model would not read them."""
-        found = super().model_fields_schema(schema)
-        required = [name for name in found.pop("required", ()) if not found["properties"][name].get("readOnly")]
-        return found | {"required": required}
+        """Return the schema of a model in which computed fields are optional: they are sent only if it reads them."""
+        json_schema = super().model_fields_schema(schema)
+        required = [
+            name for name in json_schema.pop("required", ()) if not json_schema["properties"][name].get("readOnly")
+        ]
+        return json_schema | {"required": required}
 
 
-def json_schema_of(kind: Any, mode: JsonSchemaMode = "serialization", by_alias: bool = True) -> dict[str, Any]:
-    """The fields of a class are at the top, and the classes that it uses in `$defs`."""
-    if has_structs(kind):
+def json_schema_of(data_type: Any, mode: JsonSchemaMode = "serialization", by_alias: bool = True) -> dict[str, Any]:
+    """Return the JSON Schema of a type or `TypeAdapter`. A class has its fields at the top, and others in `$defs`."""
+    if has_structs(data_type):
         import msgspec
 
-        found = msgspec.json.schema(kind)
+        schema = msgspec.json.schema(data_type)
     else:
-        adapter = kind if isinstance(kind, TypeAdapter) else TypeAdapter(kind)
-        found = adapter.json_schema(mode=mode, by_alias=by_alias, schema_generator=_Generator)
-    top: dict[str, Any] = found.get("$defs", {}).get(found.pop("$ref", "").rpartition("/")[2], {})
-    return top | found
+        adapter = data_type if isinstance(data_type, TypeAdapter) else TypeAdapter(data_type)
+        schema = adapter.json_schema(mode=mode, by_alias=by_alias, schema_generator=_Generator)
+    root_name = schema.pop("$ref", "").rpartition("/")[2]  # empty unless the top is only a reference
+    root_definition: dict[str, Any] = schema.get("$defs", {}).get(root_name, {})
+    return root_definition | schema
 
 
-def written_schema(kind: Any) -> dict[str, Any]:
-    """The schema of the values that are sent. If the type would not read its own aliases, they have its names."""
-    if has_structs(kind):
-        return json_schema_of(kind)
-    adapter = kind if isinstance(kind, TypeAdapter) else TypeAdapter(kind)
-    fields = [each for each in _dicts(adapter.core_schema) if isinstance(each.get("serialization_alias"), str)]
-    by_alias = all(repr(each["serialization_alias"]) in repr(each.get("validation_alias")) for each in fields)
-    found = json_schema_of(adapter, by_alias=by_alias)
-    tags = [name for name, each in found.get("properties", {}).items() if each.keys() >= {"const", "default"}]
-    return found | {"required": sorted({*found.get("required", ()), *tags})} if tags else found
+def written_schema(data_type: Any) -> dict[str, Any]:
+    """Return the JSON Schema of the values that the app sends for a type.
+
+    Fields have their aliases, unless the type would not read one of these. Tags are required, even with a default.
+    """
+    if has_structs(data_type):
+        return json_schema_of(data_type)
+    adapter = data_type if isinstance(data_type, TypeAdapter) else TypeAdapter(data_type)
+    parts = walk_schema(adapter.core_schema)
+    aliased_fields = [part for part in parts if isinstance(part.get("serialization_alias"), str)]
+    # A validation alias can be a nested list of choices, so search its `repr`.
+    reads_its_aliases = all(
+        repr(field["serialization_alias"]) in repr(field.get("validation_alias")) for field in aliased_fields
+    )
+    schema = json_schema_of(adapter, by_alias=reads_its_aliases)
+    tags = [name for name, field in schema.get("properties", {}).items() if field.keys() >= {"const", "default"}]
+    if not tags:
+        return schema
+    return schema | {"required": sorted({*schema.get("required", ()), *tags})}
 
 
-def as_draft_7(schema: Any, place: str) -> Any:
-    """The same in the dialect of AsyncAPI, for this place in a document. Defaults are left out: they may be secret."""
+def as_draft_7(schema: Any, pointer: str) -> Any:
+    """Convert a JSON Schema to draft 7, the dialect of AsyncAPI. Defaults are left out: they may be secret.
+
+    `pointer` is where the result will be in the document. References within the schema get it as their prefix.
+    """
+    if isinstance(schema, list):
+        return [as_draft_7(item, pointer) for item in schema]
     if not isinstance(schema, dict):
-        return [as_draft_7(each, place) for each in schema] if isinstance(schema, list) else schema
-    found = {}
-    names = {"prefixItems": "items", "items": "additionalItems"} if "prefixItems" in schema else {}
-    for key, value in schema.items():
-        if key in BY_NAME:
-            found[key] = {name: as_draft_7(each, place) for name, each in value.items()}
-        elif key == "$ref":
-            found |= {key: place + value[1:]} if value[:2] in ("#", "#/") else {"x-ref": value}
-        elif key in ("exclusiveMinimum", "exclusiveMaximum") and isinstance(value, bool):  # draft 4
-            found |= {key: schema[key[-7:].lower()]} if value else {}
-        elif key not in ("default", "discriminator", "$schema", "$id", "id"):
-            found[names.get(key, key)] = value if key in ("const", "enum", "examples") else as_draft_7(value, place)
-    return found
+        return schema
+    converted = {}
+    tuple_keywords = {"prefixItems": "items", "items": "additionalItems"} if "prefixItems" in schema else {}
+    for keyword, value in schema.items():
+        if keyword in KEYWORDS_WITH_NAMED_SCHEMAS:
+            converted[keyword] = {name: as_draft_7(subschema, pointer) for name, subschema in value.items()}
+        elif keyword == "$ref":
+            if value[:2] in ("#", "#/"):
+                converted["$ref"] = pointer + value[1:]
+            else:  # it refers to another document
+                converted["x-ref"] = value
+        elif keyword in ("exclusiveMinimum", "exclusiveMaximum") and isinstance(value, bool):
+            if value:  # in draft 4, this is a flag, and `minimum` or `maximum` has the number
+                converted[keyword] = schema[keyword.removeprefix("exclusive").lower()]
+        elif keyword in ("const", "enum", "examples"):  # they contain values, not schemas
+            converted[keyword] = value
+        elif keyword not in ("default", "discriminator", "$schema", "$id", "id"):
+            converted[tuple_keywords.get(keyword, keyword)] = as_draft_7(value, pointer)
+    return converted

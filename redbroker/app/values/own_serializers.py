@@ -11,18 +11,22 @@ from redbroker.client.serializers import BYTES, serializer_for
 from redbroker.streams.values.serdes import OwnSerde, Serde
 
 
-def own_serdes(
-    part: str, kind: Any, serializer: Callable[[Any], bytes | None] | None, deserializer: Callable[[bytes], Any] | None
+def build_user_serdes(
+    part: str,
+    data_type: Any,
+    serializer: Callable[[Any], bytes | None] | None,
+    deserializer: Callable[[bytes], Any] | None,
 ) -> tuple[Serde, Serde]:
-    """How keys or values are encoded: in the topic, and in the state of streams. The type replaces a missing function.
+    """Return two serdes for keys or values with the user's functions: for the topic, and for the state of streams.
 
-    part   `key` or `value`
+    `part` is `key` or `value`. If a function is missing, the encoding of `data_type` replaces it. Raises TypeError if
+    one is async or not callable.
     """
     for name, function in ((f"{part}_serializer", serializer), (f"{part}_deserializer", deserializer)):
         if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
             raise TypeError(f"{name} = {function!r} is wrong. Fix: pass a function with one parameter, not async.")
-    write = serializer or serializer_for(kind).encode
-    read = deserializer or serializer_for(kind).decode
+    write = serializer or serializer_for(data_type).encode
+    read = deserializer or serializer_for(data_type).decode
 
     def encode(value: Any) -> bytes | None:
         data = None if value is None else write(value)
@@ -31,17 +35,20 @@ def own_serdes(
         except TypeError:
             raise TypeError(f"{part}_serializer returned {type(data).__name__}. Fix: return bytes") from None
 
-    own = OwnSerde(encode, lambda data: None if data is None else read(data))
+    topic_serde = OwnSerde(encode, lambda data: None if data is None else read(data))
     if serializer and deserializer and part == "value":
-        return own, in_state(own)
+        return topic_serde, as_base64_json(topic_serde)
     try:
-        return own, serializer_for(kind)  # so keys are equal to those of other topics, for joins
+        return topic_serde, serializer_for(data_type)  # so keys are equal to those of other topics, for joins
     except TypeError:
-        return own, in_state(own)
+        return topic_serde, as_base64_json(topic_serde)
 
 
-def in_state(serde: Serde) -> Serde:
-    """The same bytes as text of JSON. In the state of streams, some first bytes have a meaning."""
+def as_base64_json(serde: Serde) -> Serde:
+    """Return a serde that wraps the bytes of `serde` in Base64, as a JSON string.
+
+    The state of streams cannot store them as they are, because some first bytes have a meaning there.
+    """
 
     def encode(value: Any) -> bytes | None:
         data = serde.encode(value)

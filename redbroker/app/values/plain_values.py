@@ -18,11 +18,11 @@ from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, like, named
 from redbroker.streams.values.serdes import Serde
 
-SIMPLE = frozenset((str, int, float, bool, bytes, type(None)))
+SCALAR_TYPES = frozenset((str, int, float, bool, bytes, type(None)))
 MARK = "\ud800"
-"""A key that no record has: UTF-8 cannot encode it."""
-BLANKS = bytes.maketrans(b"01", b" \t")
-BITS = bytes.maketrans(b" \t", b"01")
+"""The key of a JSON object that stands for a value of `NOT_IN_JSON`. No record has it: UTF-8 cannot encode it."""
+BITS_TO_BLANKS = bytes.maketrans(b"01", b" \t")
+BLANKS_TO_BITS = bytes.maketrans(b" \t", b"01")
 NOT_IN_JSON: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     bytes: (lambda data: base64.b64encode(data).decode(), base64.b64decode),
     datetime: (datetime.isoformat, datetime.fromisoformat),
@@ -33,111 +33,140 @@ NOT_IN_JSON: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     UUID: (str, UUID),
 }
 """The other types of plain values: how to write each one as JSON, and how to read it."""
-READ = {kind.__name__: read for kind, (_, read) in NOT_IN_JSON.items()}
+READERS_BY_TYPE_NAME = {cls.__name__: read for cls, (_, read) in NOT_IN_JSON.items()}
 
 
 class Converter(NamedTuple):
-    """`typed` raises if the plain value does not fit the type."""
+    """Converts between a type and its plain form: dicts, lists and scalars. `typed` raises if that does not fit."""
 
     plain: Callable[[Any], Any]
     typed: Callable[[Any], Any]
     by_name: Callable[[Any], Any] | None = None
-    """As `typed`, for plain values that have names. None if the type has no classes to choose from."""
+    """Converts to the type, and chooses classes by the names of records. None if the type has no classes."""
     declared: Declared = Declared()
 
 
-def converter_for(kind: Any) -> Converter:
-    """The converter of a type that `serializer_for` accepts. Fields have the names of their aliases."""
-    if kind in (Any, dict, list):
-        return Converter(_plain, lambda plain: plain)
-    if has_structs(kind):
+def converter_for(data_type: Any) -> Converter:
+    """Return the converter for a type that `serializer_for` accepts. Plain values have the aliases of fields."""
+    if data_type in (Any, dict, list):
+        return Converter(_simplify, lambda plain: plain)
+    if has_structs(data_type):
         import msgspec
 
         return Converter(
-            lambda value: _plain(msgspec.to_builtins(value, builtin_types=tuple(NOT_IN_JSON))),
-            lambda plain: msgspec.convert(plain, kind),
+            lambda value: _simplify(msgspec.to_builtins(value, builtin_types=tuple(NOT_IN_JSON))),
+            lambda plain: msgspec.convert(plain, data_type),
         )
-    adapter = adapter_for(kind)
+    adapter = adapter_for(data_type)
     dump = adapter.serializer.to_python
     validate = adapter.validator.validate_python
-    names = ClassNames(adapter)
+    class_names = ClassNames(adapter)
     return Converter(
-        lambda value: _plain(like(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
+        lambda value: _simplify(like(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
         lambda plain: like(plain, validate(plain, strict=False, **BOTH_NAMES)),
-        names.typed if names.has_classes else None,
-        names.declared,
+        class_names.typed if class_names.has_classes else None,
+        class_names.declared,
     )
 
 
-def _plain(value: Any) -> Any:
-    """The same without enums, sets and tuples."""
+def _simplify(value: Any) -> Any:
+    """Return the value with each enum replaced by its value, and each set or tuple by a list."""
+    # This runs for each record, so scalars are recognised without a call.
     if isinstance(value, dict):
-        if SIMPLE.issuperset(map(type, value.values())):
+        if SCALAR_TYPES.issuperset(map(type, value.values())):
             return value
-        return like(value, {key: each if type(each) in SIMPLE else _plain(each) for key, each in value.items()})
+        fields = {key: item if type(item) in SCALAR_TYPES else _simplify(item) for key, item in value.items()}
+        return like(value, fields)
     if isinstance(value, list | tuple | set | frozenset):
-        return [each if type(each) in SIMPLE else _plain(each) for each in value]
+        return [item if type(item) in SCALAR_TYPES else _simplify(item) for item in value]
     return value.value if isinstance(value, Enum) else value
 
 
-def in_state_as_json(kind: Any, converter: Converter) -> Serde:
-    """How streams store values of a topic with a schema. So their state does not depend on the registry.
+def in_state_as_json(data_type: Any, converter: Converter) -> Serde:
+    """Return how streams store the values of a topic with a schema: as JSON, so their state needs no registry.
 
-    A value is stored as that of a topic without a schema. If JSON would change it, it begins with ~. If only names
-    show its classes, they follow the JSON as bits: spaces and tabs. Versions that do not know these ignore them.
+    Usually a value is stored like that of a topic without a schema. If JSON would change it, it is stored as `~` and
+    its plain form, with marked bytes, dates and the like. If only names show its classes, these names follow the JSON
+    as bits: spaces and tabs. Versions that do not know them ignore them as whitespace.
     """
-    usual = serializer_for(kind)
-    if kind in (str, bytes):
-        return usual
+    json_serde = serializer_for(data_type)
+    if data_type in (str, bytes):
+        return json_serde
 
     def encode(value: Any) -> bytes | None:
         try:
-            return usual.encode(value)
+            return json_serde.encode(value)
         except ValueError:
             plain = converter.plain(value)
-            read = converter.typed(plain)
-            data = b"~" + json.dumps(plain, default=_marked).encode()
-            if converter.by_name is None or not difference(value, read):
+            read_without_names = converter.typed(plain)
+            data = b"~" + json.dumps(plain, default=_encode_marked).encode()
+            if converter.by_name is None or not difference(value, read_without_names):
                 return data
-            if not difference(read, converter.by_name(plain := with_names(value, plain))):  # names change nothing
+            named_plain = with_names(value, plain)
+            if not difference(read_without_names, converter.by_name(named_plain)):  # names change nothing
                 return data
-            return data + f"{int.from_bytes(json.dumps(list(_names(plain))).encode()):b}".encode().translate(BLANKS)
+            return data + _encode_as_blanks(list(_iter_names(named_plain)))
 
     def decode(data: bytes | None) -> Any:
         if data is None or data[:1] != b"~":
-            return usual.decode(data)
-        plain = json.loads(data[1:], object_hook=_unmarked)
-        bits = data[len(data.rstrip()) :].translate(BITS)
-        if not bits or converter.by_name is None:
+            return json_serde.decode(data)
+        plain = json.loads(data[1:], object_hook=_decode_marked)
+        blanks = data[len(data.rstrip()) :]
+        if not blanks or converter.by_name is None:
             return converter.typed(plain)
-        return converter.by_name(_named(plain, iter(json.loads(int(bits, 2).to_bytes(len(bits) // 8 + 1)))))
+        names = _decode_blanks(blanks)
+        return converter.by_name(_attach_names(plain, iter(names)))
 
     return Serde(encode, decode)
 
 
-def _marked(value: Any) -> dict[str, Any]:
+def _encode_as_blanks(names: list[str]) -> bytes:
+    """Return the JSON of these names as whitespace: a space for each bit 0, and a tab for each bit 1."""
+    as_integer = int.from_bytes(json.dumps(names).encode())
+    return f"{as_integer:b}".encode().translate(BITS_TO_BLANKS)
+
+
+def _decode_blanks(blanks: bytes) -> list[str]:
+    """Return the names whose JSON is encoded in this whitespace: a space is the bit 0, and a tab the bit 1."""
+    bits = blanks.translate(BLANKS_TO_BITS)
+    as_json = int(bits, 2).to_bytes(len(bits) // 8 + 1)  # the first bit, a 0, is not stored
+    names: list[str] = json.loads(as_json)
+    return names
+
+
+def _encode_marked(value: Any) -> dict[str, Any]:
+    """Return `{MARK: [name of the type, content]}` for a value that JSON lacks. Raises TypeError for unknown types."""
     if type(value) not in NOT_IN_JSON:
         raise TypeError(f"{type(value).__name__} cannot be stored")
-    return {MARK: [type(value).__name__, NOT_IN_JSON[type(value)][0](value)]}
+    write, _ = NOT_IN_JSON[type(value)]
+    return {MARK: [type(value).__name__, write(value)]}
 
 
-def _names(plain: Any) -> Iterator[str]:
-    """The name of each dict and text in a value; empty for one without a name."""
+def _iter_names(plain: Any) -> Iterator[str]:
+    """Yield the name of each dict and string in a plain value, depth first. It is empty for one without a name."""
     if isinstance(plain, dict | str):
         yield plain.name if isinstance(plain, Named) else ""
-    for each in plain.values() if isinstance(plain, dict) else plain if isinstance(plain, list) else ():
-        yield from _names(each)
+    if isinstance(plain, dict):
+        for item in plain.values():
+            yield from _iter_names(item)
+    elif isinstance(plain, list):
+        for item in plain:
+            yield from _iter_names(item)
 
 
-def _named(plain: Any, names: Iterator[str]) -> Any:
-    """The opposite of `_names`."""
+def _attach_names(plain: Any, names: Iterator[str]) -> Any:
+    """Return a plain value in which each dict and string has the next of `names`, in the order of `_iter_names`."""
     name = next(names) if isinstance(plain, dict | str) else ""
     if isinstance(plain, dict):
-        plain = {key: _named(each, names) for key, each in plain.items()}
+        plain = {key: _attach_names(item, names) for key, item in plain.items()}
     elif isinstance(plain, list):
-        plain = [_named(each, names) for each in plain]
+        plain = [_attach_names(item, names) for item in plain]
     return named(plain, name) if name else plain
 
 
-def _unmarked(found: dict[str, Any]) -> Any:
-    return READ[found[MARK][0]](found[MARK][1]) if MARK in found else found
+def _decode_marked(json_object: dict[str, Any]) -> Any:
+    """Return the bytes, date or the like that an object with `MARK` stands for. Other objects stay as they are."""
+    if MARK not in json_object:
+        return json_object
+    type_name, content = json_object[MARK]
+    return READERS_BY_TYPE_NAME[type_name](content)

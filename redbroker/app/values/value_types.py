@@ -29,108 +29,116 @@ PROMOTED = {(int, float), (int, complex), (float, complex)}
 def check_value_type(
     function: Callable[..., Any], name: str, annotation: Any, declared: Any, source: str, *, batch: bool = False
 ) -> str | None:
-    """Return the log line for a wrong annotation, or None. Raises TypeError if the handler must not start.
+    """Compare the annotation of a function's value with the type of the values that it will get.
+
+    Return None if it may fit, or a line for the log if it is wrong. Raises TypeError if the function must not start.
 
     name      of the function
     declared  the type of the values
     source    where they come from: "topic" or "queue"
     """
     passed: Any = GenericAlias(list, declared) if batch else declared
-    of_dataclasses = all(isinstance(each, type) and dataclasses.is_dataclass(each) for each in (annotation, passed))
-    never_worked = source == "queue" and of_dataclasses and not issubclass(passed, annotation)
-    if not never_worked and (is_wrapped(function) or not differs(passed, annotation)):
+    are_dataclasses = all(isinstance(cls, type) and dataclasses.is_dataclass(cls) for cls in (annotation, passed))
+    is_wrong_job_class = source == "queue" and are_dataclasses and not issubclass(passed, annotation)
+    if not is_wrong_job_class and (is_wrapped(function) or not differs(passed, annotation)):
         return None
     fix = f"annotate it with {text_of(passed)}, or change value= of the {source}"
     if source == "topic" and not batch and not differs(GenericAlias(list, declared), annotation):
         fix = f"annotate it with {text_of(passed)}, or subscribe with batch=500 to receive lists"
-    has = f"a batch is a {text_of(passed)}" if batch else f"the {source} has values of {text_of(passed)}"
-    message = f"{name} takes {text_of(annotation)}, but {has}. Fix: {fix}."
-    if batch or never_worked or lacks_a_field(passed, annotation):
+    actual = f"a batch is a {text_of(passed)}" if batch else f"the {source} has values of {text_of(passed)}"
+    message = f"{name} takes {text_of(annotation)}, but {actual}. Fix: {fix}."
+    if batch or is_wrong_job_class or lacks_a_field(passed, annotation):
         raise TypeError(message)
     return message
 
 
-def missing_name(kind: Any) -> str | None:
-    """A name that the fields of a type need, and that does not exist."""
+def find_undefined_name(data_type: Any) -> str | None:
+    """Return a name that the annotations of a type's fields use and that is not defined; None if there is none."""
     try:
-        if kind not in (bytes, str, dict, Any):
-            TypeAdapter(kind).rebuild()
+        if data_type not in (bytes, str, dict, Any):
+            TypeAdapter(data_type).rebuild()
     except Exception as error:
         return error.name if isinstance(error, NameError) else None
     return None
 
 
 def differs(passed: Any, annotation: Any) -> bool:
-    """Whether it is certain that the annotation excludes some values of the type `passed`."""
-    return any(
-        all(_differs(one, other) for other in members_of(annotation))
-        for one in members_of(passed)
-        if one is not NoneType
-    )
+    """Return whether it is certain that the annotation excludes some values of the type `passed`. None is ignored."""
+    accepted_members = members_of(annotation)
+    for member in members_of(passed):
+        if member is not NoneType and all(_member_differs(member, accepted) for accepted in accepted_members):
+            return True
+    return False
 
 
-def _differs(passed: Any, annotation: Any) -> bool:
-    """The same for types that are no unions."""
-    found = class_of(passed)
-    wanted = class_of(annotation)
-    if found is None or wanted is None or (found, wanted) in PROMOTED:
+def _member_differs(passed: Any, annotation: Any) -> bool:
+    """Return whether it is certain that the annotation excludes values of the type `passed`. Neither is a union."""
+    passed_class = class_of(passed)
+    annotated_class = class_of(annotation)
+    if passed_class is None or annotated_class is None or (passed_class, annotated_class) in PROMOTED:
         return False
-    if found is object or not (found.__module__ == "builtins" or fields_of(found) is not None):
+    if passed_class is object or not (passed_class.__module__ == "builtins" or fields_of(passed_class) is not None):
         return False  # its values may have any class, as those of `Sequence[int]` or `EmailStr`
     try:
-        if not issubclass(found, wanted):
+        if not issubclass(passed_class, annotated_class):
             return True
-    except TypeError:  # its metaclass rejects the question
+    except TypeError:  # its metaclass rejects the check
         return False
     has_items = get_origin(passed) in (list, set, frozenset, dict) and not is_typeddict(get_origin(annotation))
     return has_items and any(map(differs, get_args(passed), get_args(annotation)))
 
 
-def members_of(kind: Any, with_aliases: bool = False) -> list[Any]:
-    """The members of a union, or the type itself, without `Annotated` and `NewType`. Aliases: `type A = B | C`."""
-    if isinstance(kind, NewType):
-        return members_of(kind.__supertype__)
-    if type(kind).__name__ == "TypeAliasType" and with_aliases:
-        return members_of(kind.__value__, True)
-    if get_origin(kind) is Annotated:
-        return members_of(get_args(kind)[0], with_aliases)
-    if get_origin(kind) in (Union, UnionType):
-        return [member for each in get_args(kind) for member in members_of(each, with_aliases)]
-    return [kind]
+def members_of(data_type: Any, with_aliases: bool = False) -> list[Any]:
+    """Return the members of a union, or a list with the type itself, without `Annotated` and `NewType`.
+
+    `with_aliases` also resolves aliases such as `type A = B | C`.
+    """
+    if isinstance(data_type, NewType):
+        return members_of(data_type.__supertype__)
+    if type(data_type).__name__ == "TypeAliasType" and with_aliases:
+        return members_of(data_type.__value__, with_aliases=True)
+    if get_origin(data_type) is Annotated:
+        return members_of(get_args(data_type)[0], with_aliases)
+    if get_origin(data_type) in (Union, UnionType):
+        members = []
+        for argument in get_args(data_type):
+            members += members_of(argument, with_aliases)
+        return members
+    return [data_type]
 
 
-def class_of(kind: Any) -> type | None:
-    """The class of a type's values, without its parameters. None if `issubclass` cannot decide about it."""
-    found = get_origin(kind) or kind
-    if not isinstance(found, type) or found in (Any, inspect.Parameter.empty) or is_protocol(found):
+def class_of(data_type: Any) -> type | None:
+    """Return the class of a type's values: `list` for `list[int]`. None if `issubclass` cannot decide about it."""
+    cls = get_origin(data_type) or data_type
+    if not isinstance(cls, type) or cls in (Any, inspect.Parameter.empty) or is_protocol(cls):
         return None
-    if is_typeddict(found):
+    if is_typeddict(cls):
         return dict
-    if issubclass(found, BaseModel):
-        return getattr(found, "__pydantic_generic_metadata__", {}).get("origin") or found
-    return None if str(found.__module__).startswith("pydantic") else found
+    if issubclass(cls, BaseModel):
+        return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+    return None if str(cls.__module__).startswith("pydantic") else cls
 
 
-def fields_of(kind: Any) -> Collection[str] | None:
-    """The names of the fields of a record class. None for other types."""
-    if not isinstance(kind, type):
+def fields_of(data_type: Any) -> Collection[str] | None:
+    """Return the names of the fields of a dataclass, pydantic model or msgspec struct. None for other types."""
+    if not isinstance(data_type, type):
         return None
-    if dataclasses.is_dataclass(kind):
-        return [each.name for each in dataclasses.fields(kind)]
-    return kind.model_fields if issubclass(kind, BaseModel) else getattr(kind, "__struct_fields__", None)
+    if dataclasses.is_dataclass(data_type):
+        return [field.name for field in dataclasses.fields(data_type)]
+    return data_type.model_fields if issubclass(data_type, BaseModel) else getattr(data_type, "__struct_fields__", None)
 
 
 def lacks_a_field(passed: Any, annotation: Any) -> bool:
-    """Whether both are unrelated record classes, and the values lack a field of the annotated one."""
-    found = fields_of(passed)
-    wanted = fields_of(annotation)
-    if found is None or wanted is None or issubclass(annotation, passed):
+    """Return whether both are record classes, and values of `passed` lack a field of the unrelated `annotation`."""
+    passed_fields = fields_of(passed)
+    annotated_fields = fields_of(annotation)
+    if passed_fields is None or annotated_fields is None or issubclass(annotation, passed):
         return False
     if issubclass(passed, BaseModel) and passed.model_config.get("extra") == "allow":
         return False
-    return any(name not in found and not hasattr(passed, name) for name in wanted)
+    return any(name not in passed_fields and not hasattr(passed, name) for name in annotated_fields)
 
 
-def text_of(kind: Any) -> str:
-    """A type as a program writes it: `list[Order]`."""
-    return kind.__name__ if isinstance(kind, type) else re.sub(r"(\w+\.|<locals>\.)+", "", repr(kind))
+def text_of(data_type: Any) -> str:
+    """Format a type as a program writes it, without modules: `list[Order]`."""
+    return data_type.__name__ if isinstance(data_type, type) else re.sub(r"(\w+\.|<locals>\.)+", "", repr(data_type))

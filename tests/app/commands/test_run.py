@@ -17,7 +17,7 @@ from urllib.request import urlopen
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.commands.processes import _changes
+from redbroker.app.commands.processes import _watch_files
 from tests.support.programs import ROOT
 from tests.support.servers import Server, free_port, wait_until
 
@@ -164,7 +164,7 @@ def test_a_file_that_is_written_again_is_no_change(tmp_path: Path, monkeypatch: 
         return next(filter(None, changes))
 
     monkeypatch.chdir(tmp_path)
-    with contextlib.closing(_changes()) as changes:
+    with contextlib.closing(_watch_files()) as changes:
         next(changes)
         assert [first_change(a="1"), first_change(a="1", b="1"), first_change(a="2")] == ["a.py", "b.py", "a.py"]
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
-from redbroker.app.handlers.commits import SubscriptionCommits, deliveries_of, metadata_of
+from redbroker.app.handlers.commits import SubscriptionCommits, format_metadata, parse_metadata
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
@@ -36,15 +36,15 @@ WORK = TopicPartition("work", 0)
 @given(st.integers(0, 10**12), st.dictionaries(st.integers(0, 1_000), st.integers(1, 9)), st.booleans())
 def test_metadata_contains_up_to_250_deliveries(offset: int, distances: dict[int, int], closing: bool) -> None:
     deliveries = {offset + distance: times for distance, times in distances.items()}
-    text = metadata_of(offset, deliveries, closing=closing)
+    text = format_metadata(offset, deliveries, closing=closing)
     assert len(text) < 4_096
-    assert deliveries_of(OffsetAndMetadata(offset, text)) == (not closing, dict(sorted(deliveries.items())[:250]))
+    assert parse_metadata(OffsetAndMetadata(offset, text)) == (not closing, dict(sorted(deliveries.items())[:250]))
 
 
 @given(st.text() | st.just("open sesame") | st.just("1:2:3"))
 def test_metadata_of_other_clients_is_ignored(text: str) -> None:
     ours = re.fullmatch(r"open|(open )?[0-9]+:[0-9]+( [0-9]+:[0-9]+)*", text)
-    assert ours or deliveries_of(OffsetAndMetadata(5, text)) == (False, {})
+    assert ours or parse_metadata(OffsetAndMetadata(5, text)) == (False, {})
 
 
 async def test_a_record_that_makes_every_member_lose_its_partition_becomes_a_dead_letter(
@@ -98,7 +98,7 @@ async def test_a_delivery_is_not_counted_after_a_commit_whose_reply_was_lost(
 
     async with Consumer(storage=connection, group_id="g", enable_auto_commit=False) as consumer:
         consumer.assign([WORK])
-        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counting=True)
+        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counts_deliveries=True)
         await commits.start(WORK, 0)
         await commits.commit({WORK: 1})
         with monkeypatch.context() as patch:

@@ -68,7 +68,7 @@ async def test_keys_run_concurrently_and_each_key_in_order() -> None:
         seen[number % 7].append(number)
         running -= 1
 
-    executor = KeyedExecutor(handle, parallel=4, most=16)
+    executor = KeyedExecutor(handle, parallel=4, in_flight_max=16)
     for number in range(500):
         executor.submit(P0, number, number % 7, number)
     await until(lambda: not executor.in_flight)
@@ -80,7 +80,7 @@ async def test_keys_run_concurrently_and_each_key_in_order() -> None:
 
 async def test_partitions_start_handlers_in_turn() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, most=20, concurrency=3)
+    executor = KeyedExecutor(handler, parallel=2, in_flight_max=20, concurrency=3)
     for number in range(4):
         executor.submit(P0, number, number, number)
         executor.submit(P1, number, number, 100 + number)
@@ -94,7 +94,7 @@ async def test_partitions_start_handlers_in_turn() -> None:
 
 async def test_no_offset_after_an_unfinished_record_is_committable() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=3, most=3)
+    executor = KeyedExecutor(handler, parallel=3, in_flight_max=3)
     for number in range(3):
         executor.submit(P0, number, number, number)
     await settle()
@@ -107,7 +107,9 @@ async def test_no_offset_after_an_unfinished_record_is_committable() -> None:
 
 async def test_records_up_to_sequential_to_run_one_at_a_time() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=3, most=10, sequential_to=lambda partition: 1 if partition == P0 else -1)
+    executor = KeyedExecutor(
+        handler, parallel=3, in_flight_max=10, last_sequential_offset=lambda partition: 1 if partition == P0 else -1
+    )
     for number in range(5):
         executor.submit(P0, number, number, number)
     await settle()
@@ -122,23 +124,23 @@ async def test_records_up_to_sequential_to_run_one_at_a_time() -> None:
 async def test_a_partition_is_full_until_half_of_its_records_are_done() -> None:
     handler = BlockingHandler()
     with_room = list[TopicPartition]()
-    executor = KeyedExecutor(handler, parallel=1, most=4, on_room=with_room.append)
+    executor = KeyedExecutor(handler, parallel=1, in_flight_max=4, on_room=with_room.append)
     for number in range(4):
-        assert not executor.full
+        assert not executor.full_partitions
         executor.submit(P0, number, "a", number)
     executor.submit(P1, 0, "b", 4)
-    assert executor.full == {P0}
+    assert executor.full_partitions == {P0}
     await settle()
     await handler.finish(0)
-    assert (executor.full, with_room) == ({P0}, [])
+    assert (executor.full_partitions, with_room) == ({P0}, [])
     await handler.finish(1)
-    assert (executor.full, with_room) == (set(), [P0])
+    assert (executor.full_partitions, with_room) == (set(), [P0])
     await executor.close(0)
 
 
 async def test_remove_waits_for_running_handlers_and_drops_queued_records() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, most=10)
+    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
     for number in range(3):
         executor.submit(P0, number, "key", number)
     executor.submit(P1, 0, "other", 100)
@@ -160,7 +162,7 @@ async def test_remove_waits_for_running_handlers_and_drops_queued_records() -> N
 async def test_remove_runs_queued_records_before_the_last_started_one() -> None:
     """Otherwise the records that are done after them could not be committed."""
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, most=10)
+    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
     for number, key in enumerate(("slow", "slow", "other", "slow")):
         executor.submit(P0, number, key, number)
     await settle()
@@ -177,7 +179,7 @@ async def test_remove_runs_queued_records_before_the_last_started_one() -> None:
 
 async def test_remove_without_drain_time_starts_no_handler() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, most=10)
+    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
     for number, key in enumerate(("slow", "slow", "other")):
         executor.submit(P0, number, key, number)
     await settle()
@@ -189,7 +191,7 @@ async def test_remove_without_drain_time_starts_no_handler() -> None:
 
 async def test_remove_cancels_handlers_after_drain_s() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, most=10)
+    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
     executor.submit(P0, 5, "a", 5)
     executor.submit(P0, 6, "b", 6)
     await settle()
@@ -204,7 +206,7 @@ async def test_an_exception_stops_the_executor_and_its_record_is_not_committable
         if number == 1:
             raise ValueError("one")
 
-    executor = KeyedExecutor(handle, parallel=1, most=10)
+    executor = KeyedExecutor(handle, parallel=1, in_flight_max=10)
     for number in range(3):
         executor.submit(P0, number, "key", number)
     with pytest.raises(ValueError, match="one"):
@@ -217,7 +219,7 @@ async def test_an_exception_stops_the_executor_and_its_record_is_not_committable
 async def test_oldest_s_is_the_running_time_of_the_oldest_handler() -> None:
     handler = BlockingHandler()
     now_s = 100.0
-    executor = KeyedExecutor(handler, parallel=2, most=10, now_s=lambda: now_s)
+    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10, now_s=lambda: now_s)
     assert executor.oldest_s == 0
     executor.submit(P0, 1, "a", 1)
     executor.submit(P0, 2, "a", 2)  # queued, so its time does not count
@@ -237,4 +239,4 @@ async def test_oldest_s_is_the_running_time_of_the_oldest_handler() -> None:
 @pytest.mark.parametrize(("parallel", "most"), [(0, 1), (2, 1)])
 def test_invalid_limits_are_rejected(parallel: int, most: int) -> None:
     with pytest.raises(ValueError, match="parallel"):
-        KeyedExecutor(BlockingHandler(), parallel=parallel, most=most)
+        KeyedExecutor(BlockingHandler(), parallel=parallel, in_flight_max=most)

@@ -29,7 +29,7 @@ from tests.support.warm_python import WARM
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state, "LOOK_S", 0.02)
+    monkeypatch.setattr(state, "SAMPLE_S", 0.02)
     monkeypatch.setattr(state, "LATE_S", 0.4)
 
 
@@ -111,7 +111,7 @@ def test_an_app_is_alive_while_it_waits_for_redis_and_while_it_drains() -> None:
 def test_an_app_is_stopping_also_if_the_signal_comes_before_it_was_seen_to_run(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "STARTING_LOOK_S", 600)
+    monkeypatch.setattr(state, "STARTING_SAMPLE_S", 600)
     monkeypatch.setattr(state, "LATE_S", 600)
     service = Service(valkey.url)
     service.orders.blocking.send("wait")

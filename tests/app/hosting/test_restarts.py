@@ -143,7 +143,7 @@ async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
 
 async def test_threads_that_hang_end_the_restarts(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restarts, "LATE_MAX", 3)
-    monkeypatch.setattr(restarts, "PAUSE_S", 0.001)
+    monkeypatch.setattr(restarts, "BACKOFF_S", 0.001)
     app = RedBroker(connection)
     released = threading.Event()
     calls = list[str]()

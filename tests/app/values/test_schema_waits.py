@@ -21,7 +21,7 @@ ENCRYPTED = {"domainRules": [{"name": "secret", "kind": "TRANSFORM", "mode": "WR
 
 @pytest.fixture
 def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[HttpRegistry]:
-    monkeypatch.setattr(topic_schema, "PAUSE_S_MAX", 0.05)
+    monkeypatch.setattr(topic_schema, "BACKOFF_S_MAX", 0.05)
     with http_registry() as registry:
         yield registry
 

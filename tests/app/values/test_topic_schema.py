@@ -44,7 +44,7 @@ INCOMPATIBLE = 409, {"error_code": 409, "message": "Schema being registered is i
 
 @pytest.fixture
 def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[HttpRegistry]:
-    monkeypatch.setattr(topic_schema, "PAUSE_S_MAX", 0.05)
+    monkeypatch.setattr(topic_schema, "BACKOFF_S_MAX", 0.05)
     monkeypatch.setattr(topic_schema, "LAG_S", 0)
     with http_registry() as registry:
         yield registry
@@ -278,7 +278,7 @@ async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server
         registry.fault = None
         await until(lambda: seen or instance_of(app).failure)
     assert seen == [Order(1, 5)]
-    assert not topic_schema.PAUSED
+    assert not topic_schema.PAUSED_LIMITS
 
 
 @pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError()])

@@ -18,7 +18,11 @@ __all__ = ["with_probes"]
 
 
 async def with_probes(app: Host, http: str | None, run: Callable[[], Awaitable[None]]) -> None:
-    """Run the app. The port is open from before its start until after its stop."""
+    """Await `run()` while an HTTP port serves probes and metrics: from before the app's start until after its stop.
+
+    `http` is the address. None means the setting `app_http`; if that or `http` is empty, no port is opened. Raises
+    `SettingsError` if the address is invalid or cannot be opened.
+    """
     address = app.connection.settings.app_http if http is None else http
     if address is None or address == "":
         return await run()

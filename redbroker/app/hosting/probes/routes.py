@@ -37,32 +37,35 @@ class Routes(Collector):
         self._scrape: asyncio.Task[bytes] | None = None
 
     async def respond(self, path: str) -> Response:
-        """The response to a GET request."""
+        """Return the response to a GET request for this path."""
         state = self._watch.state
-        ready = 200 if state.name == "ready" else 503
+        readiness_status = 200 if state.name == "ready" else 503
         if path == "/livez":
             return Response(200, b"alive\n") if state.is_alive else Response(503, f"{state.name}\n".encode())
         if path == "/readyz":
-            return Response(ready, f"{state.name}\n".encode())
-        if path == "/healthz":  # the text of a failure can contain the values of a record
+            return Response(readiness_status, f"{state.name}\n".encode())
+        if path == "/healthz":  # without the messages of failures, which can contain the values of a record
             parts = {name: self._watch.health[name] for name in ("subscriptions", "queues", "streams")}
             if outbox := self._watch.health.get("outbox"):
                 parts["outbox"] = {name: value for name, value in outbox.items() if name != "error"}
-            return Response(ready, json.dumps({"state": state.name, **parts}).encode(), "application/json")
+            return Response(readiness_status, json.dumps({"state": state.name, **parts}).encode(), "application/json")
         if path == "/metrics":
-            self._scrape = self._scrape or asyncio.create_task(self._scraped())
+            self._scrape = self._scrape or asyncio.create_task(self._render_metrics())
             return Response(200, await shielded(self._scrape), PROMETHEUS_TEXT)
         return Response(404, b"This port has /livez, /readyz, /healthz and /metrics.\n")
 
     def collect(self) -> Iterable[Metric]:
-        """All metrics, each once: the program may have added the app to the default registry."""
-        families = {each.name: each for each in REGISTRY.collect()}
+        """Return all metrics, each once: the program may have added the app to the default registry."""
+        families = {family.name: family for family in REGISTRY.collect()}
         if "redbroker_client_up" not in families:
-            families |= {each.name: each for each in self._metrics.collect()}
+            families |= {family.name: family for family in self._metrics.collect()}
         return families.values()
 
-    async def _scraped(self) -> bytes:
-        """Collect in another thread: it waits for the app's event loop, and probes must not."""
+    async def _render_metrics(self) -> bytes:
+        """Return the metrics in the format of Prometheus. After `SHARED_S`, the next scrape collects them again.
+
+        They are collected in another thread, because that waits for the app's event loop, and probes must not.
+        """
         threads = Threads()
         try:
             return bytes(await threads.run(generate_latest, self))

@@ -55,12 +55,12 @@ class HttpThread:
     def __init__(self, host: str, port: int, respond: Callable[[str], Awaitable[Response]]) -> None:
         self._socket = own_socket(host, port)
         self._respond = respond
-        self._only_here = is_loopback(self._socket.getsockname()[0])
+        self._is_loopback = is_loopback(self._socket.getsockname()[0])
         self._loop = asyncio.SelectorEventLoop()
         self._stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="redbroker-http", daemon=True)
         self._connections: dict[asyncio.Task[None], socket.socket] = {}  # the oldest one first
-        PORTS.add(self._socket)
+        LISTENING_SOCKETS.add(self._socket)
         log.info("Probes and metrics: port %d of %s", self._socket.getsockname()[1], host)
 
     def __enter__(self) -> None:
@@ -80,6 +80,7 @@ class HttpThread:
         await stop(accepting, *self._connections)
 
     async def _accept(self) -> None:
+        """Accept connections until cancelled, and handle each in a task. If there are too many, close the oldest."""
         while True:
             try:
                 client, _ = await self._loop.sock_accept(self._socket)
@@ -94,6 +95,7 @@ class HttpThread:
             await asyncio.sleep(PAUSE_S)
 
     async def _handle(self, client: socket.socket) -> None:
+        """Read one request from a connection and respond, within `CONNECTION_S_MAX`. Errors only end the connection."""
         http = h11.Connection(h11.SERVER, REQUEST_BYTES_MAX)
         with contextlib.suppress(OSError, h11.ProtocolError):  # also TimeoutError
             async with timeout(CONNECTION_S_MAX):
@@ -101,14 +103,18 @@ class HttpThread:
                     http.receive_data(await self._loop.sock_recv(client, REQUEST_BYTES_MAX))
                     await asyncio.sleep(PAUSE_S * len(self._connections))
                 if isinstance(request, h11.Request):
-                    await self._loop.sock_sendall(client, encoded(http, request, await self._response(request)))
+                    response = await self._make_response(request)
+                    await self._loop.sock_sendall(client, encode_response(http, request, response))
 
-    async def _response(self, request: h11.Request) -> Response:
+    async def _make_response(self, request: h11.Request) -> Response:
+        """Return the response to a request. On a loopback port, only probes accept any name in the header `Host`."""
         if request.method not in (b"GET", b"HEAD"):
             return Response(405, b"This port accepts only GET and HEAD.\n")
         path = request.target.partition(b"?")[0].decode("latin-1")
         host = dict(request.headers).get(b"host", b"")
-        if self._only_here and path not in PROBES and (refusal := loopback_refusal(host)):
+        checks_host = self._is_loopback and path not in PROBES
+        refusal = loopback_refusal(host) if checks_host else None
+        if refusal:
             return Response(403, f"{refusal} Fix: use an IP address or localhost, also in a proxy.\n".encode())
         try:
             return await self._respond(path)
@@ -117,8 +123,8 @@ class HttpThread:
             return Response(500, b"The request has failed. The log of the app has the reason.\n")
 
 
-def encoded(http: h11.Connection, request: h11.Request, response: Response) -> bytes:
-    """A response as it is sent."""
+def encode_response(http: h11.Connection, request: h11.Request, response: Response) -> bytes:
+    """Return the bytes of a response. That to a HEAD request has no body."""
     status, body, content_type = response
     headers = [("Content-Type", content_type), ("Content-Length", str(len(body))), ("Connection", "close")]
     head = http.send(h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase))
@@ -126,9 +132,9 @@ def encoded(http: h11.Connection, request: h11.Request, response: Response) -> b
 
 
 def own_socket(host: str, port: int) -> socket.socket:
-    """Open a port on the first address of a host."""
+    """Return a non-blocking socket that listens on the first address of a host. Raises `SettingsError` if it cannot."""
     try:
-        opened = listening_socket(host, port)
+        listener = listening_socket(host, port)
     except (OSError, UnicodeError) as error:
         in_use = getattr(error, "errno", None) == errno.EADDRINUSE
         problem = f"Port {port} of {host} is in use" if in_use else f"Port {port} of {host} cannot be opened: {error}"
@@ -136,17 +142,17 @@ def own_socket(host: str, port: int) -> socket.socket:
             f"{problem}. Fix: choose another address with app.run(http=…), --http or REDBROKER_APP_HTTP. Each process"
             " on a machine needs its own port."
         ) from None
-    opened.setblocking(False)
-    return opened
+    listener.setblocking(False)
+    return listener
 
 
-PORTS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+LISTENING_SOCKETS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    """A child process must not keep the port: it may outlive the app, whose successor needs it."""
-    for each in list(PORTS):
-        each.close()
+    """Close the ports in a child process: it may outlive the app, whose successor needs them."""
+    for listener in list(LISTENING_SOCKETS):
+        listener.close()
 
 
 if hasattr(os, "register_at_fork"):

@@ -11,14 +11,17 @@ from typing import Any, NamedTuple
 
 from redbroker.app.hosting.host import Host
 
-LOOK_S = 1.0
-STARTING_LOOK_S = 0.05
+SAMPLE_S = 1.0
+STARTING_SAMPLE_S = 0.05
 LATE_S = 3.0
 """After this time without a response, the event loop is blocked, or Redis is unreachable."""
 
 
 class State(NamedTuple):
-    """`name`: starting, ready, unreachable, rejected, stuck, blocked or stopping."""
+    """What an app does, and whether it is alive: a restart would not help.
+
+    `name` is starting, ready, unreachable, rejected, stuck, blocked or stopping.
+    """
 
     name: str
     is_alive: bool = True
@@ -29,57 +32,60 @@ class Watch:
 
     def __init__(self, app: Host) -> None:
         self._app = app
-        self._earlier = app.instance
+        self._earlier_instance = app.instance
         session_ms = app.config.session_timeout_ms or app.connection.settings.group_consumer_session_timeout_ms
         self._session_s = session_ms / 1000  # then the groups have removed this process
-        self._looked_s = self._replied_s = time.monotonic()
+        self._sampled_s = time.monotonic()
+        self._redis_replied_s = self._sampled_s
         self._has_started = False
-        self._pings: asyncio.Future[bool] | None = None
+        self._pending_ping: asyncio.Future[bool] | None = None
         self.health: dict[str, Any] = app.instance.health()
 
     def __enter__(self) -> None:
-        self._look()
+        self._sample()
 
     def __exit__(self, *_: object) -> None:
         self._timer.cancel()
 
     @property
     def state(self) -> State:
-        """The state now."""
-        blocked_s = time.monotonic() - self._looked_s
+        """The state of the app, from the last sample and its age. Any thread can read it."""
+        blocked_s = time.monotonic() - self._sampled_s
         instance = self._app.instance
-        # The end can come before a look has seen the start. The instance of an earlier run has ended, too.
-        has_ended = instance is not self._earlier and instance.supervisor.ended.is_set()
+        # The end can come before a sample has seen the start. The instance of an earlier run has ended, too.
+        has_ended = instance is not self._earlier_instance and instance.supervisor.ended.is_set()
         if (self._has_started or has_ended) and not instance.is_running:
             return State("stopping")
         if blocked_s > LATE_S:
             return State("blocked", is_alive=blocked_s < self._session_s)
         if not self._has_started:
             return State("starting")
-        if self._looked_s - self._replied_s > LATE_S:
+        if self._sampled_s - self._redis_replied_s > LATE_S:
             return State("unreachable")
         if (self.health["streams"] or {}).get("state") == "rejected":  # handlers that send wait for Redis, too
             return State("rejected")
         return State("ready") if self.health["healthy"] else State("stuck", is_alive=False)
 
-    def _look(self) -> None:
+    def _sample(self) -> None:
+        """Note that the event loop runs, read the app's health, ping Redis, and schedule the next sample."""
         loop = asyncio.get_running_loop()
         now_s = time.monotonic()
         is_running = self._app.instance.is_running and self._app.calls.loop is loop  # not in a thread for `blocking`
-        self._timer = loop.call_later(LOOK_S if is_running else STARTING_LOOK_S, self._look)
-        if not self._has_started or now_s - self._looked_s > LATE_S:  # Redis was not asked
-            self._replied_s = now_s
+        self._timer = loop.call_later(SAMPLE_S if is_running else STARTING_SAMPLE_S, self._sample)
+        if not self._has_started or now_s - self._sampled_s > LATE_S:  # Redis was not asked
+            self._redis_replied_s = now_s
         if is_running:
             self.health = self._app.instance.health()
             self._has_started = True
-            self._ping()
-        self._looked_s = now_s
+            self._ping_redis()
+        self._sampled_s = now_s
 
-    def _ping(self) -> None:
-        if self._pings is None or self._pings.done():
-            self._pings = asyncio.ensure_future(self._app.connection.engine.is_reachable())
-            self._pings.add_done_callback(self._replied)
+    def _ping_redis(self) -> None:
+        """Begin to check whether Redis is reachable, unless the last check still waits."""
+        if self._pending_ping is None or self._pending_ping.done():
+            self._pending_ping = asyncio.ensure_future(self._app.connection.engine.is_reachable())
+            self._pending_ping.add_done_callback(self._on_ping_done)
 
-    def _replied(self, pings: asyncio.Future[bool]) -> None:
-        if not pings.cancelled() and pings.result():
-            self._replied_s = time.monotonic()
+    def _on_ping_done(self, ping: asyncio.Future[bool]) -> None:
+        if not ping.cancelled() and ping.result():
+            self._redis_replied_s = time.monotonic()

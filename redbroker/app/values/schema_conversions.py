@@ -1,0 +1,149 @@
+"""Converts between the declared type of a key or value and the bytes of its schema. None of this needs the registry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from redbroker.app.values.class_names import with_names
+from redbroker.app.values.own_serializers import as_base64_json
+from redbroker.app.values.plain_values import converter_for, in_state_as_json
+from redbroker.client.differences import difference
+from redbroker.client.serializers import JSON, reason, serializer_for
+from redbroker.schemas.json_schema import JsonSchema
+from redbroker.schemas.named import named
+from redbroker.schemas.protobuf import Protobuf, is_message
+from redbroker.schemas.protobuf_values import plain_of
+from redbroker.schemas.schema import Schema
+from redbroker.streams.values.serdes import Serde
+
+ROUND_TRIP_FIX = (
+    "send and declare what the schema is read as: a datetime with the zone and the precision of the timestamp, a date"
+    " for a date, a UUID for a uuid, the name for an enum, a list for an array, and one field of a oneof. A float of"
+    " Python needs the type double"
+)
+
+
+class Conversions(NamedTuple):
+    """The conversions between one type and one schema.
+
+    write        encodes a value of the type, without the id of the schema
+    to_type      converts what the schema has read to the type
+    uses_names   whether `to_type` chooses classes by the names of records
+    state_serde  how streams store the values
+    """
+
+    write: Callable[[Any], bytes]
+    to_type: Callable[[Any], Any]
+    uses_names: bool
+    state_serde: Serde
+
+
+def build_conversions(part: str, data_type: Any, schema: Schema) -> Conversions:
+    """Return the conversions for keys or values, as `part` says. Raises TypeError if type and schema do not match."""
+    if isinstance(schema, JsonSchema):
+        return _build_for_json(data_type, schema)
+    if is_message(data_type):
+        return _build_for_message_class(part, data_type, schema)
+    return _build_for_plain_values(data_type, schema)
+
+
+def _build_for_json(data_type: Any, schema: JsonSchema) -> Conversions:
+    """Return the conversions for a JSON Schema, which only checks the JSON of the type."""
+    json_serde = JSON if data_type is str else serializer_for(data_type)
+    return Conversions(
+        write=lambda value: schema._write(json_serde.encode(value) or b""),
+        to_type=json_serde.decode,
+        uses_names=False,
+        state_serde=serializer_for(data_type),
+    )
+
+
+def _build_for_message_class(part: str, message_class: Any, schema: Schema) -> Conversions:
+    """Return the conversions for a class that protoc has generated. Its instances are only checked, not converted."""
+    if not isinstance(schema, Protobuf) or schema._message is not message_class:
+        name = message_class.__name__
+        raise TypeError(f"{part}={name} has another schema. Fix: {part}_schema=Protobuf({name}).")
+    check_class = partial(_require_instance, message_class)
+
+    def write_for_state(value: Any) -> bytes | None:
+        return None if value is None else schema._write(check_class(value))
+
+    return Conversions(
+        write=_make_verifying_writer(schema, to_plain=check_class, to_type=check_class, find_difference=None),
+        to_type=check_class,
+        uses_names=False,
+        state_serde=as_base64_json(Serde(write_for_state, message_class.FromString)),
+    )
+
+
+def _build_for_plain_values(data_type: Any, schema: Schema) -> Conversions:
+    """Return the conversions for a type that Avro or Protobuf encodes in its plain form: dicts, lists and scalars."""
+    converter = converter_for(data_type)
+    uses_names = converter.by_name is not None
+    convert_by_name = converter.by_name or converter.typed
+
+    def to_plain(value: Any) -> Any:
+        plain = converter.plain(value)
+        return with_names(value, plain) if schema._has_choices else plain
+
+    def to_type(decoded: Any) -> Any:
+        """Convert to the type. Names choose its classes if the schema has unions, or if any schema may be read."""
+        if isinstance(schema, Protobuf):
+            plain = plain_of(decoded, schema._plain_structs)
+            if uses_names and schema._text is None:
+                return convert_by_name(named(plain, decoded.DESCRIPTOR.name))
+            return converter.typed(plain)
+        if schema._has_choices or schema._text is None:
+            return convert_by_name(decoded)
+        return converter.typed(decoded)
+
+    def find_difference(sent: Any, received: Any) -> str | None:
+        """Describe how the received value differs from the sent one. A dict may be sent in place of an instance."""
+        problem = difference(sent, received, defaults=True)
+        if problem and isinstance(sent, dict):
+            return difference(sent, converter.plain(received), defaults=True)
+        return problem
+
+    return Conversions(
+        write=_make_verifying_writer(schema, to_plain, to_type, find_difference, uses_names=uses_names),
+        to_type=to_type,
+        uses_names=uses_names,
+        state_serde=in_state_as_json(data_type, converter),
+    )
+
+
+def _make_verifying_writer(
+    schema: Schema,
+    to_plain: Callable[[Any], Any],
+    to_type: Callable[[Any], Any],
+    find_difference: Callable[[Any, Any], str | None] | None,
+    *,
+    uses_names: bool = False,
+) -> Callable[[Any], bytes]:
+    """Return a function that encodes a value, decodes it again, and raises ValueError unless the two are equal.
+
+    Without `find_difference`, it only checks that consumers can decode the value.
+    """
+    read = bytes if schema._text is None else schema._read_back(uses_names)
+
+    def write(value: Any) -> bytes:
+        data = schema._write(to_plain(value))
+        try:
+            received = to_type(read(data))
+        except Exception as error:
+            raise ValueError(f"consumers would not decode it: {reason(error)}. Fix: {ROUND_TRIP_FIX}") from None
+        problem = None if find_difference is None else find_difference(value, received)
+        if problem:
+            raise ValueError(f"consumers would not decode an equal value: {problem}. Fix: {ROUND_TRIP_FIX}")
+        return data
+
+    return write
+
+
+def _require_instance(cls: type, value: Any) -> Any:
+    """Return the value. Raises TypeError unless it is an instance of the class."""
+    if not isinstance(value, cls):
+        raise TypeError(f"{cls.__name__} is expected, not {type(value).__name__}")
+    return value
