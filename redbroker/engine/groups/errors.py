@@ -31,5 +31,5 @@ def check_group_id(group_id: str) -> None:
 
 
 def coordinator_error(error: KafkaError) -> ErrorCode:
-    """Return the error code that clients of a coordinator understand."""
+    """Return the error's code, or COORDINATOR_NOT_AVAILABLE for a storage error: clients retry that one."""
     return ErrorCode.COORDINATOR_NOT_AVAILABLE if error.code in STORAGE_ERRORS else error.code

@@ -34,7 +34,7 @@ class PendingEvent:
         self.response = response
 
     def complete(self, result: Any) -> None:
-        """Set the response, or raise it if it is an exception. A cancelled request is ignored."""
+        """Resolve the future with a response, or fail it if `result` is an exception. Ignore a cancelled request."""
         if self.response.done():
             return
         if isinstance(result, Exception):
@@ -47,15 +47,22 @@ class PendingEvent:
 class MemberIndex:
     """What Redis stores beside a group's value, so that heartbeats and commits need not load it.
 
+    `sessions` has the session of each member, by member id. `static_members` has the member id of each instance id.
+    `owners` has the member that owns each partition, as `owners_of` returns it.
+
     `owners` is None if it is unknown what Redis has. While a classic group rebalances, Redis keeps the owners of the
     last stable generation, and members of that may have left.
     """
 
-    __slots__ = ("owners", "sessions", "statics")
+    __slots__ = ("owners", "sessions", "static_members")
 
     def __init__(self, group: Group | None, before: MemberIndex | None = None) -> None:
         self.sessions: Mapping[str, Session] = {} if group is None else group.sessions()
-        self.statics = {each.instance_id: name for name, each in self.sessions.items() if each.instance_id is not None}
+        self.static_members = {
+            session.instance_id: member_id
+            for member_id, session in self.sessions.items()
+            if session.instance_id is not None
+        }
         self.owners: Mapping[str, str] | None
         if group is None:
             self.owners = {}
@@ -73,7 +80,7 @@ class CachedGroup:
     """
 
     __slots__ = (
-        "_clock_ms",
+        "_clock_offset_ms",
         "_loop",
         "busy",
         "events",
@@ -95,24 +102,24 @@ class CachedGroup:
         self.index = MemberIndex(None)
         self.packed: PackedMembers = {}
         self.events: deque[PendingEvent] = deque()
-        self.busy = False
+        self.busy = False  # True while a task applies `events`
         self.paused_ms = 0
-        self._clock_ms = 0.0
+        self._clock_offset_ms = 0.0  # the server's clock minus that of the event loop
 
     def set_clock(self, server_ms: int) -> None:
-        """Store the time of the Redis server: all times in a group are its times."""
-        self._clock_ms = server_ms - self._loop.time() * 1000
+        """Remember how far the Redis server's clock is from ours, because all times in a group are its times."""
+        self._clock_offset_ms = server_ms - self._loop.time() * 1000
 
     def now_ms(self) -> int:
-        """The time of the Redis server."""
-        return int(self._clock_ms + self._loop.time() * 1000)
+        """Return the current time of the Redis server, estimated from its last reply."""
+        return int(self._clock_offset_ms + self._loop.time() * 1000)
 
-    def paused(self, for_ms: float) -> None:
-        """Record a pause; the longest one counts."""
-        self.paused_ms = max(self.paused_ms, int(for_ms))
+    def record_pause(self, duration_ms: float) -> None:
+        """Record that requests could not arrive for a while. The next batch moves deadlines by the longest pause."""
+        self.paused_ms = max(self.paused_ms, int(duration_ms))
 
     def update(self, version: bytes, group: Group | None, index: MemberIndex | None = None) -> None:
-        """Store what Redis has."""
+        """Cache the version and the group that Redis has. Without an `index`, build one from the group."""
         self.version = version
         self.group = group
         self.index = index or MemberIndex(group)
@@ -124,7 +131,11 @@ class CachedGroup:
 
 
 class EventBatch:
-    """What a batch of events makes of a group. Send the responses with `complete`, after the group is stored."""
+    """The result of applying a batch of events to a group. The constructor applies them.
+
+    `before` is the group before the events, and `group` the one after them. `wake` is True if delayed requests should
+    be applied again. Send the responses with `complete`, after the group is stored.
+    """
 
     def __init__(
         self, cached: CachedGroup, events: Sequence[PendingEvent], settings: Settings, context: GroupContext
@@ -136,48 +147,59 @@ class EventBatch:
         self._paused_ms = cached.paused_ms
         self._events = list(events)
         self._responses: list[Any] = [None] * len(events)
-        self._touched: set[str] = set()
+        self._renewed_members: set[str] = set()  # the members whose sessions the events renew
         self.wake = False
         if self._paused_ms and self.group is not None:
             self.group = self.group.not_before(self.now_ms + self._paused_ms)
         self._apply_all(settings, context)
-        self._index_before = self.index = cached.index
+        self._index_before = cached.index
+        self.index = cached.index
         if self.changed:
             self.index = MemberIndex(self.group, cached.index)
 
     @property
     def changed(self) -> bool:
         """Whether there is something to write."""
-        return self.group is not self.before or bool(self._touched)
+        return self.group is not self.before or bool(self._renewed_members)
 
     def _apply_all(self, settings: Settings, context: GroupContext) -> None:
         """Apply the events in order. If one wakes delayed requests, apply the earlier ones again."""
-        places = list(range(len(self._events)))
-        while places:
-            last_wake = -1
-            for place in places:
-                response = self._responses[place]
-                event = response.event if isinstance(response, Delayed) else self._events[place].event
-                if self._apply(place, event, settings, context):
-                    last_wake = place
-            self.wake = self.wake or last_wake >= 0
-            places = [place for place in range(last_wake) if isinstance(self._responses[place], Delayed)]
+        positions = list(range(len(self._events)))
+        while positions:
+            last_waking_position = -1  # none so far
+            for position in positions:
+                response = self._responses[position]
+                event = response.event if isinstance(response, Delayed) else self._events[position].event
+                if self._apply(position, event, settings, context):
+                    last_waking_position = position
+            if last_waking_position >= 0:
+                self.wake = True
+            positions = [
+                position for position in range(last_waking_position) if isinstance(self._responses[position], Delayed)
+            ]
 
-    def _apply(self, place: int, event: Any, settings: Settings, context: GroupContext) -> bool:
-        """Apply one event; if the state machine fails, the group stays as it is. True if it wakes delayed requests."""
+    def _apply(self, position: int, event: Any, settings: Settings, context: GroupContext) -> bool:
+        """Apply one event, and keep its response at `position`. Return True if it wakes delayed requests.
+
+        If the state machine fails, the group stays as it is, and the exception is logged and becomes the response.
+        """
         try:
             result = step(self.group, event, self.now_ms, settings, context)
         except Exception as unexpected:
             log.exception("%s failed in the state machine of a group", type(event).__name__)
-            self._responses[place] = unexpected
+            self._responses[position] = unexpected
             return False
         self.group = result.group
-        self._responses[place] = result.response
-        self._touched |= result.touched
+        self._responses[position] = result.response
+        self._renewed_members |= result.touched
         return result.wake
 
     def complete(self, cached: CachedGroup) -> None:
-        """Send the responses: the group is stored."""
+        """Send the response of each event. Call it only after the group is stored.
+
+        A delayed response gets the stored version, so that its request waits for a later change. The pause that this
+        batch has applied to the deadlines is reset, unless a longer one was recorded meanwhile.
+        """
         version = int(cached.version or 0)
         if cached.paused_ms <= self._paused_ms:
             cached.paused_ms = 0
@@ -193,19 +215,39 @@ class EventBatch:
         """The `Expire` events of the batch."""
         return [pending for pending in self._events if isinstance(pending.event, Expire)]
 
-    def changes(self) -> dict[str, Any]:
-        """The `changes` of swap_group.lua: only what differs from before."""
+    def build_changes(self) -> dict[str, Any]:
+        """Return the argument `changes` of swap_group.lua: how the keys beside the group's value must change."""
         group = self.group
         before = self._index_before
         after = self.index
-        expired = [member_id for expiry in self.expiries for member_id in expiry.event.member_ids]
+        expired_ids: list[str] = []
+        for expiry in self.expiries:
+            expired_ids += expiry.event.member_ids
         if group is None:
-            return {"expired": expired}
-        changed = {name for name, each in after.sessions.items() if before.sessions.get(name) != each}
-        renewed = {name for name in changed if begins_again(before.sessions.get(name), after.sessions[name])}
-        renewed |= self._touched & after.sessions.keys()
+            return {"expired": expired_ids}
+
+        changed_sessions = {
+            member_id: session
+            for member_id, session in after.sessions.items()
+            if before.sessions.get(member_id) != session
+        }
+        renewed_ids = {
+            member_id
+            for member_id, session in changed_sessions.items()
+            if is_session_renewed(before.sessions.get(member_id), session)
+        }
+        renewed_ids |= self._renewed_members & after.sessions.keys()
+        renewed_sessions = {member_id: after.sessions[member_id] for member_id in renewed_ids}
+
+        # A session can change in fields that are not stored. Then there is nothing to write.
+        sessions_to_write = {}
+        for member_id, session in changed_sessions.items():
+            encoded = encode_session(session)
+            if member_id not in before.sessions or encoded != encode_session(before.sessions[member_id]):
+                sessions_to_write[member_id] = encoded
+
         owners_before = before.owners or {}
-        owners = after.owners or {}
+        owners_after = after.owners or {}
         return {
             "head": {
                 "type": group.type,
@@ -214,30 +256,35 @@ class EventBatch:
                 "protocol_type": group.protocol_type,
                 "deadline": str(group.next_deadline_ms or 0),
             },
-            "static": {key: name for key, name in after.statics.items() if before.statics.get(key) != name},
-            "static_gone": [key for key in before.statics if key not in after.statics],
-            "sessions": {
-                name: text
-                for name in changed
-                for text in (session_text(after.sessions[name]),)
-                if name not in before.sessions or text != session_text(before.sessions[name])
-            },
-            "gone": [name for name in before.sessions if name not in after.sessions],
+            "static": find_changed_entries(before.static_members, after.static_members),
+            "static_gone": find_removed_keys(before.static_members, after.static_members),
+            "sessions": sessions_to_write,
+            "gone": find_removed_keys(before.sessions, after.sessions),
             "watch": {
-                name: after.sessions[name].timeout_ms
-                for name in renewed
-                if after.sessions[name].expires and not after.sessions[name].keeps_deadline
+                member_id: session.timeout_ms
+                for member_id, session in renewed_sessions.items()
+                if session.expires and not session.keeps_deadline
             },
-            "unwatch": [name for name in renewed if not after.sessions[name].expires],
-            "expired": expired,
+            "unwatch": [member_id for member_id, session in renewed_sessions.items() if not session.expires],
+            "expired": expired_ids,
             "owners_anew": before.owners is None and after.owners is not None,
-            "owners": {key: owner for key, owner in owners.items() if owners_before.get(key) != owner},
-            "owners_gone": [key for key in owners_before if key not in owners],
+            "owners": find_changed_entries(owners_before, owners_after),
+            "owners_gone": find_removed_keys(owners_before, owners_after),
         }
 
 
-def begins_again(before: Session | None, after: Session) -> bool:
-    """Whether a change of the group renews the session of a member. A rebalance does not, as the member may be dead.
+def find_changed_entries(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries of `after` that are new, or have another value than in `before`."""
+    return {key: value for key, value in after.items() if before.get(key) != value}
+
+
+def find_removed_keys(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
+    """Return the keys of `before` that `after` does not have."""
+    return [key for key in before if key not in after]
+
+
+def is_session_renewed(before: Session | None, after: Session) -> bool:
+    """Return whether a change of the group renews a member's session. A rebalance does not: the member may be dead.
 
     A shorter timeout applies from the member's next heartbeat on, because only then it learns the new interval.
     """
@@ -246,8 +293,14 @@ def begins_again(before: Session | None, after: Session) -> bool:
     return any(getattr(before, name) != getattr(after, name) for name in ("epoch", "expires", "keeps_deadline"))
 
 
-def session_text(session: Session) -> str:
-    """A session as the Lua scripts read it."""
-    flags = ("" if session.reconciled else "n") + ("c" if session.classic else "")
-    words = [str(session.timeout_ms), str(session.epoch), flags or "-"]
-    return " ".join(words if session.instance_id is None else [*words, session.instance_id])
+def encode_session(session: Session) -> str:
+    """Encode a session for the Lua scripts: `<timeout ms> <epoch> <flags>`, then the instance id if there is one."""
+    flags = ""
+    if not session.reconciled:
+        flags += "n"
+    if session.classic:
+        flags += "c"
+    fields = [str(session.timeout_ms), str(session.epoch), flags or "-"]
+    if session.instance_id is not None:
+        fields.append(session.instance_id)
+    return " ".join(fields)

@@ -32,11 +32,11 @@ class ListedGroup(NamedTuple):
     state: str
 
     @classmethod
-    def read(cls, name: str, text: bytes) -> ListedGroup:
-        """Read a summary. Type and state are unknown if only a later version can read it."""
+    def read(cls, name: str, stored_summary: bytes) -> ListedGroup:
+        """Decode a stored summary. Type and state are "unknown" if only a later version can read it."""
         try:
-            value = orjson.loads(text)
-            return cls(name, value["type"], value["protocol_type"], value["phase"])
+            fields = orjson.loads(stored_summary)
+            return cls(name, fields["type"], fields["protocol_type"], fields["phase"])
         except (KeyError, TypeError, ValueError):
             return cls(name, "unknown", "", "Unknown")
 
@@ -48,41 +48,47 @@ class GroupList:
         self._storage = storage
         keys = MetaKeys(settings.key_prefix)
         self._key = keys.groups
-        self._changed = keys.changed_groups
+        self._journal_key = keys.changed_groups
         self._copy = ListCopy(storage, keys.groups, keys.changed_groups, keys.workers)
         self._creators = Creators(storage, keys.groups, keys.group_creators, "groups_max", settings.groups_max)
         self.summaries: dict[str, bytes] = {}
 
     async def read(self) -> dict[str, bytes]:
-        """Group name -> summary."""
+        """Read the whole list from Redis, and return the stored summaries by group name."""
         return parse_hash(await self._storage.call(self._key, "HGETALL", self._key))
 
     async def refresh(self) -> None:
         """Read the list again. Groups that this process lists meanwhile stay in `summaries`."""
-        before = set(self.summaries)
-        found = await self._copy.read()
-        self.summaries = found | {name: text for name, text in self.summaries.items() if name not in before}
+        names_before = set(self.summaries)
+        stored = await self._copy.read()
+        added_meanwhile = {name: entry for name, entry in self.summaries.items() if name not in names_before}
+        self.summaries = stored | added_meanwhile
 
     async def add(self, name: str, group: Group | None) -> None:
-        """List a group; POLICY_VIOLATION if there are `groups_max` groups."""
-        text = summary(group)
-        if self.summaries.get(name) != text:
-            await self._creators.create(name, lambda most: self._write(name, text, "", most))
-            self.summaries[name] = text
+        """Add a group to the list, or replace its summary. Raise POLICY_VIOLATION if `groups_max` groups exist."""
+        new_summary = summary(group)
+        if self.summaries.get(name) != new_summary:
+            await self._creators.create(name, lambda limit: self._write(name, new_summary, only="", groups_max=limit))
+            self.summaries[name] = new_summary
 
-    async def add_missing(self, name: str, *, certain: bool = False) -> None:
-        """List a group that has offsets but no members. `certain`: the group is new, whatever `summaries` contains."""
-        if certain:
+    async def add_missing(self, name: str, *, ignore_cache: bool = False) -> None:
+        """Add a group that has offsets but no members to the list, unless it is listed already.
+
+        Pass `ignore_cache` if the group is known to be new: then it is written even if `summaries` contains it.
+        """
+        if ignore_cache:
             self.summaries.pop(name, None)
         if name not in self.summaries:
-            text = summary(None)
-            await self._creators.create(name, lambda most: self._write(name, text, "unlisted", most))
-            self.summaries[name] = text
+            empty_summary = summary(None)
+            await self._creators.create(
+                name, lambda limit: self._write(name, empty_summary, only="unlisted", groups_max=limit)
+            )
+            self.summaries[name] = empty_summary
 
-    def update(self, name: str, text: bytes) -> asyncio.Future[Any]:
+    def update(self, name: str, new_summary: bytes) -> asyncio.Future[Any]:
         """Replace the summary of a group, unless the group was deleted meanwhile."""
-        self.summaries[name] = text
-        return self._write(name, text, "listed", 0)
+        self.summaries[name] = new_summary
+        return self._write(name, new_summary, only="listed", groups_max=0)  # it adds no group, so the limit is unused
 
     async def remove(self, name: str) -> None:
         """Remove a deleted group."""
@@ -90,11 +96,13 @@ class GroupList:
         self._creators.forget(name)
         await self._copy.remove(name)
 
-    def _write(self, name: str, text: bytes, only: str, most: int) -> asyncio.Future[Any]:
-        return self._storage.run(script("store_group_summary"), (self._key, self._changed), (name, text, only, most))
+    def _write(self, name: str, new_summary: bytes, *, only: str, groups_max: int) -> asyncio.Future[Any]:
+        """Store a summary in Redis. With `only` "listed" or "unlisted", do so only if the group is in that state."""
+        keys = (self._key, self._journal_key)
+        return self._storage.run(script("store_group_summary"), keys, (name, new_summary, only, groups_max))
 
 
 def summary(group: Group | None) -> bytes:
-    """The summary of a group. A group without a value has only offsets: it is an empty classic group."""
+    """Encode a group's entry in the list. None is a group that only has offsets: an empty classic group."""
     group = group or ClassicGroup()
     return orjson.dumps({"type": group.type, "protocol_type": group.protocol_type, "phase": group.state})

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 PackedMembers = dict[str, tuple[Any, orjson.Fragment]]
-"""By member id: a member, and its stored value."""
+"""A cache by member id: a member, and its JSON."""
 
 
 class GroupType(NamedTuple):
@@ -55,40 +55,53 @@ class GroupType(NamedTuple):
 
 
 def step(group: Group | None, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Apply an event to a group of any type, or to None if there is none. That is a classic group."""
+    """Apply an event to a group of any type, with the state machine that the event needs.
+
+    `group` is None if there is none; that counts as a classic group. If the group has the wrong type for the event, or
+    would become too large, it stays unchanged and the response is an error.
+    """
     if isinstance(group, LaterGroup):
         return later_group.step(group, event)
-    current = "classic" if group is None else group.type
-    wanted = TYPE_BY_EVENT.get(type(event).__name__, current)
-    if group is not None and current not in (wanted, *GROUP_TYPES[wanted].converts):
-        return Step(group, wrong_type(wanted))
-    result = GROUP_TYPES[wanted].step(group, event, now_ms, settings, context)
-    if outgrows(group, result.group, settings.group_bytes_max):
+    current_type = "classic" if group is None else group.type
+    required_type = TYPE_BY_EVENT.get(type(event).__name__, current_type)
+    group_type = GROUP_TYPES[required_type]
+    if group is not None and current_type not in (required_type, *group_type.converts):
+        return Step(group, wrong_type_error(required_type))
+    result = group_type.step(group, event, now_ms, settings, context)
+    if grows_beyond_limit(group, result.group, settings.group_bytes_max):
         message = "The members of the group would exceed group_bytes_max. Fix: use fewer, or raise this setting."
         return Step(group, KafkaError(ErrorCode.GROUP_MAX_SIZE_REACHED, message))
     return result
 
 
-def outgrows(before: Group | None, after: Group | None, bytes_max: int) -> bool:
-    """Whether the members have grown, to more than `bytes_max`. A classic group checks this itself."""
+def grows_beyond_limit(before: Group | None, after: Group | None, bytes_max: int) -> bool:
+    """Return whether the members have grown, to more than `bytes_max`. A classic group checks this itself."""
     if after is None or after is before or after.type == "classic":
         return False
-    old = before.members if before and before.type == after.type else {}
-    new = after.members
-    added = sum(each.nbytes for name, each in new.items() if old.get(name) is not each)
-    grown = added > 0 and added > sum(each.nbytes for name, each in old.items() if new.get(name) is not each)
-    return bool(grown and sum(each.nbytes for each in new.values()) > bytes_max)
+    old_members = before.members if before and before.type == after.type else {}
+    new_members = after.members
+    added_bytes = sum(member.nbytes for name, member in new_members.items() if old_members.get(name) is not member)
+    if added_bytes <= 0:
+        return False
+    removed_bytes = sum(member.nbytes for name, member in old_members.items() if new_members.get(name) is not member)
+    if added_bytes <= removed_bytes:
+        return False
+    total_bytes: int = sum(member.nbytes for member in new_members.values())
+    return total_bytes > bytes_max
 
 
-def wrong_type(wanted: str) -> KafkaError:
-    """The error if a group has another type than a request needs."""
-    return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"There is a group with this name, but it is not a {wanted} group.")
+def wrong_type_error(required_type: str) -> KafkaError:
+    """Return the error for a request that needs a group of another type."""
+    return KafkaError(
+        ErrorCode.GROUP_ID_NOT_FOUND, f"There is a group with this name, but it is not a {required_type} group."
+    )
 
 
 def pack(group: Group | None, packed: PackedMembers) -> bytes:
-    """The stored value of a group; empty if there is none.
+    """Encode a group as its stored value. Return b"" if there is no group.
 
-    `packed` has the members as they were stored last. Most events change one of them, and groups can have thousands.
+    `packed` caches the members as they were encoded last, and is updated here. Most events change one member, and
+    groups can have thousands.
     """
     if group is None:
         return b""
@@ -97,15 +110,16 @@ def pack(group: Group | None, packed: PackedMembers) -> bytes:
     for member_id in packed.keys() - group.members.keys():
         del packed[member_id]
     for member_id, member in group.members.items():
-        known = packed.get(member_id)
-        if known is None or known[0] is not member:
-            packed[member_id] = member, orjson.Fragment(orjson.dumps(group_type.member_to_json(member)))
+        cached = packed.get(member_id)
+        if cached is None or cached[0] is not member:
+            member_json = orjson.dumps(group_type.member_to_json(member))
+            packed[member_id] = member, orjson.Fragment(member_json)
     members = {member_id: packed[member_id][1] for member_id in group.members}
     return orjson.dumps(without_members.to_json() | {"members": members})
 
 
 def unpack(stored: bytes | None) -> Group | None:
-    """The group that `pack` stored. It is a `LaterGroup` if only a later version can read it."""
+    """Decode a group that `pack` has encoded. Return a `LaterGroup` if only a later version can read it."""
     if not stored:
         return None
     try:
@@ -120,53 +134,59 @@ def unpack(stored: bytes | None) -> Group | None:
 
 
 def owners_of(group: Group) -> Mapping[str, str]:
-    """`topic:partition` -> `member id epoch client host`, as in the `assignment` hash."""
+    """Return the owner of each assigned partition, as the `assignment` hash in Redis has it.
+
+    Keys are `<topic>:<partition>`, and values are `<member id> <epoch> <client id> <host>`.
+    """
     return GROUP_TYPES[group.type].owners(group)
 
 
 def is_subscribed(group: Group, topic: str) -> bool:
-    """Whether a member reads this topic."""
+    """Return whether a member of the group reads this topic."""
     return GROUP_TYPES[group.type].subscribed(group, topic)
 
 
 # --- classic groups: the members' metadata and assignments are bytes that clients wrote ----------------------------
 
 
-def classic_step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Classic groups do not depend on the topics."""
-    return Step(group) if isinstance(event, Refresh) else classic_group.step(group, event, now_ms, settings)
+def step_classic_group(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
+    """Apply an event to a classic group. Ignore `Refresh`, because these groups do not depend on the topics."""
+    if isinstance(event, Refresh):
+        return Step(group)
+    return classic_group.step(group, event, now_ms, settings)
 
 
-def classic_owners(group: ClassicGroup) -> Mapping[str, str]:
-    """The owners according to the members' assignments; none if the members are not consumers."""
+def find_classic_owners(group: ClassicGroup) -> Mapping[str, str]:
+    """Return the owner of each partition in the members' assignments. It is empty if they are not consumers."""
     if group.protocol_type != CONSUMER_PROTOCOL:
         return {}
-    return {
-        f"{topic}:{partition}": f"{member.id} {group.generation} {member.client_id} {member.client_host}"
-        for member in group.members.values()
-        for topic, partition in assigned_partitions(member.assignment)
-    }
+    owners = {}
+    for member in group.members.values():
+        owner = f"{member.id} {group.generation} {member.client_id} {member.client_host}"
+        for topic, partition in decode_assigned_partitions(member.assignment):
+            owners[f"{topic}:{partition}"] = owner
+    return owners
 
 
-def classic_subscribed(group: ClassicGroup, topic: str) -> bool:
-    """True also if a member's subscription is unreadable: it may contain any topic."""
+def is_classic_subscribed(group: ClassicGroup, topic: str) -> bool:
+    """Return whether a member subscribes to a topic. An unreadable subscription counts: it may contain any topic."""
     if group.protocol_type != CONSUMER_PROTOCOL:
         return False
-    subscriptions = [subscribed_topics(member.metadata(group.protocol)) for member in group.members.values()]
+    subscriptions = [decode_subscribed_topics(member.metadata(group.protocol)) for member in group.members.values()]
     return any(topics is None or topic in topics for topics in subscriptions)
 
 
 @lru_cache(4_096)
-def assigned_partitions(assignment: bytes) -> tuple[TopicPartition, ...]:
-    """The partitions of a member's assignment; none if it is unreadable."""
+def decode_assigned_partitions(assignment: bytes) -> tuple[TopicPartition, ...]:
+    """Decode the partitions of a member's assignment. Return none if it is unreadable."""
     with contextlib.suppress(MalformedMessage):
         return read_assignment(assignment)
     return ()
 
 
 @lru_cache(4_096)
-def subscribed_topics(metadata: bytes) -> frozenset[str] | None:
-    """The topics of a member's subscription; None if it is unreadable."""
+def decode_subscribed_topics(metadata: bytes) -> frozenset[str] | None:
+    """Decode the topics of a member's subscription. Return None if it is unreadable."""
     with contextlib.suppress(MalformedMessage):
         return frozenset(read_topics(metadata))
     return None
@@ -175,13 +195,17 @@ def subscribed_topics(metadata: bytes) -> frozenset[str] | None:
 # --- share groups: several members can read a partition, so it has no owner ----------------------------------------
 
 
-def share_step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """A share group has no members of the classic protocol, and accepts none."""
-    return not_classic(group, event, now_ms, settings) or share_group.step(group, event, now_ms, settings, context)
+def step_share_group(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
+    """Apply an event to a share group. Reject requests of the classic protocol: it accepts no such members."""
+    rejection = reject_classic_request(group, event, now_ms, settings)
+    return rejection or share_group.step(group, event, now_ms, settings, context)
 
 
-def not_classic(group: Any, event: Any, now_ms: int, settings: Settings) -> Step | None:
-    """Reject a request of the classic protocol. Returns None for other events."""
+def reject_classic_request(group: Any, event: Any, now_ms: int, settings: Settings) -> Step | None:
+    """Reject a request of the classic protocol, and leave the group unchanged. Return None for other events.
+
+    SyncGroup, Heartbeat and LeaveGroup get the response that they would get if there were no group.
+    """
     if isinstance(event, JoinGroup):
         return Step(group, KafkaError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, f"The group is a {group.type} group."))
     if isinstance(event, SyncGroup | Heartbeat | LeaveGroup):
@@ -192,18 +216,22 @@ def not_classic(group: Any, event: Any, now_ms: int, settings: Settings) -> Step
 # --- streams groups: without members, they can become classic groups, and back. The offsets stay -------------------
 
 
-def streams_step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Apply an event to a streams group, or its heartbeat to a classic group."""
+def step_streams_group(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
+    """Apply an event to a streams group, or a streams heartbeat to a classic group.
+
+    A group without members changes its type when a member of the other type joins. If that member is rejected, the
+    group stays as it was.
+    """
     from redbroker.machines.streams import heartbeat  # few processes need it, and each command would load it
 
     if isinstance(group, ClassicGroup):
         if group.members or event.member_epoch != 0:
-            return Step(group, wrong_type("streams"))
+            return Step(group, wrong_type_error("streams"))
         result = heartbeat.step(None, event, now_ms, settings, context)
     elif isinstance(event, JoinGroup) and not group.members:
         result = classic_group.step(None, event, now_ms, settings)
     else:
-        rejected = not_classic(group, event, now_ms, settings)
+        rejected = reject_classic_request(group, event, now_ms, settings)
         return rejected or heartbeat.step(group, event, now_ms, settings, context)
     return result if result.group else replace(result, group=group)
 
@@ -218,32 +246,39 @@ def streams_from_json(value: Mapping[str, Any]) -> Group:
 # --- the table ---------------------------------------------------------------------------------------------------
 
 GROUP_TYPES = {
-    "classic": GroupType(classic_step, ClassicGroup.from_json, Member.to_json, classic_owners, classic_subscribed),
+    "classic": GroupType(
+        step=step_classic_group,
+        from_json=ClassicGroup.from_json,
+        member_to_json=Member.to_json,
+        owners=find_classic_owners,
+        subscribed=is_classic_subscribed,
+    ),
     "consumer": GroupType(
-        migration.step,
-        consumer_group.from_json,
-        member_to_json,
-        ConsumerGroup.owners,
-        ConsumerGroup.subscribed,
+        step=migration.step,
+        from_json=consumer_group.from_json,
+        member_to_json=member_to_json,
+        owners=ConsumerGroup.owners,
+        subscribed=ConsumerGroup.subscribed,
         events=("ConsumerHeartbeat",),
         converts=("classic",),
     ),
     "share": GroupType(
-        share_step,
-        share_group.from_json,
-        member_to_json,
-        lambda group: {},
-        ShareGroup.subscribed,
+        step=step_share_group,
+        from_json=share_group.from_json,
+        member_to_json=member_to_json,
+        owners=lambda group: {},
+        subscribed=ShareGroup.subscribed,
         events=("ShareHeartbeat", "ChangeOffsets"),
     ),
     "streams": GroupType(
-        streams_step,
-        streams_from_json,
-        lambda member: member.to_json(),
-        lambda group: group.owners(),
-        lambda group, topic: group.subscribed(topic),
+        step=step_streams_group,
+        from_json=streams_from_json,
+        member_to_json=lambda member: member.to_json(),
+        owners=lambda group: group.owners(),
+        subscribed=lambda group, topic: group.subscribed(topic),
         events=("StreamsHeartbeat",),
         converts=("classic",),
     ),
 }
-TYPE_BY_EVENT = {event: name for name, each in GROUP_TYPES.items() for event in each.events}
+TYPE_BY_EVENT = {event: name for name, group_type in GROUP_TYPES.items() for event in group_type.events}
+"""The group type that an event requires, by the name of its class. Other events apply to a group of any type."""

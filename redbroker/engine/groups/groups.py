@@ -29,7 +29,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import STORAGE_ERRORS, check_group_id
 from redbroker.engine.groups.event_batch import CachedGroup, EventBatch, PendingEvent
 from redbroker.engine.groups.group_list import GroupList, ListedGroup, summary
-from redbroker.engine.groups.group_types import pack, unpack, wrong_type
+from redbroker.engine.groups.group_types import pack, unpack, wrong_type_error
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import values
@@ -62,6 +62,7 @@ ASSIGNED_MAX = 20_000
 CACHED_MAX = 10_000
 """Most groups in the cache of this process."""
 SWAP_ATTEMPTS = 30
+"""How often a batch is applied again because another process has changed the group."""
 STALE_MS = 300
 """If a batch reaches Redis later than this, the process or Redis was paused: it is applied again."""
 STALE_ATTEMPTS = 3
@@ -69,21 +70,30 @@ STALE_ATTEMPTS = 3
 RECHECK_S = 5.0
 """How often a delayed request is applied again without a wake-up, because pub/sub may lose messages."""
 BACKOFF_S = 0.002
+"""The longest delay after a lost compare and set grows by this with each attempt."""
 SPREAD_S = 0.01
+"""Delayed requests with the same deadline wake up within this time, and not all at once."""
+
+# Replies of swap_group.lua. The fourth one, -1, says that an expired member has sent a heartbeat meanwhile.
+SWAPPED = 1
+OTHER_CHANGE_FIRST = 0
+TOO_LATE = -2
 
 T = TypeVar("T")
 Events = list[PendingEvent]
 
 
-def batch_size(cached: CachedGroup) -> int:
-    """How many of the waiting events the next batch has. It blocks the event loop, so it must be short."""
-    members = len(cached.group.members) if isinstance(cached.group, AssignedGroup) else 0
-    assigned = 0
-    for count, pending in enumerate(itertools.islice(cached.events, BATCH_MAX), 1):
-        if isinstance(pending.event, ConsumerHeartbeat | ShareHeartbeat) and pending.event.member_epoch <= 0:
-            assigned += members
-        if assigned >= ASSIGNED_MAX:
-            return count
+def choose_batch_size(cached: CachedGroup) -> int:
+    """Return how many of the waiting events the next batch takes. It blocks the event loop, so it must be short."""
+    member_count = len(cached.group.members) if isinstance(cached.group, AssignedGroup) else 0
+    assignment_count = 0
+    for event_count, pending in enumerate(itertools.islice(cached.events, BATCH_MAX), start=1):
+        event = pending.event
+        joins_or_leaves = isinstance(event, ConsumerHeartbeat | ShareHeartbeat) and event.member_epoch <= 0
+        if joins_or_leaves:
+            assignment_count += member_count
+        if assignment_count >= ASSIGNED_MAX:
+            return event_count
     return min(len(cached.events), BATCH_MAX)
 
 
@@ -138,7 +148,7 @@ class Groups:
         await self.catch_up([name])
         response = await self.step(name, event)
         while isinstance(response, Delayed):
-            cached = self._cached(name)
+            cached = self._get_cached(name)
             left_s = max(0.0, (response.until_ms - cached.now_ms()) / 1000)
             left_s += random.uniform(0, min(SPREAD_S, left_s / 10))
             await self._notifications.wait({cached.keys.wake: response.version}, 1, min(left_s, RECHECK_S))
@@ -146,13 +156,16 @@ class Groups:
         return response
 
     async def step(self, name: str, event: Any) -> Any:
-        """Like `handle`, but returns `Delayed` instead of waiting."""
-        cached = self._cached(name)
+        """Queue an event for the group's next batch, and return its response or raise its KafkaError.
+
+        If the request must wait for other members, the response is `Delayed`. Use `handle` to wait for the final one.
+        """
+        cached = self._get_cached(name)
         pending = PendingEvent(event, self._loop.create_future())
         cached.events.append(pending)
         if not cached.busy:
             cached.busy = True
-            self._tasks.start(self._run(cached))
+            self._tasks.start(self._apply_waiting_events(cached))
         return await pending.response
 
     async def heartbeat(
@@ -164,40 +177,50 @@ class Groups:
         if it needs a full response: then call `handle`. Raises UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION,
         FENCED_INSTANCE_ID, REBALANCE_IN_PROGRESS.
         """
-        keys = self._cached(name).keys
-        instance = "" if instance_id is None else f"={instance_id}"
-        names = (keys.head, keys.sessions, keys.beats)
-        args = (member_id, epoch, instance, protocol)
-        return bool(await self.run(name, "member_heartbeat", names, args))
+        keys = self._get_cached(name).keys
+        instance_argument = "" if instance_id is None else f"={instance_id}"
+        script_keys = (keys.head, keys.sessions, keys.beats)
+        args = (member_id, epoch, instance_argument, protocol)
+        return bool(await self.run(name, "member_heartbeat", script_keys, args))
 
     async def consumer_heartbeat(self, name: str, heartbeat: ConsumerHeartbeat) -> HeartbeatResponse:
         """Handle a ConsumerGroupHeartbeat (KIP-848). One small script is enough if there is nothing new."""
-        return await self._member_heartbeat(name, heartbeat, "consumer", heartbeat.instance_id)
+        return await self._handle_member_heartbeat(name, heartbeat, "consumer", heartbeat.instance_id)
 
     async def share_heartbeat(self, name: str, heartbeat: ShareHeartbeat) -> HeartbeatResponse:
-        """Handle a ShareGroupHeartbeat (KIP-932), like `consumer_heartbeat`."""
+        """Handle a ShareGroupHeartbeat (KIP-932). Raise GROUP_ID_NOT_FOUND if a member joins a classic group."""
         if heartbeat.member_epoch == 0 and isinstance(await self.get(name), ClassicGroup):
-            raise wrong_type("share")  # it may only have offsets, so that `handle` does not find it
-        return await self._member_heartbeat(name, heartbeat, "share")
+            raise wrong_type_error("share")  # it may only have offsets, so that `handle` does not find it
+        return await self._handle_member_heartbeat(name, heartbeat, "share")
 
     async def streams_heartbeat(self, name: str, heartbeat: StreamsHeartbeat) -> StreamsResponse:
-        """Handle a StreamsGroupHeartbeat (KIP-1071). Outdated topics would take the tasks from all members."""
+        """Handle a StreamsGroupHeartbeat (KIP-1071).
+
+        Unless the member leaves, the topics are reloaded first: outdated ones would take the tasks from all members.
+        """
         if heartbeat.member_epoch > 0:
-            member = heartbeat.member_id, heartbeat.member_epoch, heartbeat.instance_id
-            await self.heartbeat(name, *member, protocol="streams")
+            await self.heartbeat(
+                name, heartbeat.member_id, heartbeat.member_epoch, heartbeat.instance_id, protocol="streams"
+            )
         if heartbeat.member_epoch >= 0:
             await self._topics.reload()
         response: StreamsResponse = await self.handle(name, heartbeat)
         return response
 
-    async def _member_heartbeat(
+    async def _handle_member_heartbeat(
         self, name: str, heartbeat: ConsumerHeartbeat | ShareHeartbeat, protocol: str, instance_id: str | None = None
     ) -> HeartbeatResponse:
+        """Handle the heartbeat of a member of a consumer or share group.
+
+        If the member is up to date and reports nothing new, only its session is renewed. Otherwise the heartbeat goes
+        through the state machine. An epoch of 0 joins the group, and a negative one leaves it.
+        """
         if heartbeat.member_epoch > 0:
             await self._refresh_topics(name)
-            member = heartbeat.member_id, heartbeat.member_epoch, instance_id
-            stable = await self.heartbeat(name, *member, protocol=protocol)
-            if stable and heartbeat.plain:
+            is_up_to_date = await self.heartbeat(
+                name, heartbeat.member_id, heartbeat.member_epoch, instance_id, protocol=protocol
+            )
+            if is_up_to_date and heartbeat.plain:
                 return HeartbeatResponse(heartbeat.member_id, heartbeat.member_epoch)
         if heartbeat.subscribes:
             await self._topics.reload()
@@ -213,60 +236,71 @@ class Groups:
             self._topics_seen[name] = version
 
     def version(self, name: str) -> int:
-        """The latest change of a group that this process knows, for `wait_for_change`."""
-        cached = self._cached(name)
+        """Return the latest version of a group that this process knows, for `wait_for_change`."""
+        cached = self._get_cached(name)
         return max(int(cached.version or 0), self._notifications.counter(cached.keys.wake))
 
     async def wait_for_change(self, name: str, version: int, timeout_s: float) -> bool:
-        """True after a change later than `version` that may concern other members; False at the timeout.
+        """Wait for a change after `version` that may concern other members. Return False at the timeout.
 
         It may return True too early.
         """
-        return await self._notifications.wait({self._cached(name).keys.wake: version}, 1, timeout_s)
+        return await self._notifications.wait({self._get_cached(name).keys.wake: version}, 1, timeout_s)
 
     # --- reading and deleting ------------------------------------------------------------------------------------
 
     async def get(self, name: str) -> Group | None:
-        """The group as it is in Redis, or None. A group that only has offsets is an empty classic group.
+        """Load a group from Redis, or return None. A group that only has offsets is an empty classic group.
 
         Raises UNSUPPORTED_VERSION if only a later version can read it.
         """
-        return (await self.get_versioned(name))[0]
+        group, _ = await self.get_versioned(name)
+        return group
 
     async def get_versioned(self, name: str) -> tuple[Group | None, bytes]:
-        """The group and its version, for scripts that write only if the group is unchanged."""
-        cached = self._cached(name)
-        offsets_only = await self._translated(name, self._load(cached))
+        """Load a group as `get` does, and return it with its version: b"0" if it has no stored value.
+
+        The version is for scripts that write only if the group is unchanged.
+        """
+        cached = self._get_cached(name)
+        offsets_only = await self._await_storage(name, self._load(cached))
         if isinstance(cached.group, LaterGroup):
             raise cached.group.error
         group = ClassicGroup() if cached.group is None and offsets_only else cached.group
         return group, cached.version or b"0"
 
     async def describe(self, names: Collection[str]) -> list[Group | KafkaError | None]:
-        """`get` for many groups; a group whose Redis master does not respond has an error."""
+        """Load several groups, after removing members that have just expired.
+
+        Each result is a group, None if there is none, or an error, for example if its Redis master does not respond.
+        """
         await self.catch_up(names)
         return await values(map(self.get, names))
 
     async def delete(self, names: Sequence[str]) -> list[KafkaError | None]:
         """Delete empty groups and their offsets. Returns NON_EMPTY_GROUP, GROUP_ID_NOT_FOUND or None for each."""
 
-        async def delete(name: str) -> None:
+        async def delete_one(name: str) -> None:
             group = await self.get(name)
             if isinstance(group, ShareGroup) and not group.members:
                 read_topics = [topic for topic in map(self._topics.get, group.read_topics) if topic]
                 await self._shares.forget(name, read_topics)
-            await self._delete(name, 0, b"")
+            await self._delete(name)
 
         await self.catch_up(names)
-        return await values(map(delete, names))
+        return await values(map(delete_one, names))
 
     async def delete_unused(self, name: str, version: bytes) -> None:
         """Delete a group that has neither members nor offsets, if its version is still this one."""
-        await self._delete(name, 1, version)
+        await self._delete(name, only_unused=True, version=version)
 
-    async def _delete(self, name: str, unused: int, version: bytes) -> None:
-        keys = self._cached(name).keys
-        names = (
+    async def _delete(self, name: str, *, only_unused: bool = False, version: bytes = b"") -> None:
+        """Delete the keys of a group without members, and remove it from the list.
+
+        With `only_unused`, do nothing if it has offsets, or if its version is no longer `version`.
+        """
+        keys = self._get_cached(name).keys
+        script_keys = (
             keys.state,
             keys.head,
             keys.sessions,
@@ -278,20 +312,21 @@ class Groups:
             keys.offset_transactions,
             *keys.activity(*LIMITS),
         )
-        if await self.write(name, "delete_group", names, (unused, version)):
+        if await self.write(name, "delete_group", script_keys, (int(only_unused), version)):
             await self.remove_from_list(name)
 
     async def list(self, types: Collection[str] = (), states: Collection[str] = ()) -> list[ListedGroup]:
-        """Every group, also those that only have offsets. The filters are those of ListGroups."""
+        """Return every group, also those that only have offsets. An empty filter matches all, as in ListGroups."""
         await self.catch_up(self.listed.summaries)
-        listed = [ListedGroup.read(name, text) for name, text in (await self.listed.read()).items()]
-        types = {each.lower() for each in types}
-        states = {each.lower() for each in states}
-        return [
-            each
-            for each in listed
-            if (not types or each.type in types) and (not states or each.state.lower() in states)
-        ]
+        summaries = await self.listed.read()
+        groups = [ListedGroup.read(name, stored) for name, stored in summaries.items()]
+        types = {group_type.lower() for group_type in types}
+        states = {state.lower() for state in states}
+        if types:
+            groups = [group for group in groups if group.type in types]
+        if states:
+            groups = [group for group in groups if group.state.lower() in states]
+        return groups
 
     # --- for maintenance -------------------------------------------------------------------------------------------
 
@@ -301,10 +336,11 @@ class Groups:
         listed = self.listed.summaries
         self.rebalances = {name: count for name, count in self.rebalances.items() if name in listed}
         self._topics_seen = {name: version for name, version in self._topics_seen.items() if name in listed}
-        missing = [each for name, each in self._cache.items() if each.group is not None and name not in listed]
+        missing = [cached for name, cached in self._cache.items() if cached.group is not None and name not in listed]
         await asyncio.gather(*map(self._list_again, missing))
 
     async def _list_again(self, cached: CachedGroup) -> None:
+        """Add a cached group that is missing in the list, if Redis still has the group. Ignore a KafkaError."""
         with contextlib.suppress(KafkaError):  # Redis does not respond, or the list is full: tried again later
             await self._load(cached)
             if cached.group is not None:
@@ -317,34 +353,41 @@ class Groups:
         await self.listed.remove(name)
 
     def extend_deadlines(self, by_ms: int) -> None:
-        """This process was paused: members get that time again to join, to sync and to revoke partitions."""
+        """Record a pause of this process, so that members get that time again to join, sync and revoke partitions."""
         for cached in self._cache.values():
             if cached.has_deadline:
-                cached.paused(by_ms)
+                cached.record_pause(by_ms)
 
     def is_cached(self, name: str) -> bool:
-        """Whether this process has used a group lately."""
+        """Return whether this process has used a group lately."""
         return name in self._cache
 
     # --- load, apply, compare and set --------------------------------------------------------------------------------
 
-    def _cached(self, name: str) -> CachedGroup:
+    def _get_cached(self, name: str) -> CachedGroup:
+        """Return the cache entry of a group, and create it if necessary. Raise INVALID_GROUP_ID for a wrong name."""
         cached = self._cache.get(name)
         if cached is None:
             check_group_id(name)
             if len(self._cache) >= CACHED_MAX:
-                for old in [old for old, each in self._cache.items() if not each.busy][: CACHED_MAX // 4]:
-                    del self._cache[old]
-            cached = self._cache[name] = CachedGroup(name, GroupKeys(self._settings.key_prefix, name), self._loop)
+                self._evict_idle_groups()
+            cached = CachedGroup(name, GroupKeys(self._settings.key_prefix, name), self._loop)
+            self._cache[name] = cached
         return cached
 
-    async def _run(self, cached: CachedGroup) -> None:
-        """Apply the waiting events of a group until there are none."""
+    def _evict_idle_groups(self) -> None:
+        """Drop up to a quarter of the cache: the oldest entries that have no events being applied."""
+        idle_names = [name for name, cached in self._cache.items() if not cached.busy]
+        for name in idle_names[: CACHED_MAX // 4]:
+            del self._cache[name]
+
+    async def _apply_waiting_events(self, cached: CachedGroup) -> None:
+        """Apply the waiting events of a group, batch by batch, until there are none. An error fails a whole batch."""
         while cached.events:
-            events = [cached.events.popleft() for _ in range(batch_size(cached))]
+            events = [cached.events.popleft() for _ in range(choose_batch_size(cached))]
             events = [pending for pending in events if not pending.response.done()]
             try:
-                await self._translated(cached.name, self._apply(cached, events))
+                await self._await_storage(cached.name, self._apply(cached, events))
             except KafkaError as error:
                 for pending in events:
                     pending.complete(error)
@@ -359,18 +402,23 @@ class Groups:
         cached.busy = False
 
     async def _apply(self, cached: CachedGroup, events: Events) -> None:
-        """Apply events and store the group; again, until no other process has changed it meanwhile."""
+        """Apply events, store the group, and send the responses. Repeat that if another process was faster.
+
+        After each lost race, the later half of `events` goes back to the queue. Raises COORDINATOR_NOT_AVAILABLE after
+        `SWAP_ATTEMPTS` attempts.
+        """
         self._topics.check_lost()
         for attempt in range(SWAP_ATTEMPTS):
-            fresh = cached.version is None or attempt > 1  # during a pause, others have changed the group again
-            if fresh:
+            # From the third attempt on, there was a backoff, during which others have changed the group again.
+            just_loaded = cached.version is None or attempt > 1
+            if just_loaded:
                 await self._load(cached)
             if cached.group is None:
                 await self._topics.confirm()
             self.pauses.check()  # before the events are applied
             batch = EventBatch(cached, events, self.settings_of(cached.name), self._context)
             if not batch.changed:
-                if not fresh:
+                if not just_loaded:
                     await self._load(cached)  # the responses are right only if the cached group was up to date
                 if cached.version == batch.version:
                     batch.complete(cached)
@@ -389,12 +437,17 @@ class Groups:
         )
 
     async def _store(self, cached: CachedGroup, batch: EventBatch, events: Events, *, check_time: bool) -> bool:
-        """Store the group if it is unchanged in Redis. `check_time`: and if the batch is not late for a deadline."""
+        """Store the result of a batch if the group is unchanged in Redis. Return whether it was stored.
+
+        With `check_time`, a group with a deadline is not stored either if the batch arrives more than `STALE_MS` late.
+        After a failure, `cached` and `events` are prepared for the next attempt.
+        """
         if batch.before is None:
             await self.listed.add(cached.name, batch.group)  # first: no group may exist without maintenance
         keys = cached.keys
         token = secrets.token_hex(6)
-        swapped, version, now_ms, value = await self._storage.run(
+        until_ms = batch.now_ms + STALE_MS if check_time and cached.has_deadline else 0  # 0: no limit
+        outcome, version, now_ms, value = await self._storage.run(
             script("swap_group"),
             (keys.state, keys.head, keys.sessions, keys.beats, keys.assignment, keys.wake),
             (
@@ -402,55 +455,62 @@ class Groups:
                 token,
                 pack(batch.group, cached.packed),
                 int(batch.wake),
-                batch.now_ms + STALE_MS if check_time and cached.has_deadline else 0,
-                orjson.dumps(batch.changes()),
+                until_ms,
+                orjson.dumps(batch.build_changes()),
             ),
         )
         cached.set_clock(now_ms)
-        if swapped == 1:
+        if outcome == SWAPPED:
             cached.update(bytes(version), batch.group, batch.index)
             if batch.wake:
                 self._notifications.announce(keys.wake, 0, int(version))
-            self._count_change(cached, batch)
-        elif swapped == 0:
+            self._record_change(cached, batch)
+        elif outcome == OTHER_CHANGE_FIRST:
             cached.update(bytes(version), unpack(value))
-        elif swapped == -2:
-            cached.paused(now_ms - batch.now_ms)
+        elif outcome == TOO_LATE:
+            cached.record_pause(now_ms - batch.now_ms)
         else:  # a member whose session had expired has sent a heartbeat: `Maintenance` checks again later
             for pending in batch.expiries:
                 pending.complete(None)
             events[:] = [pending for pending in events if pending not in batch.expiries]
-        return bool(swapped == 1)
+        return bool(outcome == SWAPPED)
 
-    def _count_change(self, cached: CachedGroup, batch: EventBatch) -> None:
-        """Update the metrics and the list of groups."""
+    def _record_change(self, cached: CachedGroup, batch: EventBatch) -> None:
+        """Count a rebalance if the group's epoch has grown, call `on_change`, and update the list of groups."""
         before = batch.before
         after = batch.group
-        if after is not None and after.epoch > (0 if before is None else before.epoch):
+        epoch_before = 0 if before is None else before.epoch
+        if after is not None and after.epoch > epoch_before:
             self.rebalances[cached.name] = self.rebalances.get(cached.name, 0) + 1
-        self.on_change(cached.name, before is None)
-        text = summary(after)
-        if self.listed.summaries.get(cached.name) != text:
-            # Nothing waits for this. If it fails, `Maintenance` corrects the list.
-            self.listed.update(cached.name, text).add_done_callback(lambda done: done.cancelled() or done.exception())
+        created = before is None
+        self.on_change(cached.name, created)
+        new_summary = summary(after)
+        if self.listed.summaries.get(cached.name) != new_summary:
+            # Nothing waits for this, and an error is discarded: `Maintenance` corrects the list.
+            update = self.listed.update(cached.name, new_summary)
+            update.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def _load(self, cached: CachedGroup) -> bool:
-        """Read a group unless the cached one is up to date. True if there are offsets but no group."""
+        """Bring a cached group up to date with Redis. Return True if there are offsets but no group.
+
+        A slow reply is recorded as a pause, which moves the group's deadlines.
+        """
         keys = cached.keys
         began_s = self._loop.time()
-        known = cached.version or b""
+        sent_version = cached.version or b""
         version, now_ms, offsets_only, value = await self._storage.run(
             script("load_group"),
             (keys.state, keys.head, keys.offsets, keys.pending_offsets, *keys.earlier_state),
-            (known,),
+            (sent_version,),
         )
         cached.set_clock(now_ms)
         took_ms = (self._loop.time() - began_s) * 1000
         if took_ms > STALE_MS:
-            cached.paused(took_ms)
-        if version == known and cached.version is None:  # dropped from the cache meanwhile, and Redis sent no value
+            cached.record_pause(took_ms)
+        if version == sent_version and cached.version is None:
+            # It was dropped from the cache meanwhile, and Redis sent no value.
             return await self._load(cached)
-        if version not in (known, cached.version):
+        if version not in (sent_version, cached.version):
             cached.update(bytes(version), unpack(value))
         return bool(offsets_only)
 
@@ -459,33 +519,40 @@ class Groups:
     def run(self, name: str, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Awaitable[Any]:
         """Run a script for a group. Raises COORDINATOR_NOT_AVAILABLE if Redis does not respond or was emptied."""
         self._topics.check_lost(ErrorCode.COORDINATOR_NOT_AVAILABLE)
-        return self._translated(name, self._storage.run(script(operation), keys, args), is_script=True)
+        return self._await_storage(name, self._storage.run(script(operation), keys, args), is_script=True)
 
     def write(self, name: str, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Awaitable[Any]:
-        """Like `run`, and waits until as many copies have the change as acks=all requires."""
+        """Run a script for a group, and wait until as many copies have the change as acks=all requires.
+
+        Raises COORDINATOR_NOT_AVAILABLE if Redis does not respond or was emptied.
+        """
         self._topics.check_lost(ErrorCode.COORDINATOR_NOT_AVAILABLE)
-        return self._translated(name, self._durability.write(self._storage, operation, keys, args))
+        return self._await_storage(name, self._durability.write(self._storage, operation, keys, args))
 
-    async def _translated(self, name: str, result: Awaitable[T], *, is_script: bool = False) -> T:
-        """The result, with storage errors as COORDINATOR_NOT_AVAILABLE.
+    async def _await_storage(self, name: str, call: Awaitable[T], *, is_script: bool = False) -> T:
+        """Await a call to Redis for a group, and raise storage errors as COORDINATOR_NOT_AVAILABLE.
 
-        `is_script`: it is one call. If that is slow, Redis was paused, and members get the time again.
+        After such an error, the cached version is dropped, the wait is recorded as a pause, and `on_unavailable` is
+        called. `is_script` says that `call` is a single script. If that is slow, Redis was paused, and members get the
+        time again.
         """
         began_s = self._loop.time()
         try:
-            found = await result
+            result = await call
         except KafkaError as error:
             if error.code not in STORAGE_ERRORS:
                 raise
             if cached := self._cache.get(name):
                 cached.version = None  # it is unknown what Redis has
-                cached.paused((self._loop.time() - began_s) * 1000)
+                cached.record_pause((self._loop.time() - began_s) * 1000)
             self.on_unavailable(name)
             raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, error.message) from error
         took_ms = (self._loop.time() - began_s) * 1000
-        if is_script and took_ms > STALE_MS and (cached := self._cache.get(name)) and cached.has_deadline:
-            cached.paused(took_ms)
-        return found
+        if is_script and took_ms > STALE_MS:
+            cached = self._cache.get(name)
+            if cached and cached.has_deadline:
+                cached.record_pause(took_ms)
+        return result
 
     async def close(self) -> None:
         """Stop applying events."""

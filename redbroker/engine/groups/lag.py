@@ -57,23 +57,25 @@ class Backlog(NamedTuple):
 
     @classmethod
     def of(cls, share: ShareState, high_watermark: int) -> Backlog:
-        """The backlog without the age of records in the log.
+        """Build the backlog from the state of a share partition, without the age of the records in the log.
 
         Records in flight can be deleted by retention, and are only forgotten when their lock ends.
         """
-        waiting = max(0, high_watermark - share.next_offset)
-        unfinished = min(waiting + share.in_flight, max(0, high_watermark - share.first_offset))
-        running = min(sum(share.locked.values()), unfinished - waiting)
-        unbegun = min(share.unbegun, unfinished - waiting - running)
+        never_acquired = max(0, high_watermark - share.next_offset)
+        unfinished = min(never_acquired + share.in_flight, max(0, high_watermark - share.first_offset))
+        in_flight = unfinished - never_acquired
+        running = min(sum(share.locked.values()), in_flight)
+        returned_unbegun = min(share.unbegun, in_flight - running)
+        waiting_s = -1 if share.due_ms < 0 else max(share.late_ms, share.due_ms) / 1000
         return cls(
-            share.next_offset,
-            max(0, waiting - share.cancelled) + unbegun + share.late,
-            running,
-            unfinished - waiting - running - unbegun,
-            share.later,
-            -1 if share.due_ms < 0 else max(share.late_ms, share.due_ms) / 1000,
-            share.locked,
-            share.next_offset - unfinished + waiting,
+            next_offset=share.next_offset,
+            waiting=max(0, never_acquired - share.cancelled) + returned_unbegun + share.late,
+            running=running,
+            retrying=in_flight - running - returned_unbegun,
+            delayed=share.later,
+            waiting_s=waiting_s,
+            members=share.locked,
+            finished=share.next_offset - in_flight,
         )
 
 
@@ -104,22 +106,25 @@ class Lag(NamedTuple):
         """The first offset that no member has received, as far as the group has stored it."""
         return self.first_offset if self.backlog is None else self.backlog.next_offset
 
-    def without_hidden(self, first: Counted | None, new: Counted | None, now_ms: float) -> Lag:
-        """The lag without markers and aborted records, and with its age.
+    def without_hidden(self, from_first: Counted | None, from_next: Counted | None, now_ms: float) -> Lag:
+        """Return this lag without markers and aborted records, and with its age.
 
-        `first` are the records from `first_offset` on, and `new` those from `next_offset` on. None: unknown.
+        `from_first` counts the visible records from `first_offset` on, and `from_next` those from `next_offset` on.
+        Each is None if it is unknown.
         """
-        age_s = age(first, now_ms)
-        new_s = age(new, now_ms)
+        first_age_s = compute_age_s(from_first, now_ms)
+        next_age_s = compute_age_s(from_next, now_ms)
         if self.backlog is None:
-            return self._replace(records=self.records if first is None else first.records, seconds=age_s)
-        hidden = 0 if new is None else self.high_watermark - self.next_offset - new.records
-        hidden = min(hidden, self.backlog.waiting)
-        due_s = self.backlog.waiting_s
-        waiting = self.backlog.waiting - hidden
-        waiting_s = max(new_s if waiting else 0.0, age_s if due_s < 0 else due_s)
+            records = self.records if from_first is None else from_first.records
+            return self._replace(records=records, seconds=first_age_s)
+        hidden_count = 0 if from_next is None else self.high_watermark - self.next_offset - from_next.records
+        hidden_count = min(hidden_count, self.backlog.waiting)
+        waiting = self.backlog.waiting - hidden_count
+        new_waiting_s = next_age_s if waiting else 0.0
+        due_waiting_s = first_age_s if self.backlog.waiting_s < 0 else self.backlog.waiting_s
+        waiting_s = max(new_waiting_s, due_waiting_s)
         backlog = self.backlog._replace(waiting=waiting, waiting_s=waiting_s)
-        return self._replace(records=self.records - hidden, seconds=max(age_s, backlog.waiting_s), backlog=backlog)
+        return self._replace(records=self.records - hidden_count, seconds=max(first_age_s, waiting_s), backlog=backlog)
 
 
 class GroupLag(NamedTuple):
@@ -135,11 +140,15 @@ class GroupLag(NamedTuple):
 class Reading(NamedTuple):
     """A partition that a group reads. Share groups have a `share`, and no committed offset."""
 
-    group: GroupLag
+    group_lag: GroupLag  # it receives the lag of this partition
     topic: Topic
-    number: int
+    partition: int
     committed: Committed
     share: SharePartition | None
+
+
+OffsetRange = tuple["Topic", int, int, int]
+"""A topic, a partition, the first offset, and the offset after the last one."""
 
 
 class Lags:
@@ -156,98 +165,121 @@ class Lags:
         self._status = status
 
     async def read(self, names: Sequence[str], *, partitions_max: int | None = None) -> list[GroupLag | KafkaError]:
-        """The lag of each group, in the order of `names`. `partitions_max` limits the partitions of all groups."""
+        """Return the lag of each group, in the order of `names`. `partitions_max` limits all partitions together."""
         results: list[GroupLag | KafkaError] = []
-        reads: list[Reading] = []
-        for some in split_into_chunks(names, AT_ONCE):
-            for found in await values(self._reads_of(name) for name in some):
-                results.append(found if isinstance(found, KafkaError) else found[0])
-                reads += () if isinstance(found, KafkaError) else found[1]
-        del reads[partitions_max if partitions_max is not None else len(reads) :]
+        readings: list[Reading] = []
+        for chunk in split_into_chunks(names, AT_ONCE):
+            for loaded in await values(self._load_readings(name) for name in chunk):
+                if isinstance(loaded, KafkaError):
+                    results.append(loaded)
+                else:
+                    group_lag, group_readings = loaded
+                    results.append(group_lag)
+                    readings += group_readings
+        if partitions_max is not None:
+            del readings[partitions_max:]
 
-        logs: dict[tuple[Topic, int], Bounds | KafkaError] = {}
-        for some_logs in split_into_chunks(list(dict.fromkeys((each.topic, each.number) for each in reads)), AT_ONCE):
-            logs.update(zip(some_logs, await self._logs.bounds(some_logs, fail_fast=True), strict=True))
-        states: dict[SharePartition, ShareState | KafkaError] = {}
-        for some_shares in split_into_chunks([each.share for each in reads if each.share], AT_ONCE):
-            states.update(zip(some_shares, await values(each.describe() for each in some_shares), strict=True))
-        lags = [
-            self._lag(each, logs[each.topic, each.number], states[each.share] if each.share else None) for each in reads
-        ]
-
-        unread = {
-            (each.topic, each.number, offset, lag.high_watermark): None
-            for each, lag in zip(reads, lags, strict=True)
-            if isinstance(lag, Lag)
-            for offset in {lag.first_offset, lag.next_offset}
-            if offset < lag.high_watermark
-        }
-        counted = dict(zip(unread, await self._status.count(list(unread)), strict=True))
+        lags = await self._load_offset_lags(readings)
+        counts = await self._count_visible_records(readings, lags)
         now_ms = time.time() * 1000
-        for each, lag in zip(reads, lags, strict=True):
+        for reading, lag in zip(readings, lags, strict=True):
             if isinstance(lag, Lag):
-                first, new = (
-                    counted.get((each.topic, each.number, offset, lag.high_watermark))
-                    for offset in (lag.first_offset, lag.next_offset)
-                )
-                lag = lag.without_hidden(first, new, now_ms)
-            each.group.partitions[TopicPartition(each.topic.name, each.number)] = lag
+                from_first = counts.get((reading.topic, reading.partition, lag.first_offset, lag.high_watermark))
+                from_next = counts.get((reading.topic, reading.partition, lag.next_offset, lag.high_watermark))
+                lag = lag.without_hidden(from_first, from_next, now_ms)
+            reading.group_lag.partitions[TopicPartition(reading.topic.name, reading.partition)] = lag
         return results
 
-    async def _reads_of(self, name: str) -> tuple[GroupLag, list[Reading]]:
-        """A group, and the partitions that it reads."""
+    async def _load_offset_lags(self, readings: Sequence[Reading]) -> list[Lag | KafkaError]:
+        """Load the bounds and share states of the partitions, and return the lag of each reading in offsets."""
+        partitions = list(dict.fromkeys((reading.topic, reading.partition) for reading in readings))
+        bounds: dict[tuple[Topic, int], Bounds | KafkaError] = {}
+        for partition_chunk in split_into_chunks(partitions, AT_ONCE):
+            chunk_bounds = await self._logs.bounds(partition_chunk, fail_fast=True)
+            bounds.update(zip(partition_chunk, chunk_bounds, strict=True))
+
+        shares = [reading.share for reading in readings if reading.share]
+        states: dict[SharePartition, ShareState | KafkaError] = {}
+        for share_chunk in split_into_chunks(shares, AT_ONCE):
+            chunk_states = await values(share.describe() for share in share_chunk)
+            states.update(zip(share_chunk, chunk_states, strict=True))
+
+        lags = []
+        for reading in readings:
+            state = states[reading.share] if reading.share else None
+            lags.append(self._compute_lag(reading, bounds[reading.topic, reading.partition], state))
+        return lags
+
+    async def _count_visible_records(
+        self, readings: Sequence[Reading], lags: Sequence[Lag | KafkaError]
+    ) -> dict[OffsetRange, Counted | None]:
+        """Count the records that consumers receive, from the first and the next offset of each lag to its end."""
+        unread_ranges: dict[OffsetRange, None] = {}  # an ordered set: groups at the same offset share one count
+        for reading, lag in zip(readings, lags, strict=True):
+            if not isinstance(lag, Lag):
+                continue
+            for offset in {lag.first_offset, lag.next_offset}:
+                if offset < lag.high_watermark:
+                    unread_ranges[reading.topic, reading.partition, offset, lag.high_watermark] = None
+        counts = await self._status.count(list(unread_ranges))
+        return dict(zip(unread_ranges, counts, strict=True))
+
+    async def _load_readings(self, name: str) -> tuple[GroupLag, list[Reading]]:
+        """Load a group. Return its `GroupLag`, still without partitions, and the partitions that it reads."""
         group = await self._groups.get(name)
         committed: dict[TopicPartition, Committed] = {}
         if isinstance(group, ShareGroup):
-            names = set(group.read_topics)
-            if not names <= self._topics.all().keys():
+            topic_names = set(group.read_topics)
+            if not topic_names <= self._topics.all().keys():
                 await self._topics.reload()  # another process has just created one
         else:
             committed = await self._offsets.fetch(name)
-            assigned = [partition_of(each.encode()) for each in (owners_of(group) if group else ())]
-            names = {each.topic for each in (*committed, *assigned)}
-        found = GroupLag(group, {})
-        return found, [
-            Reading(
-                found,
-                topic,
-                number,
-                committed.get(TopicPartition(topic.name, number), NO_COMMIT),
-                self._shares.of(topic, number, name) if isinstance(group, ShareGroup) else None,
-            )
-            for topic in map(self._topics.get, sorted(names))
-            if topic is not None
-            for number in range(topic.partitions)
-        ]
+            owners = owners_of(group) if group else {}
+            assigned = [partition_of(field.encode()) for field in owners]
+            topic_names = {partition.topic for partition in (*committed, *assigned)}
 
-    def _lag(self, read: Reading, log: Bounds | KafkaError, share: ShareState | KafkaError | None) -> Lag | KafkaError:
-        """The lag without its time."""
-        if isinstance(log, KafkaError):
-            return log
-        if isinstance(share, KafkaError):
-            return share
-        end = log.high_watermark
-        if read.share is None or share is None:
-            behind = end - first_unread(read.committed, log)
-            return Lag(read.committed, end, behind, behind)
-        committed = Committed(share.first_offset, log.leader_epoch)
-        if share.next_offset < 0:
-            begin = self._groups.settings_of(read.share.group).group_share_auto_offset_reset
-            first = end if begin == "latest" else log.log_start_offset
+        group_lag = GroupLag(group, partitions={})
+        readings = []
+        for topic_name in sorted(topic_names):
+            topic = self._topics.get(topic_name)
+            if topic is None:
+                continue
+            for partition in range(topic.partitions):
+                commit = committed.get(TopicPartition(topic.name, partition), NO_COMMIT)
+                share = self._shares.of(topic, partition, name) if isinstance(group, ShareGroup) else None
+                readings.append(Reading(group_lag, topic, partition, commit, share))
+        return group_lag, readings
+
+    def _compute_lag(
+        self, reading: Reading, bounds: Bounds | KafkaError, state: ShareState | KafkaError | None
+    ) -> Lag | KafkaError:
+        """Return the lag of a partition in offsets, without its age. Pass on an error in `bounds` or `state`."""
+        if isinstance(bounds, KafkaError):
+            return bounds
+        if isinstance(state, KafkaError):
+            return state
+        end = bounds.high_watermark
+        if reading.share is None or state is None:
+            lag = end - first_unread(reading.committed, bounds)
+            return Lag(reading.committed, end, records=lag, offsets=lag)
+        committed = Committed(state.first_offset, bounds.leader_epoch)
+        if state.next_offset < 0:  # the group has not begun to read the partition
+            offset_reset = self._groups.settings_of(reading.share.group).group_share_auto_offset_reset
+            first_offset = end if offset_reset == "latest" else bounds.log_start_offset
             committed = NO_COMMIT
-            share = share._replace(first_offset=first, next_offset=first)
-        backlog = Backlog.of(share, end)
-        behind = backlog.waiting + backlog.running + backlog.retrying
-        return Lag(committed, end, behind, behind, backlog=backlog)
+            state = state._replace(first_offset=first_offset, next_offset=first_offset)
+        backlog = Backlog.of(state, end)
+        lag = backlog.waiting + backlog.running + backlog.retrying
+        return Lag(committed, end, records=lag, offsets=lag, backlog=backlog)
 
 
 def first_unread(committed: Committed, log: Bounds) -> int:
-    """The offset where the lag begins."""
+    """Return the offset where the lag begins: the committed one, limited to the offsets that the log has."""
     return min(max(committed.offset, log.log_start_offset), log.high_watermark)
 
 
-def age(counted: Counted | None, now_ms: float) -> float:
-    """For how many seconds the first record has waited; 0 if there is none, or if it has no timestamp."""
+def compute_age_s(counted: Counted | None, now_ms: float) -> float:
+    """Return for how many seconds the first record has waited; 0 if there is none, or if it has no timestamp."""
     if counted is None or counted.first_ms is None or counted.first_ms < 0:
         return 0.0
     return max(0.0, now_ms - counted.first_ms) / 1000

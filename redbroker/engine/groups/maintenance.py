@@ -48,15 +48,16 @@ log = logging.getLogger(__name__)
 AT_ONCE = 50
 """Groups that are checked at the same time."""
 CLOCK_JUMP_MS = 2_000
+"""If the server's clock moves by more than this against ours between two checks, it has jumped."""
 OVERDUE_MS = 5_000
 """If a session ended longer ago than this, no process has checked it: the member gets a full session."""
 NEVER_OVERDUE_MS = 1 << 50
 """As `overdue_ms`: sessions that ended long ago have ended."""
 REFRESH_S = 5.0
-"""How often the list of groups is read; stretched in a large cluster."""
+"""How often the list of groups is read. A large cluster multiplies this interval."""
 STEP_S = 0.01
 """Deadlines within one step are checked together."""
-LATER_S = 60.0
+UNREADABLE_RECHECK_S = 60.0
 """How often a group is checked that only a later version can maintain. Each time, there is a warning."""
 RECHECK_S = 10.0
 """How often a group without deadlines is checked: another worker may have changed it."""
@@ -80,11 +81,30 @@ class GroupStatus(NamedTuple):
 
     @classmethod
     def of(cls, reply: Sequence[Any]) -> GroupStatus:
-        """Decode the reply."""
+        """Decode a reply of expired_members.lua."""
         version, now_ms, group_type, protocol_type, state, since_ms, deadline_ms, has_offsets, next_ms, *expired = reply
-        texts = group_type.decode(), protocol_type.decode(), state.decode()
-        members = tuple(member_id.decode() for member_id in expired)
-        return cls(bytes(version), now_ms, *texts, since_ms, deadline_ms, bool(has_offsets), next_ms, members)
+        return cls(
+            version=bytes(version),
+            now_ms=now_ms,
+            type=group_type.decode(),
+            protocol_type=protocol_type.decode(),
+            state=state.decode(),
+            since_ms=since_ms,
+            deadline_ms=deadline_ms,
+            has_offsets=bool(has_offsets),
+            next_session_ms=next_ms,
+            expired=tuple(member_id.decode() for member_id in expired),
+        )
+
+
+async def load_status(groups: Groups, keys: GroupKeys, name: str, *, renew: bool, overdue_ms: int) -> GroupStatus:
+    """Read the status of a group from Redis, including the members whose session has expired.
+
+    With `renew`, all members get a new session first. So do those whose session ended more than `overdue_ms` ago.
+    """
+    script_keys = (keys.head, keys.sessions, keys.beats, keys.offsets, keys.pending_offsets)
+    reply = await groups.run(name, "expired_members", script_keys, (int(renew), overdue_ms))
+    return GroupStatus.of(reply)
 
 
 async def require_empty(groups: Groups, settings: Settings, name: str) -> None:
@@ -96,13 +116,12 @@ async def require_empty(groups: Groups, settings: Settings, name: str) -> None:
     if group is None or not group.members:
         return
     keys = GroupKeys(settings.key_prefix, name)
-    names = (keys.head, keys.sessions, keys.beats, keys.offsets, keys.pending_offsets)
-    status = GroupStatus.of(await groups.run(name, "expired_members", names, (0, NEVER_OVERDUE_MS)))
+    status = await load_status(groups, keys, name, renew=False, overdue_ms=NEVER_OVERDUE_MS)
     await groups.step(name, Expire(status.expired))
     group = await groups.get(name)
     if group is not None and group.members:
         count = len(group.members)
-        session_ms = max(each.timeout_ms for each in group.sessions().values())
+        session_ms = max(session.timeout_ms for session in group.sessions().values())
         raise KafkaError(
             ErrorCode.NON_EMPTY_GROUP,
             f"Group {name} has {count} member{'' if count == 1 else 's'}. Fix: stop its processes first."
@@ -117,27 +136,27 @@ class Schedule:
     """
 
     __slots__ = (
-        "clock_ms",
+        "check_lock",
+        "clock_offset_ms",
         "coordinated",
         "expiry_s",
-        "missing",
-        "next_s",
-        "offsets_s",
+        "next_check_s",
+        "not_found_count",
+        "offsets_check_s",
         "sessions_valid",
-        "turn",
         "workers",
     )
 
-    def __init__(self, offsets_s: float) -> None:
+    def __init__(self, offsets_check_s: float) -> None:
         self.workers: Sequence[Worker] | None = None  # the live workers that `coordinated` was computed from
         self.coordinated = False
         self.sessions_valid = False
-        self.next_s = 0.0
+        self.next_check_s = 0.0  # the loop time of the next check; 0 is always due
         self.expiry_s = math.inf  # no session ends earlier, as far as this process knows
-        self.turn = asyncio.Lock()  # one check at a time
-        self.offsets_s = offsets_s  # when to look for old offsets
-        self.clock_ms: float | None = None  # the server's clock minus this process's
-        self.missing = 0  # checks in a row that did not find the group
+        self.check_lock = asyncio.Lock()  # one check at a time
+        self.offsets_check_s = offsets_check_s  # when to look for old offsets
+        self.clock_offset_ms: float | None = None  # the server's clock minus this process's
+        self.not_found_count = 0  # checks in a row that did not find the group
 
 
 class Maintenance:
@@ -164,31 +183,31 @@ class Maintenance:
         self._schedules: dict[str, Schedule] = {}
         self._refresh_s = 0.0
         self._tasks = Tasks()
-        groups.on_unavailable = self._renew
+        groups.on_unavailable = self._schedule_renewal
         groups.on_change = self._check_soon
         groups.catch_up = self.catch_up
-        groups.pauses.on_long_pause = self._paused
+        groups.pauses.on_long_pause = self._handle_long_pause
 
-    def _renew(self, name: str) -> None:
-        """Redis did not respond for a group, so heartbeats may have failed: renew its sessions."""
+    def _schedule_renewal(self, name: str) -> None:
+        """Let the next round check a group and renew its sessions, because heartbeats may have failed."""
         if schedule := self._schedules.get(name):
             schedule.sessions_valid = False
-            schedule.next_s = 0.0
+            schedule.next_check_s = 0.0
             schedule.expiry_s = math.inf
 
     def _check_soon(self, name: str, created: bool) -> None:
-        """This process changed a group, so a deadline may be earlier now."""
+        """Move the next check of a group forward: this process has changed it, so a deadline may be earlier now."""
         if created:
-            self._schedule(name).sessions_valid = True
+            self._get_schedule(name).sessions_valid = True
         if schedule := self._schedules.get(name):
-            schedule.next_s = min(schedule.next_s, self._loop.time() + self._settings.group_tend_ms / 1000)
+            schedule.next_check_s = min(schedule.next_check_s, self._loop.time() + self._settings.group_tend_ms / 1000)
             schedule.expiry_s = min(schedule.expiry_s, self._loop.time() + SESSION_S_MIN)
 
-    def _paused(self, seconds: float) -> None:
-        """The event loop did not run for a while, so heartbeats may be waiting: no member may expire yet."""
+    def _handle_long_pause(self, seconds: float) -> None:
+        """Extend all deadlines and sessions after the event loop did not run, because heartbeats may be waiting."""
         self._groups.extend_deadlines(int(seconds * 1000))
         for name in self._schedules:
-            self._renew(name)
+            self._schedule_renewal(name)
 
     async def run(self) -> None:
         """Check groups every `group_tend_ms`, and each group at its next deadline. Never returns."""
@@ -208,102 +227,127 @@ class Maintenance:
 
         It only waits if this process coordinates such a group, and at most `LONG_S`.
         """
-        if due := [name for name in names if self._may_have_expired(name)]:
-            await asyncio.wait([self._tasks.start(self._check_all(due, for_request=True))], timeout=LONG_S)
+        if names_to_check := [name for name in names if self._may_have_expired(name)]:
+            checking = self._tasks.start(self._check_all(names_to_check, for_request=True))
+            await asyncio.wait([checking], timeout=LONG_S)
 
     def _may_have_expired(self, name: str) -> bool:
+        """Return whether this process coordinates a group in which a session may have ended by now."""
         schedule = self._schedules.get(name)
-        return schedule is not None and schedule.expiry_s <= self._loop.time() and self._schedule(name).coordinated
+        return schedule is not None and schedule.expiry_s <= self._loop.time() and self._get_schedule(name).coordinated
 
     async def _until_next_round(self) -> None:
         """Wait for `group_tend_ms`, and check the groups that have a deadline in this time."""
-        begun_s = self._loop.time()
-        end_s = begun_s + self._settings.group_tend_ms / 1000
-        soon = [(each.next_s, name) for name, each in self._schedules.items() if begun_s < each.next_s < end_s]
-        for step, together in itertools.groupby(sorted(soon), key=lambda each: math.ceil(each[0] / STEP_S)):
+        began_s = self._loop.time()
+        end_s = began_s + self._settings.group_tend_ms / 1000
+        upcoming = sorted(
+            (schedule.next_check_s, name)
+            for name, schedule in self._schedules.items()
+            if began_s < schedule.next_check_s < end_s
+        )
+        # Checks within the same `STEP_S` run together, at its end.
+        for step, checks in itertools.groupby(upcoming, key=lambda check: math.ceil(check[0] / STEP_S)):
             await asyncio.sleep(step * STEP_S - self._loop.time())
-            await self._check_all([name for _, name in together if self._schedules[name].coordinated])
+            await self._check_all([name for _, name in checks if self._schedules[name].coordinated])
         await asyncio.sleep(end_s - self._loop.time())
 
     async def round(self) -> None:
-        """Check every group that is due."""
+        """Check every group that is due. Read the list of groups first, if it is time for that."""
         self._groups.pauses.check()
         now_s = self._loop.time()
         if now_s >= self._refresh_s:
             await self._groups.refresh_list()
             self._refresh_s = now_s + REFRESH_S * self._workers.stretch() * random.uniform(0.8, 1.2)
             listed = self._groups.listed.summaries
-            self._schedules = {name: each for name, each in self._schedules.items() if name in listed}
-        due: list[str] = []
-        for number, some in enumerate(split_into_chunks([*self._groups.listed.summaries], KEYS_AT_ONCE)):
-            if number:
-                await asyncio.sleep(0)
-            due += (name for name in some if self._is_due(name, now_s))
-        await self._check_all(due)
+            self._schedules = {name: schedule for name, schedule in self._schedules.items() if name in listed}
+        due_names: list[str] = []
+        for index, chunk in enumerate(split_into_chunks([*self._groups.listed.summaries], KEYS_AT_ONCE)):
+            if index > 0:
+                await asyncio.sleep(0)  # let other tasks run
+            due_names += (name for name in chunk if self._is_due(name, now_s))
+        await self._check_all(due_names)
 
     async def _check_all(self, names: Sequence[str], *, for_request: bool = False) -> None:
-        for some in split_into_chunks(names, AT_ONCE):
-            await asyncio.gather(*(self._check(name, for_request) for name in some))
+        """Check these groups, `AT_ONCE` at a time. `for_request`: only those in which a session may have ended."""
+        for chunk in split_into_chunks(names, AT_ONCE):
+            await asyncio.gather(*(self._check(name, for_request) for name in chunk))
 
     # --- one group -----------------------------------------------------------------------------------------------
 
     def _is_due(self, name: str, now_s: float) -> bool:
-        schedule = self._schedule(name)
-        return schedule.coordinated and now_s >= schedule.next_s
+        """Return whether this process coordinates a group, and its next check is due."""
+        schedule = self._get_schedule(name)
+        return schedule.coordinated and now_s >= schedule.next_check_s
 
-    def _schedule(self, name: str) -> Schedule:
-        """The schedule of a group, with `coordinated` up to date."""
+    def _get_schedule(self, name: str) -> Schedule:
+        """Return the schedule of a group, with `coordinated` up to date. Create it if there is none.
+
+        If this process has just taken the group over, the group is due at once, and its sessions will be renewed.
+        """
         schedule = self._schedules.get(name)
-        live = self._workers.live()
+        live_workers = self._workers.live()
         if schedule is None:
             interval_s = self._settings.offsets_retention_check_ms / 1000
-            schedule = self._schedules[name] = Schedule(self._loop.time() + random.uniform(0.5, 1) * interval_s)
-            schedule.sessions_valid = not live  # without workers, the other members maintain the group already
-        if not live:
-            if schedule.workers:
+            schedule = Schedule(offsets_check_s=self._loop.time() + random.uniform(0.5, 1) * interval_s)
+            schedule.sessions_valid = not live_workers  # without workers, the other members maintain the group already
+            self._schedules[name] = schedule
+        if not live_workers:
+            if schedule.workers:  # the last worker has just left
                 schedule.sessions_valid = False
-                schedule.next_s = 0.0
-            schedule.workers, schedule.coordinated = None, self._groups.is_cached(name)
-        elif schedule.workers is not live:
-            schedule.workers = live
+                schedule.next_check_s = 0.0
+            schedule.workers = None
+            schedule.coordinated = self._groups.is_cached(name)
+        elif schedule.workers is not live_workers:
+            schedule.workers = live_workers
             coordinated = self._workers.owns(name)
             if coordinated and not schedule.coordinated:
                 schedule.sessions_valid = False
-                schedule.next_s = 0.0
+                schedule.next_check_s = 0.0
             schedule.coordinated = coordinated
         return schedule
 
     async def _check(self, name: str, for_request: bool) -> None:
-        schedule = self._schedule(name)
+        """Maintain one group, after any check of it that is running. Log errors instead of raising them.
+
+        With `for_request`, do nothing unless a session may still have ended.
+        """
+        schedule = self._get_schedule(name)
         try:
-            async with schedule.turn:
+            async with schedule.check_lock:
                 if not for_request or self._may_have_expired(name):  # else the check before has done it
                     await self._maintain(name, schedule)
         except KafkaError as error:
-            later = error.code is ErrorCode.UNSUPPORTED_VERSION  # only a later version can read the group
-            if later:
-                schedule.next_s = self._loop.time() + LATER_S
+            level = logging.DEBUG
+            if error.code is ErrorCode.UNSUPPORTED_VERSION:  # only a later version can read the group
+                level = logging.WARNING
+                schedule.next_check_s = self._loop.time() + UNREADABLE_RECHECK_S
                 schedule.expiry_s = math.inf
-            log.log(logging.WARNING if later else logging.DEBUG, "Group %r is not maintained: %s", name, error.message)
+            log.log(level, "Group %r is not maintained: %s", name, error.message)
         except Exception:
             log.exception("Group %r could not be maintained", name)
 
     async def _maintain(self, name: str, schedule: Schedule) -> None:
+        """Do what is due in one group, and schedule its next check.
+
+        That is: remove expired members or end a deadline, correct the group's entry in the list, and delete old
+        offsets. A group that two checks in a row do not find is removed from the list.
+        """
         began_s = self._loop.time()
         status = await self._read_status(name, schedule)
         left_ms = status.next_session_ms - status.now_ms - 1  # the server's time is rounded down
         schedule.expiry_s = began_s + left_ms / 1000 if status.next_session_ms > 0 else math.inf
         if status.version == b"0" and not status.has_offsets:
-            schedule.missing += 1
-            schedule.next_s = self._loop.time() + REFRESH_S
-            if schedule.missing > 1:  # a group is listed just before it is created
+            schedule.not_found_count += 1
+            schedule.next_check_s = self._loop.time() + REFRESH_S
+            if schedule.not_found_count > 1:  # a group is listed just before it is created
                 await self._groups.remove_from_list(name)
             return
-        schedule.missing = 0
-        offsets_due = self._loop.time() >= schedule.offsets_s
+        schedule.not_found_count = 0
+        offsets_due = self._loop.time() >= schedule.offsets_check_s
         if offsets_due:
-            schedule.offsets_s = self._loop.time() + self._settings.offsets_retention_check_ms / 1000
-        schedule.next_s = self._next_check_s(status, schedule)  # before any await: `_check_soon` may make it earlier
+            schedule.offsets_check_s = self._loop.time() + self._settings.offsets_retention_check_ms / 1000
+        # Set this before any await, because `_check_soon` may make it earlier.
+        schedule.next_check_s = self._compute_next_check_s(status, schedule)
         if status.type and status.type not in GROUP_TYPES:
             raise later_group.of_type(status.type).error
         if status.expired:
@@ -317,46 +361,56 @@ class Maintenance:
             await self._delete_old_offsets(name, status)
 
     async def _expire(self, name: str, member_ids: tuple[str, ...]) -> None:
-        """Remove members. If their transactions can be open, end them."""
+        """Remove expired members, and pass those that are gone to `on_expired`, which ends their transactions."""
         before = await self._groups.get(name)
         await self._groups.step(name, Expire(member_ids))
         after = await self._groups.get(name)
         if before is not None and after is not None:
-            gone = [before.members[each] for each in before.members.keys() & set(member_ids) - after.members.keys()]
-            await self._on_expired(name, [each.instance_id or str(each.id) for each in gone])
+            removed_ids = before.members.keys() & (set(member_ids) - after.members.keys())
+            removed_members = [before.members[member_id] for member_id in removed_ids]
+            await self._on_expired(name, [member.instance_id or str(member.id) for member in removed_members])
 
     async def _read_status(self, name: str, schedule: Schedule) -> GroupStatus:
-        """Read what is due. After a pause, renew the sessions, and report no expired members."""
+        """Read the status of a group. After a pause, renew its sessions, so that no member is reported as expired.
+
+        If the read itself reveals a pause or a jump of the server's clock, it is repeated with a renewal.
+        """
         keys = GroupKeys(self._settings.key_prefix, name)
-        names = (keys.head, keys.sessions, keys.beats, keys.offsets, keys.pending_offsets)
         while True:
             self._groups.pauses.check()
             renew = not schedule.sessions_valid
             sent_s = self._loop.time()
-            status = GroupStatus.of(await self._groups.run(name, "expired_members", names, (int(renew), OVERDUE_MS)))
-            clock_ms = status.now_ms - self._loop.time() * 1000
-            jumped = schedule.clock_ms is not None and abs(clock_ms - schedule.clock_ms) > CLOCK_JUMP_MS
-            schedule.clock_ms = clock_ms
-            slow = self._loop.time() - sent_s > LONG_S
+            status = await load_status(self._groups, keys, name, renew=renew, overdue_ms=OVERDUE_MS)
+            clock_offset_ms = status.now_ms - self._loop.time() * 1000
+            clock_jumped = (
+                schedule.clock_offset_ms is not None and abs(clock_offset_ms - schedule.clock_offset_ms) > CLOCK_JUMP_MS
+            )
+            schedule.clock_offset_ms = clock_offset_ms
+            was_slow = self._loop.time() - sent_s > LONG_S
             self._groups.pauses.check()
-            if renew or (schedule.sessions_valid and not jumped and not slow):
+            if renew or (schedule.sessions_valid and not clock_jumped and not was_slow):
                 schedule.sessions_valid = True
                 return status
             schedule.sessions_valid = False
 
-    def _next_check_s(self, status: GroupStatus, schedule: Schedule) -> float:
-        times = [ms for ms in (status.next_session_ms, status.deadline_ms) if ms > 0]
-        left_s = min((ms - status.now_ms for ms in times), default=RECHECK_S * 1000) / 1000
-        return min(self._loop.time() + min(left_s, RECHECK_S), schedule.offsets_s)
+    def _compute_next_check_s(self, status: GroupStatus, schedule: Schedule) -> float:
+        """Return the loop time of the next check: when a session ends, a deadline passes, or offsets are due."""
+        deadlines_ms = [time_ms for time_ms in (status.next_session_ms, status.deadline_ms) if time_ms > 0]
+        left_s = RECHECK_S
+        if deadlines_ms:
+            left_s = min(left_s, (min(deadlines_ms) - status.now_ms) / 1000)
+        return min(self._loop.time() + left_s, schedule.offsets_check_s)
 
     async def _correct_list(self, name: str, status: GroupStatus) -> None:
         """Store the current summary if the list has an old one."""
         if status.version == b"0":
-            text = summary(None)
+            current_summary = summary(None)
         else:
-            text = orjson.dumps({"type": status.type, "protocol_type": status.protocol_type, "phase": status.state})
-        if self._groups.listed.summaries.get(name) != text and not status.expired:
-            await self._groups.listed.update(name, text)
+            current_summary = orjson.dumps(
+                {"type": status.type, "protocol_type": status.protocol_type, "phase": status.state}
+            )
+        if self._groups.listed.summaries.get(name) != current_summary and not status.expired:
+            await self._groups.listed.update(name, current_summary)
 
     # --- offsets ---------------------------------------------------------------------------------------------------
 
@@ -371,21 +425,25 @@ class Maintenance:
         if version != status.version:
             return  # just changed, perhaps by this check: nothing in it is old
         entries = await self._offsets.entries(name)
-        empty = group is None or not group.members
+        is_empty = group is None or not group.members
         has_protocol = group is not None and bool(group.protocol_type)
-        old_ms = status.now_ms - self._settings.offsets_retention_minutes * 60_000
-        if group is not None and not empty and not (group.protocol_type in READING_PROTOCOLS and group.owners_known):
+        cutoff_ms = status.now_ms - self._settings.offsets_retention_minutes * 60_000
+        if group is not None and not is_empty and not (group.protocol_type in READING_PROTOCOLS and group.owners_known):
             return  # it is unknown which topics the members read
-        expired = []
+
+        expired_entries = []  # alternating: field, entry
         for field, entry, committed in entries:
-            time_ms = committed.commit_ms
-            if empty and has_protocol:
-                time_ms = max(time_ms, status.since_ms)
-            unread = group is None or empty or not is_subscribed(group, partition_of(field).topic)
-            if committed is NO_COMMIT or (time_ms <= old_ms and unread):
-                expired += [field, entry]
-        if expired and await self._offsets.delete_unchanged(name, version, expired) > 0:
-            log.info("Group %r: %d committed offsets have expired.", name, len(expired) // 2)
-        waits = group is not None and group.next_deadline_ms is not None
-        if empty and not waits and status.state in ("", EMPTY) and len(expired) == 2 * len(entries):
+            last_used_ms = committed.commit_ms
+            if is_empty and has_protocol:
+                last_used_ms = max(last_used_ms, status.since_ms)
+            is_unread = group is None or is_empty or not is_subscribed(group, partition_of(field).topic)
+            is_topic_deleted = committed is NO_COMMIT
+            if is_topic_deleted or (last_used_ms <= cutoff_ms and is_unread):
+                expired_entries += [field, entry]
+        expired_count = len(expired_entries) // 2
+        if expired_entries and await self._offsets.delete_unchanged(name, version, expired_entries) > 0:
+            log.info("Group %r: %d committed offsets have expired.", name, expired_count)
+
+        has_deadline = group is not None and group.next_deadline_ms is not None
+        if is_empty and not has_deadline and status.state in ("", EMPTY) and expired_count == len(entries):
             await self._groups.delete_unused(name, version)

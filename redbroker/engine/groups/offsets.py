@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 DELETE_ATTEMPTS = 10
+TOPIC_ID_INDEX = 4
+"""Where an entry has its topic id. The values before it are the fields of `Committed`."""
 MIRRORED = b',"mirrored"]'
 """The end of an entry that a mirror has copied from Kafka. A commit replaces it by one without this mark."""
 
@@ -54,6 +56,14 @@ UNSTABLE = Committed(-1, metadata="")
 """An open transaction has a pending offset of this partition. Compare with `is`."""
 
 
+class StoredEntry(NamedTuple):
+    """One field of a group's offsets hash, with its entry as it is stored and as it is decoded."""
+
+    field: bytes
+    entry: bytes
+    committed: Committed
+
+
 class Offsets:
     """The committed offsets of one key space: `engine.offsets`."""
 
@@ -75,7 +85,7 @@ class Offsets:
         version: int = 9,
         transaction: bytes = b"",
     ) -> list[KafkaError | None]:
-        """Store offsets. Returns OFFSET_METADATA_TOO_LARGE or None for each.
+        """Store offsets. Return OFFSET_METADATA_TOO_LARGE or None for each commit.
 
         `epoch` is the generation or the member epoch, and -1 for consumers that assign partitions themselves. `version`
         is that of OffsetCommit. `transaction` is the argument of commit_offsets.lua.
@@ -84,31 +94,31 @@ class Offsets:
         FENCED_INSTANCE_ID, REBALANCE_IN_PROGRESS, STALE_MEMBER_EPOCH, GROUP_ID_NOT_FOUND (version 9 and above),
         INVALID_GROUP_ID, COORDINATOR_NOT_AVAILABLE.
         """
-        longest = self._settings.offset_metadata_characters_max
+        length_max = self._settings.offset_metadata_characters_max
         too_large = KafkaError(
-            ErrorCode.OFFSET_METADATA_TOO_LARGE, f"The metadata exceeds offset.metadata.max.bytes ({longest})."
+            ErrorCode.OFFSET_METADATA_TOO_LARGE, f"The metadata exceeds offset.metadata.max.bytes ({length_max})."
         )
-        errors = [too_large if java_length(each.metadata) > longest else None for each in commits]
-        words: list[Any] = []
-        for each, error in zip(commits, errors, strict=True):
+        errors = [too_large if java_length(commit.metadata) > length_max else None for commit in commits]
+        encoded_commits: list[Any] = []
+        for commit, error in zip(commits, errors, strict=True):
             if error is None:
-                words += self._entry(each)
-        keys = self._keys(name)
-        names: tuple[bytes, ...] = (keys.head, keys.sessions, keys.beats, keys.assignment, keys.offsets)
+                encoded_commits += self._encode_commit(commit)
+        keys = self._group_keys(name)
+        script_keys: tuple[bytes, ...] = (keys.head, keys.sessions, keys.beats, keys.assignment, keys.offsets)
         if transaction:
-            names = (*names, keys.offset_transactions, keys.pending_offsets)
+            script_keys = (*script_keys, keys.offset_transactions, keys.pending_offsets)
         if epoch < 0:
             await self._groups.catch_up([name])
             await self._groups.listed.add_missing(name)
-        instance = "" if instance_id is None else f"={instance_id}"
-        new_group = await self._groups.write(
+        instance_argument = "" if instance_id is None else f"={instance_id}"
+        is_new_group = await self._groups.write(
             name,
             "commit_offsets",
-            names,
-            (member_id, epoch, instance, version, transaction, *words),
+            script_keys,
+            (member_id, epoch, instance_argument, version, transaction, *encoded_commits),
         )
-        if new_group:
-            await self._groups.listed.add_missing(name, certain=True)
+        if is_new_group:
+            await self._groups.listed.add_missing(name, ignore_cache=True)
         return errors
 
     async def fetch(
@@ -120,48 +130,49 @@ class Offsets:
         epoch: int = -1,
         stable: bool = False,
     ) -> dict[TopicPartition, Committed]:
-        """The committed offsets of these partitions, or of all. A partition without a commit has `NO_COMMIT`.
+        """Return the committed offsets of these partitions, or of all. A partition without a commit has `NO_COMMIT`.
 
         If `stable`, a partition with a pending offset of an open transaction has `UNSTABLE` (KIP-447).
 
         With `epoch` >= 0 (OffsetFetch v9), the member of a consumer group is checked: UNKNOWN_MEMBER_ID,
         STALE_MEMBER_EPOCH. In a streams group, a `member_id` suffices for that.
         """
-        fields = [] if partitions is None else [field(each) for each in partitions]
-        found = await self._read(name, member_id or "", epoch, int(partitions is None), int(stable), *fields)
-        if not any(found):
+        reply = await self._read(name, partitions, member_id=member_id or "", epoch=epoch, stable=stable)
+        if not any(reply):
             await self._topics.confirm()  # without its offsets, a consumer would begin again
-        if b"" in found:
+        if b"" in reply:  # an open transaction has a pending offset
             self.held_up.add(name)
         if partitions is not None:
-            return dict(zip(partitions, await self._decode(found), strict=True))
-        committed = zip(map(partition_of, found[::2]), await self._decode(found[1::2]), strict=True)
-        return {each: what for each, what in sorted(committed) if what is not NO_COMMIT}
+            return dict(zip(partitions, await self._decode(reply), strict=True))
+        offsets = await self._decode(reply[1::2])
+        stored_partitions = map(partition_of, reply[::2])
+        pairs = sorted(zip(stored_partitions, offsets, strict=True))
+        return {partition: committed for partition, committed in pairs if committed is not NO_COMMIT}
 
     async def move(
-        self, name: str, commits: Sequence[Commit], known: Sequence[bytes], *, mirrored: bool = False
+        self, name: str, commits: Sequence[Commit], expected_entries: Sequence[bytes], *, mirrored: bool = False
     ) -> TopicPartition | None:
-        """Store offsets for a group without members, if its entries are still `known` (see `entries`; empty: none).
+        """Store offsets for a group without members, if its stored entries are still the expected ones.
+
+        `expected_entries` has one for each commit, as `entries` returned it, or b"" if there was none.
 
         If one has changed, nothing is stored, and its partition is returned. Raises NON_EMPTY_GROUP. With `mirrored`,
         the new entries end with `MIRRORED`.
         """
-        words = [
-            word
-            for each, entry in zip(commits, known, strict=True)
-            for partition, *parts in (self._entry(each),)
-            for word in (partition, entry, *parts)
-        ]
-        if mirrored:
-            if gone := [each.topic for each in commits if self._topics.get(each.topic) is None]:
-                raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"{gone[0]} was deleted")
-            words[3::4] = [after[:-1] + MIRRORED for after in words[3::4]]
-        keys = self._keys(name)
+        args: list[bytes] = []
+        for commit, expected_entry in zip(commits, expected_entries, strict=True):
+            partition_field, before_time, after_time = self._encode_commit(commit)
+            if mirrored:
+                if self._topics.get(commit.topic) is None:
+                    raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"{commit.topic} was deleted")
+                after_time = after_time.removesuffix(b"]") + MIRRORED
+            args += (partition_field, expected_entry, before_time, after_time)
+        keys = self._group_keys(name)
         await self._groups.listed.add_missing(name)
-        changed, new_group = await self._groups.write(name, "move_offsets", (keys.head, keys.offsets), words)
-        if new_group:
-            await self._groups.listed.add_missing(name, certain=True)
-        return partition_of(changed) if changed else None
+        changed_field, is_new_group = await self._groups.write(name, "move_offsets", (keys.head, keys.offsets), args)
+        if is_new_group:
+            await self._groups.listed.add_missing(name, ignore_cache=True)
+        return partition_of(changed_field) if changed_field else None
 
     async def delete(self, name: str, partitions: Sequence[TopicPartition]) -> list[KafkaError | None]:
         """Delete offsets. Returns GROUP_SUBSCRIBED_TO_TOPIC or None for each; a missing offset is no error.
@@ -175,93 +186,122 @@ class Offsets:
                 raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {name!r} does not exist, or is a share group.")
             if group.members and group.protocol_type not in READING_PROTOCOLS:
                 raise KafkaError(ErrorCode.NON_EMPTY_GROUP, "The group is active and is not a consumer group.")
-            topics = {each.topic for each in partitions}
+            topics = {partition.topic for partition in partitions}
             subscribed = {topic for topic in topics if group.members and is_subscribed(group, topic)}
-            words = [word for each in partitions if each.topic not in subscribed for word in (field(each), b"")]
-            if not words or await self.delete_unchanged(name, version, words) >= 0:
-                return [subscribed_error(each.topic) if each.topic in subscribed else None for each in partitions]
+            fields_and_entries: list[bytes] = []
+            for partition in partitions:
+                if partition.topic not in subscribed:
+                    fields_and_entries += (field(partition), b"")  # an empty entry matches any
+            if not fields_and_entries or await self.delete_unchanged(name, version, fields_and_entries) >= 0:
+                return [
+                    subscribed_error(partition.topic) if partition.topic in subscribed else None
+                    for partition in partitions
+                ]
         raise KafkaError(
             ErrorCode.COORDINATOR_NOT_AVAILABLE, f"Too many processes change group {name!r} at the same time."
         )
 
     # --- for maintenance -------------------------------------------------------------------------------------------
 
-    async def entries(self, name: str) -> list[tuple[bytes, bytes, Committed]]:
-        """(field, stored entry, its meaning) for each offset of a group. A deleted topic has `NO_COMMIT`."""
-        flat = await self._read(name, "", -1, 1, 0)
-        return list(zip(flat[::2], flat[1::2], await self._decode(flat[1::2]), strict=True))
+    async def entries(self, name: str) -> list[StoredEntry]:
+        """Load all stored offsets of a group. Those of a deleted topic are decoded as `NO_COMMIT`."""
+        reply = await self._read(name, partitions=None)
+        fields = reply[::2]
+        entries = reply[1::2]
+        offsets = await self._decode(entries)
+        return [StoredEntry(*row) for row in zip(fields, entries, offsets, strict=True)]
 
-    async def delete_unchanged(self, name: str, version: bytes, words: Sequence[bytes]) -> int:
-        """Delete fields. Returns their number, or -1 if the group has another version.
+    async def delete_unchanged(self, name: str, version: bytes, fields_and_entries: Sequence[bytes]) -> int:
+        """Delete offsets, and return their number. Return -1 and delete none if the group has another version.
 
-        `words` alternates fields and entries. A field whose entry has changed is kept; an empty entry matches any.
+        `fields_and_entries` alternates fields and entries. A field whose entry has changed is kept; an empty entry
+        matches any.
         """
-        keys = self._keys(name)
-        return int(await self._groups.write(name, "delete_offsets", (keys.head, keys.offsets), (version, *words)))
+        keys = self._group_keys(name)
+        return int(
+            await self._groups.write(name, "delete_offsets", (keys.head, keys.offsets), (version, *fields_and_entries))
+        )
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
-    def _keys(self, name: str) -> GroupKeys:
+    def _group_keys(self, name: str) -> GroupKeys:
+        """Return the Redis keys of a group. Raise INVALID_GROUP_ID if no group can have this name."""
         check_group_id(name)
         return GroupKeys(self._settings.key_prefix, name)
 
-    def _read(self, name: str, *args: Any) -> Awaitable[Any]:
-        keys = self._keys(name)
-        names = (keys.head, keys.sessions, keys.offsets, keys.pending_offsets)
-        return self._groups.run(name, "fetch_offsets", names, args)
+    def _read(
+        self,
+        name: str,
+        partitions: Sequence[TopicPartition] | None,
+        *,
+        member_id: str = "",
+        epoch: int = -1,
+        stable: bool = False,
+    ) -> Awaitable[Any]:
+        """Run fetch_offsets.lua, whose reply has the stored entry of each partition.
 
-    def _entry(self, commit: Commit) -> tuple[bytes, bytes, bytes]:
-        """The field, and the entry in two parts: the script writes the commit time between them."""
+        If `partitions` is None, the reply has all offsets of the group, and alternates fields and entries.
+        """
+        fields = [] if partitions is None else [field(partition) for partition in partitions]
+        keys = self._group_keys(name)
+        script_keys = (keys.head, keys.sessions, keys.offsets, keys.pending_offsets)
+        args = (member_id, epoch, int(partitions is None), int(stable), *fields)
+        return self._groups.run(name, "fetch_offsets", script_keys, args)
+
+    def _encode_commit(self, commit: Commit) -> tuple[bytes, bytes, bytes]:
+        """Encode a commit as its field, and its JSON entry in two parts. The script puts the commit time in between."""
         topic = self._topics.get(commit.topic)
-        before = orjson.dumps([commit.offset, commit.leader_epoch, commit.metadata])[:-1] + b","
-        after = b"]" if topic is None else b',"%s"]' % topic.hex
-        return field(TopicPartition(commit.topic, commit.partition)), before, after
+        before_time = orjson.dumps([commit.offset, commit.leader_epoch, commit.metadata])[:-1] + b","
+        after_time = b"]" if topic is None else b',"%s"]' % topic.hex
+        return field(TopicPartition(commit.topic, commit.partition)), before_time, after_time
 
     async def _decode(self, entries: Sequence[bytes | None]) -> list[Committed]:
         """Decode entries. Missing ones and those of deleted topics are `NO_COMMIT`, empty ones `UNSTABLE`."""
-        decoded = [values_of(entry) if entry else () for entry in entries]
-        deleted = self._unknown({each[4] for each in decoded if len(each) > 4})
-        if deleted:
+        rows = [parse_entry(entry) if entry else () for entry in entries]
+        deleted_ids = self._find_unknown_topic_ids({row[TOPIC_ID_INDEX] for row in rows if len(row) > TOPIC_ID_INDEX})
+        if deleted_ids:
             await self._topics.reload()  # a topic that this process does not know is new, or deleted
-            deleted = self._unknown(deleted)
-        return [
-            UNSTABLE
-            if entry == b""
-            else NO_COMMIT
-            if not each or deleted.intersection(each[4:5])
-            else Committed(*each[:4])
-            for entry, each in zip(entries, decoded, strict=True)
-        ]
+            deleted_ids = self._find_unknown_topic_ids(deleted_ids)
+        offsets = []
+        for entry, row in zip(entries, rows, strict=True):
+            if entry == b"":
+                offsets.append(UNSTABLE)
+            elif not row or (len(row) > TOPIC_ID_INDEX and row[TOPIC_ID_INDEX] in deleted_ids):
+                offsets.append(NO_COMMIT)
+            else:
+                offsets.append(Committed(*row[:TOPIC_ID_INDEX]))
+        return offsets
 
-    def _unknown(self, topic_ids: set[str]) -> set[str]:
-        return {each for each in topic_ids if self._topics.by_id(UUID(each)) is None}
+    def _find_unknown_topic_ids(self, topic_ids: set[str]) -> set[str]:
+        """Return those of the topic ids that are not in this process's cache of topics."""
+        return {topic_id for topic_id in topic_ids if self._topics.by_id(UUID(topic_id)) is None}
 
 
-def values_of(entry: bytes) -> Sequence[Any]:
-    """The values of an entry. Raises UNSUPPORTED_VERSION if only a later version can read it."""
+def parse_entry(entry: bytes) -> Sequence[Any]:
+    """Parse a stored entry into its values. Raise UNSUPPORTED_VERSION if only a later version can read it."""
     try:
-        offset, epoch, metadata, commit_ms, *more = orjson.loads(entry)
-        return int(offset), int(epoch), metadata, int(commit_ms), *more
+        offset, epoch, metadata, commit_ms, *optional_values = orjson.loads(entry)
+        return int(offset), int(epoch), metadata, int(commit_ms), *optional_values
     except (TypeError, ValueError):
         raise known_later("A committed offset of the group has an unknown form") from None
 
 
 def subscribed_error(topic: str) -> KafkaError:
-    """The members would commit again."""
+    """Return the error for deleting an offset of a topic that members read: they would commit it again."""
     return KafkaError(ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC, f"A member of the group is subscribed to topic {topic}.")
 
 
-def java_length(text: str) -> int:
-    """The length in UTF-16 units, which Java counts."""
-    return len(text) if text.isascii() else len(text.encode("utf-16-le")) // 2
+def java_length(string: str) -> int:
+    """Return the length in UTF-16 units, as Java counts it."""
+    return len(string) if string.isascii() else len(string.encode("utf-16-le")) // 2
 
 
 def field(partition: TopicPartition) -> bytes:
-    """`topic:partition`, the field of an entry."""
+    """Return the field of a partition in the offsets hash: `topic:partition`."""
     return f"{partition.topic}:{partition.partition}".encode()
 
 
 def partition_of(field: bytes) -> TopicPartition:
-    """The partition of a field."""
-    topic, _, number = field.decode().rpartition(":")
-    return TopicPartition(topic, int(number))
+    """Parse a field of the offsets hash, `topic:partition`."""
+    topic, _, partition = field.decode().rpartition(":")
+    return TopicPartition(topic, int(partition))

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 
 CHECK_S = 0.25
-NOTED_S = 0.35
+PAUSE_S_MIN = 0.35
 """A longer time between two checks is a pause."""
 LONG_S = 1.0
 """After such a pause, heartbeats may be waiting in the socket buffers."""
@@ -26,31 +26,35 @@ class Pauses:
         self._server = server
         self.on_long_pause: Callable[[float], None] = lambda seconds: None
         self._loop = asyncio.get_running_loop()
-        self._awake_s = self._loop.time()
-        self._past: deque[tuple[float, float]] = deque(maxlen=PAUSES_MAX)  # the end and the length of each
+        self._last_check_s = self._loop.time()
+        self._recent_pauses: deque[tuple[float, float]] = deque(maxlen=PAUSES_MAX)  # the end and the length of each
 
     async def run(self) -> None:
-        """Check regularly. Never returns."""
-        self._awake_s = self._loop.time()
+        """Look for a pause every `CHECK_S`. Never returns."""
+        self._last_check_s = self._loop.time()
         while True:
             await asyncio.sleep(CHECK_S)
             self.check()
 
     def check(self) -> None:
-        """Notice a pause that has just ended."""
+        """Record a pause if the last check was too long ago, and call `on_long_pause` if it was a long one."""
         now_s = self._loop.time()
-        paused_s = now_s - self._awake_s
-        self._awake_s = now_s
-        if paused_s > NOTED_S:
-            self._past.append((now_s, paused_s))
+        paused_s = now_s - self._last_check_s
+        self._last_check_s = now_s
+        if paused_s > PAUSE_S_MIN:
+            self._recent_pauses.append((now_s, paused_s))
         if paused_s > LONG_S:
             self.on_long_pause(paused_s)
 
     def reason(self, silent_s: float, fix: str) -> str:
-        """Why the server has received nothing for so long. `fix`: what helps if the loop was blocked."""
+        """Return a phrase that explains why the server has received nothing for `silent_s` seconds.
+
+        If the event loop was blocked for at least half of that time, the phrase says so and ends with `fix`. Otherwise
+        it blames the server.
+        """
         self.check()
-        since_s = self._awake_s - silent_s
-        blocked_s = sum(min(length_s, end_s - since_s) for end_s, length_s in self._past if end_s > since_s)
+        since_s = self._last_check_s - silent_s
+        blocked_s = sum(min(length_s, end_s - since_s) for end_s, length_s in self._recent_pauses if end_s > since_s)
         if 2 * blocked_s >= silent_s:
             return f"the event loop was blocked for {blocked_s:.1f} s. Fix: {fix}"
         return f"{self._server} did not respond"

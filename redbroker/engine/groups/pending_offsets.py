@@ -35,26 +35,32 @@ class PendingOffsets:
         instance_id: str | None = None,
         unchecked: bool = False,
     ) -> list[KafkaError | None]:
-        """Store offsets in the transaction with this number. Errors as `Offsets.commit`, but no REBALANCE_IN_PROGRESS.
+        """Store offsets that are pending until the transaction with this number ends. Return an error or None for each.
 
-        INVALID_TXN_STATE: the transaction has ended. CONCURRENT_TRANSACTIONS: an older one has not ended here.
-        `unchecked`: the number can be outdated. Then a group that does not know the producer rejects it.
+        Raises the errors of `Offsets.commit` except REBALANCE_IN_PROGRESS. Also raises INVALID_TXN_STATE if the
+        transaction has ended, and CONCURRENT_TRANSACTIONS if an older one has not ended in this group.
+
+        Pass `unchecked` if the number can be outdated. Then a group that does not know the producer rejects it.
         """
-        words = b"%016x %d%s %s" % (producer_id, number, b"?" * unchecked, transactional_id.encode())
+        unchecked_mark = b"?" if unchecked else b""
+        transaction = b"%016x %d%s %s" % (producer_id, number, unchecked_mark, transactional_id.encode())
         return await self._offsets.commit(
-            group, commits, member_id=member_id, epoch=epoch, instance_id=instance_id, transaction=words
+            group, commits, member_id=member_id, epoch=epoch, instance_id=instance_id, transaction=transaction
         )
 
     def transactions_key(self, group: str) -> bytes:
-        """The key with the transactions of a group."""
+        """Return the key of the hash that has the last transaction of each producer in a group."""
         return GroupKeys(self._prefix, group).offset_transactions
 
     async def end(
         self, group: str, producer_id: int, transactional_id: str, number: int, *, commits: bool, token: str = ""
     ) -> None:
-        """Commit the pending offsets of a transaction, or drop them. It may be repeated. `token`: `Markers.write`."""
+        """Commit the pending offsets of a transaction if it `commits`, and else drop them. The call may be repeated.
+
+        With a `token`, do so only if the call of swap_transaction.lua with this token has stored the outcome.
+        """
         keys = GroupKeys(self._prefix, group)
-        outcome = (TransactionKeys(self._prefix, transactional_id).transaction,) if token else ()
-        names = (keys.offsets, keys.offset_transactions, keys.pending_offsets, *outcome)
+        outcome_keys = (TransactionKeys(self._prefix, transactional_id).transaction,) if token else ()
+        script_keys = (keys.offsets, keys.offset_transactions, keys.pending_offsets, *outcome_keys)
         args = (f"{producer_id:016x}", number, transactional_id, int(commits), token)
-        await self._groups.write(group, "end_offsets", names, args)
+        await self._groups.write(group, "end_offsets", script_keys, args)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.groups.group_types import wrong_type
+from redbroker.engine.groups.group_types import wrong_type_error
 from redbroker.engine.log.log import values
 from redbroker.engine.shares.shares import AT_ONCE
 from redbroker.machines.share_group import ChangeOffsets, ShareGroup
@@ -49,28 +49,34 @@ class ShareOffsets:
         Returns an error or None for each partition.
         """
         if await self._groups.get(name) is not None:
-            await self._empty_group(name)  # without a member, `handle` does not find a group that only has offsets
-        await self._groups.handle(name, ChangeOffsets(moved=frozenset(topic.name for topic, _ in offsets)))
-        results: list[KafkaError | None] = []
-        for some in split_into_chunks(list(offsets.items()), AT_ONCE):
-            moved = await values(self._shares.of(*partition, name).move(offset) for partition, offset in some)
-            results += [each if isinstance(each, KafkaError) else None for each in moved]
-        return results
+            await self._require_empty_group(
+                name
+            )  # without a member, `handle` does not find a group that only has offsets
+        topic_names = frozenset(topic.name for topic, _ in offsets)
+        await self._groups.handle(name, ChangeOffsets(moved=topic_names))
+        errors: list[KafkaError | None] = []
+        for chunk in split_into_chunks(list(offsets.items()), AT_ONCE):
+            moves = (self._shares.of(topic, partition, name).move(offset) for (topic, partition), offset in chunk)
+            results = await values(moves)
+            errors += [result if isinstance(result, KafkaError) else None for result in results]
+        return errors
 
     async def forget(self, name: str, topics: Collection[Topic]) -> list[Topic]:
-        """Let a group forget topics. Returns those that it had read."""
-        group = await self._empty_group(name)
-        read = [topic for topic in topics if topic.name in group.read_topics]
-        await self._shares.forget(name, read)
-        await self._groups.handle(name, ChangeOffsets(forgotten=frozenset(topic.name for topic in read)))
-        return read
+        """Delete the progress of an empty group in these topics. Return those among them that it had read."""
+        group = await self._require_empty_group(name)
+        read_topics = [topic for topic in topics if topic.name in group.read_topics]
+        await self._shares.forget(name, read_topics)
+        await self._groups.handle(name, ChangeOffsets(forgotten=frozenset(topic.name for topic in read_topics)))
+        return read_topics
 
-    async def _empty_group(self, name: str) -> ShareGroup:
-        """A share group without members."""
+    async def _require_empty_group(self, name: str) -> ShareGroup:
+        """Load a share group. Raise GROUP_ID_NOT_FOUND if there is none, and NON_EMPTY_GROUP if it has members."""
         await self._groups.catch_up([name])
         group = await self._groups.get(name)
+        if group is None:
+            raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {name} not found.")
         if not isinstance(group, ShareGroup):
-            raise wrong_type("share") if group else KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {name} not found.")
+            raise wrong_type_error("share")
         if group.members:
             raise KafkaError(ErrorCode.NON_EMPTY_GROUP, "The group has members. Stop them first.")
         return group

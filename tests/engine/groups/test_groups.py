@@ -282,7 +282,7 @@ async def test_another_worker_continues_with_the_same_generation_and_assignment(
             await enter_together(*members)
             owners = assignment(valkey)
             generation = members[0].generation
-            one.workers._own = None  # as if it had crashed
+            one.workers._own_worker = None  # as if it had crashed
         for member in members:
             member.groups = two.groups
         for _ in range(20):
@@ -560,7 +560,7 @@ async def test_a_group_that_leaves_the_cache_while_it_is_loaded_is_loaded_again(
         reply = await run(script, *words, **options)
         if script.name == "load_group":
             monkeypatch.undo()
-            assert await error_of(engine.groups._translated("g", timed_out())) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+            assert await error_of(engine.groups._await_storage("g", timed_out())) is ErrorCode.COORDINATOR_NOT_AVAILABLE
         return reply
 
     monkeypatch.setattr(engine.storage, "run", late)
@@ -569,7 +569,7 @@ async def test_a_group_that_leaves_the_cache_while_it_is_loaded_is_loaded_again(
 
 
 async def test_a_lost_reply_does_not_add_a_member_twice(engine: Engine, valkey: Server) -> None:
-    cached = engine.groups._cached("g")
+    cached = engine.groups._get_cached("g")
     event = Member(engine.groups, "g", "a").join_event()
     await engine.groups.step("g", event)
     cached.version = None
