@@ -1,17 +1,17 @@
 """Copies records that a share group could not handle to its dead-letter topic (KIP-1191).
 
 `acquire` returns these records to the next caller. They are finished when their copies are stored. If that fails, or
-this process dies, their lock ends and another caller copies them: a letter can arrive twice, but never gets lost.
+this process dies, their lock ends and another caller copies them: a dead letter can arrive twice, but is never lost.
 
-A letter goes to the partition with the number of its record, and says in its headers where that is. Key and value are
-copied if the group wants it, with the record's headers.
+A dead letter goes to the partition with the number of its record, and says in its headers where that is. Key and value
+are copied if the group wants it, with the record's headers.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import Tasks
@@ -31,12 +31,17 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PREFIX = "__dlq.errors."
-ENABLE = "errors.deadletterqueue.group.enable"
+"""The beginning of the names of the headers that a dead letter gets."""
+ENABLE_CONFIG = "errors.deadletterqueue.group.enable"
+"""The topic config that allows share groups to write dead letters to a topic."""
 TIMEOUT_MS = 30_000
 READ_BYTES = 1 << 20
 RECORD_OVERHEAD = 64
 """The most bytes of a record besides its key, value and headers."""
+HEADER_OVERHEAD = 10
+"""The most bytes of a record's header besides its name and value."""
 MESSAGES = {True: "Offset delivery count exceeded the threshold.", False: "Offset rejected by client."}
+"""Kafka's reason for a dead letter, by whether the record has had all its attempts."""
 
 
 class DeadLetters:
@@ -48,7 +53,7 @@ class DeadLetters:
         self._tasks = Tasks()
 
     def copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
-        """Begin to copy records that `acquire` has returned for this."""
+        """Start a task that copies these ranges to the group's dead-letter topic, and then finishes them."""
         self._tasks.start(self._copy(share, ranges))
 
     async def close(self) -> None:
@@ -56,94 +61,122 @@ class DeadLetters:
         await self._tasks.stop()
 
     async def _copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
+        """Copy ranges to the dead-letter topic, and finish them. Log errors instead of raising them.
+
+        If the topic cannot be used, the records are finished without a copy, with a warning.
+        """
         settings = self._topics.configs.group_settings(share.group)
-        where = share.partition.name
+        partition_name = share.partition.name
         try:
-            target = await self._target(share.group, settings)
+            target = await self._find_target(share.group, settings)
             if isinstance(target, str):
-                log.warning(
-                    "Group %r: records of %s have no dead letters: %s", share.group, share.partition.name, target
-                )
+                log.warning("Group %r: records of %s have no dead letters: %s", share.group, partition_name, target)
             else:
-                for each in ranges:
-                    await self._write(share, each, target, with_records=settings.group_share_dlq_copy_records)
+                for dead_range in ranges:
+                    await self._copy_range(
+                        share, dead_range, target, with_records=settings.group_share_dlq_copy_records
+                    )
             await share.copied(ranges)
         except KafkaError as error:
-            log.warning("Group %r: dead letters of %s will be copied later: %s", share.group, where, error)
+            log.warning("Group %r: dead letters of %s will be copied later: %s", share.group, partition_name, error)
         except Exception:
-            log.exception("Group %r: copying dead letters of %s failed", share.group, where)
+            log.exception("Group %r: copying dead letters of %s failed", share.group, partition_name)
 
-    async def _target(self, group: str, settings: Settings) -> Topic | str:
-        """The group's dead-letter topic, or why it cannot be used."""
+    async def _find_target(self, group: str, settings: Settings) -> Topic | str:
+        """Return the group's dead-letter topic, or a sentence that says why it cannot be used.
+
+        A missing topic is created if the settings allow it.
+        """
         name = settings.group_share_dlq_topic
         prefix = settings.group_share_dlq_prefix
-        if name == dlq_of(group) and (own := await self._topics.find(name)):
-            return own
+        if name == dlq_of(group):  # that of a job queue needs neither the prefix nor the config
+            queue_topic = await self._topics.find(name)
+            if queue_topic:
+                return queue_topic
         if not name.startswith(prefix):
             return f"the name of the topic {name} must begin with {prefix} (errors.deadletterqueue.topic.name.prefix)."
         topic = await self._topics.find(name)
         if topic is None and settings.group_share_dlq_create:
-            return await self._topics.ensure(name, configs={ENABLE: "true"})
+            return await self._topics.ensure(name, configs={ENABLE_CONFIG: "true"})
         if topic is None:
-            return f"the topic {name} does not exist. Create it with {ENABLE}=true."
-        if topic.configs.get(ENABLE) != "true":
-            return f"the topic {name} does not have {ENABLE}=true."
+            return f"the topic {name} does not exist. Create it with {ENABLE_CONFIG}=true."
+        if topic.configs.get(ENABLE_CONFIG) != "true":
+            return f"the topic {name} does not have {ENABLE_CONFIG}=true."
         return topic
 
-    async def _write(self, share: SharePartition, dead: AcquiredRange, target: Topic, *, with_records: bool) -> None:
-        """Copy one range, in batches that the topic accepts."""
-        offset = dead.first_offset
-        while offset <= dead.last_offset:
-            records, end = (
-                await self._records(share, offset, dead.last_offset) if with_records else ({}, dead.last_offset)
-            )
-            batch = list[Record]()
-            size = HEADER_BYTES
-            for letter in letters(share, dead, range(offset, end + 1), records):
-                nbytes = RECORD_OVERHEAD + len(letter.key or b"") + len(letter.value or b"")
-                nbytes += sum(len(name) + len(value or b"") + 10 for name, value in letter.headers)
-                if batch and size + nbytes > target.max_message_bytes:
-                    break
-                batch.append(letter._replace(offset=len(batch)))
-                size += nbytes
-            number = share.partition.name.partition % target.partitions
-            entry = Append.of(target, number, build_batch(batch))
-            [result] = await self._log.append([entry], acks=-1, timeout_ms=TIMEOUT_MS)
+    async def _copy_range(
+        self, share: SharePartition, dead_range: AcquiredRange, target: Topic, *, with_records: bool
+    ) -> None:
+        """Append the dead letters of one range, in batches that `target` accepts. `with_records` copies the content."""
+        offset = dead_range.first_offset
+        while offset <= dead_range.last_offset:
+            records: dict[int, Record] = {}
+            last_offset = dead_range.last_offset
+            if with_records:
+                records, last_offset = await self._read_records(share, offset, last_offset)
+            dead_letters = build_dead_letters(share, dead_range, range(offset, last_offset + 1), records)
+            batch = take_batch(dead_letters, target.max_message_bytes)
+            partition = share.partition.name.partition % target.partitions
+            append = Append.of(target, partition, build_batch(batch))
+            [result] = await self._log.append([append], acks=-1, timeout_ms=TIMEOUT_MS)
             raised(result)
             offset += len(batch)
 
-    async def _records(self, share: SharePartition, first: int, last: int) -> tuple[dict[int, Record], int]:
-        """The records from one offset to another, as far as one read returns them, and the last offset read."""
-        topic, number = share.topic_partition
-        [result] = await self._log.read([Read(topic, number, first, READ_BYTES)], max_bytes=READ_BYTES)
+    async def _read_records(self, share: SharePartition, first: int, last: int) -> tuple[dict[int, Record], int]:
+        """Read records from offset `first` on, with one read. Return them by offset, and the last offset covered."""
+        topic, partition = share.topic_partition
+        [result] = await self._log.read([Read(topic, partition, first, READ_BYTES)], max_bytes=READ_BYTES)
         if isinstance(result, KafkaError):
             if result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
                 return {}, last  # retention has deleted them
             raise result
-        found = {
-            stored.base_offset - read_header(stored.batch).base_offset + record.offset: record
-            for stored in result.batches
-            for record in iter_records(stored.batch)
-        }
-        return found, min(last, max(first, result.batches[-1].next_offset - 1)) if result.batches else last
+        if not result.batches:
+            return {}, last
+        records = {}
+        for stored in result.batches:
+            offset_shift = stored.base_offset - read_header(stored.batch).base_offset
+            for record in iter_records(stored.batch):
+                records[record.offset + offset_shift] = record
+        last_read = max(first, result.batches[-1].next_offset - 1)
+        return records, min(last, last_read)
 
 
-def letters(
-    share: SharePartition, dead: AcquiredRange, offsets: Sequence[int], records: Mapping[int, Record]
+def take_batch(records: Iterable[Record], max_bytes: int) -> list[Record]:
+    """Return the first records that fit into a batch of `max_bytes`, but at least one. Their offsets count from 0."""
+    batch: list[Record] = []
+    batch_bytes = HEADER_BYTES
+    for record in records:
+        record_bytes = RECORD_OVERHEAD + len(record.key or b"") + len(record.value or b"")
+        record_bytes += sum(len(name) + len(value or b"") + HEADER_OVERHEAD for name, value in record.headers)
+        if batch and batch_bytes + record_bytes > max_bytes:
+            break
+        batch.append(record._replace(offset=len(batch)))
+        batch_bytes += record_bytes
+    return batch
+
+
+def build_dead_letters(
+    share: SharePartition, dead_range: AcquiredRange, offsets: Sequence[int], records: Mapping[int, Record]
 ) -> Iterator[Record]:
-    """The letters for these offsets, with Kafka's headers."""
-    topic, number = share.topic_partition
+    """Yield a dead letter for each offset, with Kafka's headers. If `records` has the original, copy its content."""
+    topic, partition = share.topic_partition
     now_ms = int(time.time() * 1000)
     for offset in offsets:
-        words = {
+        details = {
             "topic": topic.name,
-            "partition": number,
+            "partition": partition,
             "offset": offset,
             "group": share.group,
-            "delivery.count": dead.attempts,
-            "message": MESSAGES[dead.owner == EXHAUSTED],
+            "delivery.count": dead_range.attempts,
+            "message": MESSAGES[dead_range.owner == EXHAUSTED],
         }
-        headers: list[tuple[str, bytes | None]] = [(PREFIX + name, str(word).encode()) for name, word in words.items()]
+        headers: list[tuple[str, bytes | None]] = [
+            (PREFIX + name, str(value).encode()) for name, value in details.items()
+        ]
         record = records.get(offset)
-        own = record.headers if record else ()
-        yield Record(0, now_ms, record and record.key, record and record.value, [*own, *headers])
+        if record is None:
+            yield Record(offset=0, timestamp=now_ms, key=None, value=None, headers=headers)
+        else:
+            yield Record(
+                offset=0, timestamp=now_ms, key=record.key, value=record.value, headers=[*record.headers, *headers]
+            )

@@ -27,11 +27,15 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import Shares
 
+SCHEDULES_PARTITION = 0
 ID_CHARACTERS = 16
 UNIQUE_KEY_BYTES_MAX = 1_000
 NEXT_MAX = 1_000
+"""The most schedules that one call reads."""
 NEXT_BYTES = 4 << 20
+"""One call reads no more values when it has this many bytes."""
 ANY = b"any"
+"""For set_schedule.lua: replace the schedule, whatever is stored."""
 APPENDED = 10**15
 """Larger than all times: the ids of appended records follow in the key `delayed`."""
 
@@ -44,12 +48,12 @@ class Schedule(NamedTuple):
     batch: bytes
 
     def pack(self) -> bytes:
-        """The stored value."""
+        """Encode the schedule as it is stored: a line with `next_ms` and `text`, then the batch."""
         return b"%d %b\n" % (self.next_ms, self.text.encode()) + self.batch
 
     @classmethod
     def unpack(cls, value: bytes) -> Schedule:
-        """The schedule that `pack` stored."""
+        """Decode a schedule that `pack` has encoded."""
         line, _, batch = value.partition(b"\n")
         next_ms, _, text = line.partition(b" ")
         return cls(text.decode(), int(next_ms), batch)
@@ -78,7 +82,7 @@ class DelayedRecord(NamedTuple):
 
 
 class CancelledRecord(NamedTuple):
-    """A record that was cancelled. `batch` has it if it was not in the log. See cancel_delayed.lua."""
+    """A record that was cancelled. `batch` has it if it was not in the log yet; then `offset` is -1."""
 
     id: str
     batch: bytes
@@ -96,16 +100,16 @@ class Place(NamedTuple):
 
 
 Found = Literal["waiting", "unfinished", "cancelled", "deleted", "finished", "unknown"]
-"""What has become of a record: see find_record.lua."""
+"""What has become of a record. find_record.lua explains each state."""
 
 
 def new_id() -> str:
-    """The id of a new record."""
+    """Return a random id for a new record."""
     return secrets.token_hex(ID_CHARACTERS // 2)
 
 
 def own_key(id: str) -> str:
-    """The unique key of a record that has no other, but must be found again."""
+    """Return the unique key for a record that has none from its sender, but must be found again by its id."""
     return f" {id}"
 
 
@@ -125,7 +129,7 @@ class Delayed:
     async def add(
         self,
         topic: Topic,
-        number: int,
+        partition: int,
         group: str,
         batch: bytes,
         due_ms: int,
@@ -136,206 +140,237 @@ class Delayed:
         findable: bool = False,
         ended: str = "",
     ) -> str:
-        """Append a record to a partition at `due_ms`; 0 is `delay_ms` from now, by Redis' clock.
+        """Store a record that is appended to a partition at `due_ms`, and return its `id`.
 
-        Repeat a failed call with the same `id`. That works until two minutes after the record was appended.
-        Returns `id`. If a record with the same `unique` key waits, or is not finished by the group, nothing is stored,
-        and the id is that of the other record.
+        If `due_ms` is 0, it is due `delay_ms` from now, by the clock of Redis. Repeat a failed call with the same `id`.
+        That works until two minutes after the record was appended.
 
-        `findable`: `find` knows the record, also without a `unique` key. `ended`: the id of a record whose key is free.
+        If a record with the same `unique` key waits, or is not finished by the group, nothing is stored, and the id of
+        that record is returned. The exception is the record whose id is `ended`: its key counts as free.
+
+        With `findable`, `find` knows the record even if it has no `unique` key.
         """
         if len(unique.encode()) > UNIQUE_KEY_BYTES_MAX:
             raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")
-        keys = self._keys(topic, number)
-        held = ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
+        keys = self._partition_keys(topic, partition)
+        share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
         self._check_writable(topic, keys)
-        names = keys.state, keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
-        words = topic.hex, group, id, due_ms, delay_ms, unique or (own_key(id) if findable else ""), ended, batch
-        found: bytes = await self._write(topic, "delay", names, words)
-        return found.decode()
+        if findable and not unique:
+            unique = own_key(id)
+        script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
+        args = topic.hex, group, id, due_ms, delay_ms, unique, ended, batch
+        stored_id: bytes = await self._write(topic, "delay", script_keys, args)
+        return stored_id.decode()
 
     async def cancel(
-        self, topic: Topic, number: int, group: str, unique: str, *, id: str, only: str = ""
+        self, topic: Topic, partition: int, group: str, unique: str, *, id: str, only: str = ""
     ) -> CancelledRecord | None:
-        """Cancel the record with a unique key. Returns None if there is none, or if a member of the group handles it.
+        """Cancel the record with a unique key. Return None if there is none, or if a member of the group handles it.
 
-        If it was appended, it stays in the log, but `begin` returns False. `only`: the id that it must have.
+        If it was appended, it stays in the log, but `begin` returns False. With `only`, cancel it only if that is its
+        id.
 
-        Repeat a failed call with the same `id`, a new one for each cancellation.
+        `id` identifies this cancellation, not the record. Use a new one each time, and the same one to repeat a failed
+        call.
         """
-        keys = self._keys(topic, number)
-        held = ShareKeys(self._prefix, TopicPartition(topic.name, number), group).held
-        names = keys.state, keys.shares, held, keys.delayed, keys.delayed_batches, keys.unique
-        cancelled, record, *found = loaded(await self._write(topic, "cancel_delayed", names, (group, unique, id, only)))
-        return CancelledRecord(record.decode(), *found) if cancelled else None
+        keys = self._partition_keys(topic, partition)
+        share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
+        script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
+        reply = await self._write(topic, "cancel_delayed", script_keys, (group, unique, id, only))
+        is_cancelled, record_id, *batch_and_offset = loaded(reply)
+        return CancelledRecord(record_id.decode(), *batch_and_offset) if is_cancelled else None
 
-    async def advance(self, topic: Topic, number: int, record: DelayedRecord) -> bool:
-        """Let a record be due now, with another batch. False if it does not wait any more."""
-        keys = self._keys(topic, number)
-        names = keys.shares, keys.delayed, keys.delayed_batches
-        return bool(await self._write(topic, "advance_delayed", names, (record.id, record.key, record.batch)))
+    async def advance(self, topic: Topic, partition: int, record: DelayedRecord) -> bool:
+        """Make a waiting record due now, and replace its batch by `record.batch`. Return False if it waits no more."""
+        keys = self._partition_keys(topic, partition)
+        script_keys = keys.shares, keys.delayed, keys.delayed_batches
+        return bool(await self._write(topic, "advance_delayed", script_keys, (record.id, record.key, record.batch)))
 
     async def find(self, place: Place, group: str) -> tuple[Found, int]:
-        """What has become of a record that a group should handle, and its offset, or -1. Raises KafkaError."""
-        topic, number, id, offset, unique = place
-        keys = self._keys(topic, number)
-        own = ShareKeys(self._prefix, TopicPartition(topic.name, number), group)
-        found, offset = await self._storage.run(
+        """Return the state of a record that a group should handle, and its offset (-1 if unknown). Raise KafkaError."""
+        topic, partition, id, offset, unique = place
+        keys = self._partition_keys(topic, partition)
+        share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
+        state, offset = await self._storage.run(
             script("find_record"),
-            (keys.state, keys.shares, own.held, keys.delayed, keys.unique, own.cancelled),
+            (keys.state, keys.shares, share_keys.held, keys.delayed, keys.unique, share_keys.cancelled),
             (topic.hex, group, id, unique or own_key(id), offset),
         )
-        return found.decode(), offset
+        return state.decode(), offset
 
-    async def holder(self, topic: Topic, number: int, unique: str) -> str:
-        """The id of the record that had a unique key last, or an empty text."""
-        key = self._keys(topic, number).unique
-        id: str = (await self._storage.call(key, "HGET", key, unique) or b"").decode().partition(" ")[0]
-        return id if len(id) == ID_CHARACTERS else ""
+    async def holder(self, topic: Topic, partition: int, unique: str) -> str:
+        """Return the id of the record that had a unique key last, or an empty string."""
+        key = self._partition_keys(topic, partition).unique
+        entry: bytes = await self._storage.call(key, "HGET", key, unique) or b""
+        record_id = entry.decode().partition(" ")[0]
+        return record_id if len(record_id) == ID_CHARACTERS else ""
 
-    async def forget(self, topic: Topic, number: int, id: str) -> None:
-        """Let `add` store a record with a unique key again that has ended."""
-        key = self._keys(topic, number).delayed
+    async def forget(self, topic: Topic, partition: int, id: str) -> None:
+        """Forget that the record with this id was appended, so that `add` can store it again after it has ended."""
+        key = self._partition_keys(topic, partition).delayed
         await self._storage.call(key, "ZREM", key, id)
 
     async def waiting_batch(self, place: Place) -> bytes | None:
-        """The batch of a record that waits for its time."""
-        key = self._keys(place.topic, place.number).delayed_batches
-        found: bytes | None = await self._storage.call(key, "HGET", key, place.id)
-        return loaded(found)
+        """Return the batch of a record that waits for its time, or None if it does not wait."""
+        key = self._partition_keys(place.topic, place.number).delayed_batches
+        batch: bytes | None = await self._storage.call(key, "HGET", key, place.id)
+        return loaded(batch)
 
-    async def begin(self, topic: str, number: int, offset: int, id: str, unique: str | None = None) -> bool:
-        """A member is about to handle a record with a unique key. Returns False if the record was cancelled."""
-        key = PartitionKeys(self._prefix, TopicPartition(topic, number)).unique
-        words = id, offset, "" if unique is None else f"={unique}"
-        return not await self._storage.run(script("begin_unique"), (key,), words)
+    async def begin(self, topic: str, partition: int, offset: int, id: str, unique: str | None = None) -> bool:
+        """Record that a member begins to handle a record with a unique key. Return False if it was cancelled."""
+        key = PartitionKeys(self._prefix, TopicPartition(topic, partition)).unique
+        unique_argument = "" if unique is None else f"={unique}"
+        is_cancelled = await self._storage.run(script("begin_unique"), (key,), (id, offset, unique_argument))
+        return not is_cancelled
 
-    async def count(self, topic: Topic, number: int) -> int:
-        """How many records of a partition wait for their time."""
-        key = self._keys(topic, number).delayed
+    async def count(self, topic: Topic, partition: int) -> int:
+        """Count the records of a partition that wait for their time."""
+        key = self._partition_keys(topic, partition).delayed
         return int(await self._storage.call(key, "ZCOUNT", key, 0, APPENDED))
 
     async def next(
-        self, topic: Topic, number: int, count: int, skip: int = 0, max_bytes: int = 2**50
+        self, topic: Topic, partition: int, count: int, skip: int = 0, max_bytes: int = 2**50
     ) -> list[DelayedRecord]:
-        """Up to `count` records of a partition that wait for their time, after the first `skip`.
+        """Return up to `count` waiting records of a partition, the earliest first, after the first `skip`.
 
-        It returns no more when they have `max_bytes`.
+        The list ends early when their batches have `max_bytes` together.
         """
-        keys = self._keys(topic, number)
-        found = await self._storage.call(keys.delayed, "ZRANGE", keys.delayed, skip, skip + count - 1, "WITHSCORES")
-        if not found:
+        keys = self._partition_keys(topic, partition)
+        reply = await self._storage.call(keys.delayed, "ZRANGE", keys.delayed, skip, skip + count - 1, "WITHSCORES")
+        if not reply:
             return []
-        ids = [member[:ID_CHARACTERS].decode() for member in found[::2]]
-        uniques = [member[ID_CHARACTERS:].decode() for member in found[::2]]
+        members = reply[::2]  # each is an id, followed by a unique key
+        due_times = reply[1::2]
+        ids = [member[:ID_CHARACTERS].decode() for member in members]
+        unique_keys = [member[ID_CHARACTERS:].decode() for member in members]
         batches = await self._read_fields(keys.delayed_batches, ids, max_bytes)
         return [
             DelayedRecord(int(float(due_ms)), id, unique, batch)
-            for due_ms, id, unique, batch in zip(found[1::2], ids, uniques, batches, strict=False)
+            for due_ms, id, unique, batch in zip(due_times, ids, unique_keys, batches, strict=False)
             if batch  # otherwise it is in the log
         ]
 
-    async def after(self, topic: Topic, number: int, due_ms: int, id: str, count: int) -> list[tuple[int, str]]:
-        """The times and ids of up to `count` records that wait for their time: those after this time and id."""
-        found = await self._storage.run(
-            script("list_delayed"), (self._keys(topic, number).delayed,), (due_ms, id, count)
+    async def after(self, topic: Topic, partition: int, due_ms: int, id: str, count: int) -> list[tuple[int, str]]:
+        """Return the due time and id of up to `count` waiting records that come after `due_ms` and `id`."""
+        reply = await self._storage.run(
+            script("list_delayed"), (self._partition_keys(topic, partition).delayed,), (due_ms, id, count)
         )
         return [
             (int(float(time_ms)), loaded(member)[:ID_CHARACTERS].decode())
-            for member, time_ms in zip(found[::2], found[1::2], strict=True)
+            for member, time_ms in zip(reply[::2], reply[1::2], strict=True)
         ]
 
     # --- schedules -----------------------------------------------------------------------------------------------
 
     async def schedules(self, topic: Topic) -> dict[str, Schedule]:
-        """The schedules of a topic by name, without their batches."""
-        key = self._keys(topic, 0).schedules
-        found = dict[str, Schedule]()
-        names = loaded(await self._storage.call(key, "HKEYS", key))
-        while values := await self._read_fields(key, names[:NEXT_MAX]):
-            for name, value in zip(names, values, strict=False):
+        """Return all schedules of a topic by name, without their batches."""
+        key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
+        schedules: dict[str, Schedule] = {}
+        unread_names = loaded(await self._storage.call(key, "HKEYS", key))
+        while values := await self._read_fields(key, unread_names[:NEXT_MAX]):
+            for name, value in zip(unread_names, values, strict=False):
                 if value:
-                    found[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
-            del names[: len(values)]
-            if names:
+                    schedules[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
+            del unread_names[: len(values)]
+            if unread_names:
                 check_loads()
-        return found
+        return schedules
 
     async def count_schedules(self, topic: Topic) -> int:
-        """How many schedules a topic has."""
-        key = self._keys(topic, 0).schedules
+        """Return how many schedules a topic has."""
+        key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
         return int(await self._storage.call(key, "HLEN", key))
 
     async def next_schedules(self, topic: Topic) -> dict[str, Schedule]:
-        """Those that are due first, with their batches: a limited number and size."""
-        keys = self._keys(topic, 0)
+        """Return the schedules that are due first, with their batches: up to `NEXT_MAX`, and about `NEXT_BYTES`."""
+        keys = self._partition_keys(topic, SCHEDULES_PARTITION)
         names = loaded(await self._storage.call(keys.schedules, "ZRANGE", keys.schedule_times, 0, NEXT_MAX - 1))
         values = await self._read_fields(keys.schedules, names)
-        return {name.decode(): Schedule.unpack(each) for name, each in zip(names, values, strict=False) if each}
+        return {name.decode(): Schedule.unpack(value) for name, value in zip(names, values, strict=False) if value}
 
     async def find_schedule(self, topic: Topic, name: str) -> Schedule | None:
-        """The schedule with a name."""
-        key = self._keys(topic, 0).schedules
-        found = loaded(await self._storage.call(key, "HGET", key, name))
-        return None if found is None else Schedule.unpack(found)
+        """Return the schedule with this name, or None."""
+        key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
+        stored = loaded(await self._storage.call(key, "HGET", key, name))
+        return None if stored is None else Schedule.unpack(stored)
 
     async def due_schedules(self, topic: Topic) -> DueSchedules:
-        """The schedules that are due by Redis' clock. One call returns a limited number."""
-        keys = self._keys(topic, 0)
-        now_ms, next_ms, *found = await self._storage.run(
-            script("due_schedules"), (keys.schedules, keys.schedule_times), ()
-        )
-        due = {
-            name.decode(): Schedule.unpack(loaded(value)) for name, value in zip(found[::2], found[1::2], strict=True)
+        """Return the schedules that are due by the clock of Redis. One call returns a limited number."""
+        keys = self._partition_keys(topic, SCHEDULES_PARTITION)
+        script_keys = (keys.schedules, keys.schedule_times)
+        now_ms, next_ms, *names_and_values = await self._storage.run(script("due_schedules"), script_keys, ())
+        schedules = {
+            name.decode(): Schedule.unpack(loaded(value))
+            for name, value in zip(names_and_values[::2], names_and_values[1::2], strict=True)
         }
-        return DueSchedules(now_ms, None if next_ms < 0 else max(0, next_ms - now_ms), due)
+        wait_ms = None if next_ms < 0 else max(0, next_ms - now_ms)
+        return DueSchedules(now_ms, wait_ms, schedules)
 
     async def now_ms(self, topic: Topic) -> int:
-        """The time of the Redis server that has the schedules of a topic."""
-        seconds, microseconds = map(int, await self._storage.call(self._keys(topic, 0).schedules, "TIME"))
+        """Return the time of the Redis server that has the schedules of a topic."""
+        seconds, microseconds = map(
+            int, await self._storage.call(self._partition_keys(topic, SCHEDULES_PARTITION).schedules, "TIME")
+        )
         return seconds * 1000 + microseconds // 1000
 
     async def schedule(self, topic: Topic, name: str, schedule: Schedule, seen: Schedule | None = None) -> bool:
-        """Create a schedule, or replace the one that was `seen`. False if there is another one now."""
-        return await self._set(topic, name, b"" if seen is None else seen.pack(), schedule.pack())
+        """Create a schedule, or replace the one that was `seen`. Return False if Redis has another one now."""
+        expected = b"" if seen is None else seen.pack()
+        return await self._swap_schedule(topic, name, expected, schedule.pack())
 
     def schedules_version(self, topic: Topic) -> int:
-        """The last notification that this process knows, for `wait_for_schedules`."""
-        channel = self._keys(topic, 0).schedules
+        """Subscribe to changes of a topic's schedules, and return the current version for `wait_for_schedules`."""
+        channel = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
         self._notifications.watch(channel)
         return self._notifications.counter(channel)
 
     async def wait_for_schedules(self, topic: Topic, version: int, timeout_s: float) -> bool:
-        """True if another schedule is the first one that is due since `version`, or too early; False at the timeout."""
-        return await self._notifications.wait({self._keys(topic, 0).schedules: version}, 1, timeout_s)
+        """Wait until another schedule has become the first one that is due, after `version`.
+
+        Returns False at the timeout. It may return True too early.
+        """
+        return await self._notifications.wait(
+            {self._partition_keys(topic, SCHEDULES_PARTITION).schedules: version}, 1, timeout_s
+        )
 
     async def unschedule(self, topic: Topic, name: str, *, id: str) -> bool:
-        """Delete a schedule. Returns whether there was one. Repeat a failed call with the same `id`, as `cancel`."""
-        return await self._set(topic, name, ANY, b"", id=id)
+        """Delete a schedule, and return whether there was one. Repeat a failed call with the same `id`."""
+        return await self._swap_schedule(topic, name, expected=ANY, value=b"", id=id)
 
     async def fire(self, topic: Topic, name: str, seen: Schedule, next_ms: int, batch: bytes) -> bool:
-        """Append a record of a schedule now, and set the next time. False if another process has done it."""
-        return await self._set(topic, name, seen.pack(), seen._replace(next_ms=next_ms).pack(), batch)
+        """Make `batch` due now, and move the schedule to `next_ms`. Return False if it is no longer the one `seen`."""
+        advanced = seen._replace(next_ms=next_ms)
+        return await self._swap_schedule(topic, name, expected=seen.pack(), value=advanced.pack(), batch=batch)
 
-    async def _set(self, topic: Topic, name: str, seen: bytes, value: bytes, batch: bytes = b"", id: str = "") -> bool:
-        keys = self._keys(topic, 0)
+    async def _swap_schedule(
+        self, topic: Topic, name: str, expected: bytes, value: bytes, batch: bytes = b"", id: str = ""
+    ) -> bool:
+        """Replace a stored schedule by `value` if it is still `expected`. Return whether that was done.
+
+        An empty `value` deletes it. A `batch` is stored as a record that is due now. `id` identifies a repeated call.
+        """
+        keys = self._partition_keys(topic, SCHEDULES_PARTITION)
         if value:
             self._check_writable(topic, keys)
-        names = keys.state, keys.shares, keys.delayed, keys.delayed_batches, keys.schedules, keys.schedule_times
-        return bool(
-            await self._write(topic, "set_schedule", names, (topic.hex, name, seen, value, id or new_id(), batch))
-        )
+        script_keys = keys.state, keys.shares, keys.delayed, keys.delayed_batches, keys.schedules, keys.schedule_times
+        args = (topic.hex, name, expected, value, id or new_id(), batch)
+        return bool(await self._write(topic, "set_schedule", script_keys, args))
 
     # --- storage -------------------------------------------------------------------------------------------------
 
     async def _read_fields(self, key: bytes, names: Sequence[str | bytes], max_bytes: int = NEXT_BYTES) -> list[bytes]:
-        return loaded(await self._storage.run(script("read_fields"), (key,), (max_bytes, *names))) if names else []
+        """Read fields of a hash in order, and stop when they have `max_bytes`. A missing field is empty."""
+        if not names:
+            return []
+        values: list[bytes] = await self._storage.run(script("read_fields"), (key,), (max_bytes, *names))
+        return loaded(values)
 
     def _check_writable(self, topic: Topic, keys: PartitionKeys) -> None:
+        """Raise KAFKA_STORAGE_ERROR if the topic is a mirror, or if Redis is too full for new records."""
         if topic.mirror_source:
             raise topic.mirror_error()
         if rejection := self._pressure.rejection(keys.log):
             raise rejection
 
-    def _keys(self, topic: Topic, number: int) -> PartitionKeys:
-        return PartitionKeys(self._prefix, TopicPartition(topic.name, number))
+    def _partition_keys(self, topic: Topic, partition: int) -> PartitionKeys:
+        return PartitionKeys(self._prefix, TopicPartition(topic.name, partition))

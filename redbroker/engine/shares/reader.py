@@ -19,7 +19,6 @@ import asyncio
 import logging
 import random
 import time
-from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
@@ -28,37 +27,54 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.log import Read
-from redbroker.engine.log.partitions import split
-from redbroker.engine.log.reading import belongs
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, ShareState
+from redbroker.engine.shares.spans import (
+    EMPTY_SPAN,
+    NEXT_OFFSET,
+    Span,
+    count_records,
+    divide,
+    is_hidden,
+    merge_ranges,
+    merge_spans,
+    plan_reads,
+    select_batches,
+)
 from redbroker.settings.kafka_configs.share_groups import by_duration_ms
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
     from redbroker.engine.log.log import Log, StoredBatch
-    from redbroker.engine.log.reading import AbortedTransaction, ReadResult
+    from redbroker.engine.log.reading import ReadResult
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.engine.shares.shares import SharePartition, Shares
+    from redbroker.engine.shares.shares import Acquired, SharePartition, Shares
     from redbroker.settings.config import Settings
+
+__all__ = ["NEXT_OFFSET", "Delivery", "ShareReader", "ShareRules", "divide", "is_hidden"]
 
 log = logging.getLogger(__name__)
 
 PROBE_S = 5.0
 """How often a partition is asked for due records without a notification, because pub/sub may lose messages."""
 APPEND_RETRY_S = 0.5
-"""Pause after an append of delayed records has failed, for example because a replica is missing."""
+"""The delay after an append of delayed records has failed, for example because a replica is missing."""
 UNREAD_RETRY_MS = 500
-"""Pause before records are acquired again that could not be read, for example because the bucket fails."""
-PAUSED_S = 0.2
+"""The delay before records are acquired again that could not be read, for example because the bucket fails."""
+PAUSED_CHECK_S = 0.2
 """How often a member of a paused group looks whether it may continue. That needs no request."""
-MISS_S = 0.001
-PAUSE_S_MAX = 0.05
-"""Each notification that was in vain makes the pause before the next request longer: see `ShareReader.wait`."""
+BACKOFF_PER_MISS_S = 0.001
+BACKOFF_S_MAX = 0.05
+"""Each notification that was in vain makes the backoff before the next request longer, up to this maximum."""
 READS_MAX = 500
+"""How many reads of older records of a partition are sent at once."""
 ROUNDS_MAX = 5
-"""How many places of a partition are read at once for older records, and how often. The others are returned."""
+"""How often such reads are sent. Records that are still missing then are returned to the group."""
 GAP_BYTES = 10_000
-"""Places that are so near are read together."""
+"""Older records with at most this many bytes in between share one read."""
+SMALL_BYTES = 16_384
+"""New records up to this size are read and acquired in one round trip, and do not count as kept."""
+KEPT_BYTES_MAX = 128 << 20
+"""The most bytes that this process keeps of records that it has read ahead."""
 
 
 class ShareRules(NamedTuple):
@@ -74,7 +90,7 @@ class ShareRules(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings) -> ShareRules:
-        """The rules of a group, by `Configs.group_settings`."""
+        """Return the rules of a group from its settings, as `Configs.group_settings` returns them."""
         committed = settings.group_share_isolation_level == "read_committed"
         return cls(ShareLimits.of(settings), committed, settings.group_share_auto_offset_reset)
 
@@ -91,59 +107,7 @@ class Delivery(NamedTuple):
     @property
     def records(self) -> int:
         """How many records the member has locked."""
-        return sum(each.last_offset - each.first_offset + 1 for each in self.ranges)
-
-
-class Span(NamedTuple):
-    """The batches that one read has found from an offset on.
-
-    `hidden`: the first offsets of those that consumers skip.
-    """
-
-    first_offset: int = 0
-    batches: Sequence[StoredBatch] = ()
-    hidden: frozenset[int] = frozenset()
-    leader_epoch: int = -1
-
-    @classmethod
-    def of(cls, offset: int, result: ReadResult) -> Span:
-        """The batches of a read."""
-        batches = result.batches or [batch for each in result.slices for batch in split(each)]
-        hidden = frozenset(each.base_offset for each in batches if is_hidden(each, result.aborted))
-        return cls(offset, batches, hidden, result.leader_epoch)
-
-    @property
-    def end(self) -> int:
-        """The offset after the last batch."""
-        return self.batches[-1].next_offset if self.batches else self.first_offset
-
-    def end_with(self, most: int) -> int:
-        """The offset after the first batches that have `most` records together."""
-        return next(
-            (each.next_offset for each in self.batches if each.next_offset - self.first_offset >= most), self.end
-        )
-
-    def end_within(self, max_bytes: int) -> int:
-        """The offset after the first batches that fit into `max_bytes`, or after a larger one."""
-        for place, each in enumerate(self.batches):
-            if (max_bytes := max_bytes - len(each.batch)) < 0 and place:
-                return each.base_offset
-        return self.end
-
-    def divided(self, offset: int) -> tuple[Span, Span]:
-        """The batches that have records before an offset, and those that have records from there on."""
-        place = bisect_right(self.batches, offset, key=NEXT_OFFSET)
-        before = self.batches[: place + (place < len(self.batches) and self.batches[place].base_offset < offset)]
-        left = self.batches[place:]
-        # After a failover, `offset` can be lower than the first one.
-        after = self._replace(first_offset=max(offset, self.first_offset), batches=left) if left else NOTHING
-        return self._replace(batches=before), after
-
-
-SMALL_BYTES = 16_384
-KEPT_BYTES_MAX = 128 << 20
-NEXT_OFFSET = attrgetter("next_offset")
-NOTHING = Span()
+        return count_records(self.ranges)
 
 
 class Source:
@@ -151,40 +115,49 @@ class Source:
 
     __slots__ = (
         "__weakref__",
-        "acquired",
-        "append_s",
+        "acquire_ended",
+        "append_due_s",
+        "append_retry_s",
         "due_s",
         "end",
-        "free",
-        "last",
+        "last_read",
         "misses",
-        "new",
+        "new_span",
         "next_offset",
-        "retry_s",
+        "requested_count",
+        "seen_free_counter",
+        "seen_tail_counter",
         "share",
-        "tail",
-        "wanted",
     )
 
     def __init__(self, share: SharePartition) -> None:
         self.share = share
         self.next_offset = -1  # the first one that no member has acquired; -1: unknown
-        self.due_s = 0.0  # when records can be due that no notification announces
-        self.append_s = float("inf")  # when a record that waits for its time must be appended, if that is soon
-        self.retry_s = 0.0  # not earlier, because it has just failed
-        self.free = 0  # the counter of the channel `free` before the last `acquire`
-        self.tail = 0  # the same of the channel `tail`
-        self.new = NOTHING  # the records from `next_offset` on, as far as they were read
-        self.last: tuple[Read, ReadResult] | None = None  # the last read from `next_offset` on
+        self.due_s = 0.0  # the loop time at which records can be due without a notification; 0 is always due
+        self.append_due_s = float("inf")  # when a delayed record must be appended, if that is soon
+        self.append_retry_s = 0.0  # no append before this time, because one has just failed
+        self.seen_free_counter = 0  # the counter of the channel `free` before the last `acquire`
+        self.seen_tail_counter = 0  # the counter of the channel `tail` before the last `acquire`
+        self.new_span = EMPTY_SPAN  # the records from `next_offset` on, as far as they were read
+        self.last_read: tuple[Read, ReadResult] | None = None  # the last read from `next_offset` on
         self.end = 0  # where the records end that members can read
-        self.wanted = 0  # how many records the members want that acquire some now
-        self.acquired = asyncio.Event()  # one of them has ended
+        self.requested_count = 0  # how many records the running calls of `acquire` ask for
+        self.acquire_ended = asyncio.Event()  # wakes its waiters when one of these calls ends
         self.misses = 0  # how often other processes were faster, since this one has acquired records
 
     @property
-    def left(self) -> int:
+    def new_count(self) -> int:
         """How many new records there are, as far as this process knows."""
         return max(0, self.end - self.next_offset)
+
+    @property
+    def has_freed_records(self) -> bool:
+        """Whether a notification since the last `acquire` says that records can be acquired again."""
+        return self.share.free_counter > self.seen_free_counter
+
+
+Outcomes = dict[Source, Delivery | KafkaError]
+"""The result of one `read` for each partition that has one already."""
 
 
 class ShareReader:
@@ -225,16 +198,16 @@ class ShareReader:
         self._now_s = now_s or asyncio.get_running_loop().time
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
-        """Forget all other partitions."""
-        used = {(topic.hex, number) for topic, number in partitions}
-        self._sources = {key: each for key, each in self._sources.items() if key in used}
+        """Keep what this reader knows of these partitions, and forget all others."""
+        used_keys = {(topic.hex, partition) for topic, partition in partitions}
+        self._sources = {key: source for key, source in self._sources.items() if key in used_keys}
 
-    def share(self, topic: Topic, number: int) -> SharePartition:
-        """Where the member acknowledges the records of a partition."""
-        return self._shares.of(topic, number, self._group)
+    def share(self, topic: Topic, partition: int) -> SharePartition:
+        """Return the object through which the member acknowledges the records of a partition."""
+        return self._shares.of(topic, partition, self._group)
 
     async def close(self) -> None:
-        """Forget what it has read."""
+        """Forget all partitions, with the records that were read ahead."""
         self.use(())
 
     async def read(
@@ -248,108 +221,138 @@ class ShareReader:
         if self._shares.is_paused(self._group):
             return [Delivery()] * len(partitions)
         limits, committed, _ = self._rules()
-        sources = [self._source(topic, number) for topic, number in partitions]
-        results = dict[Source, Delivery | KafkaError]()
-        await self._each([each for each in sources if each.next_offset < 0], results, lambda each: self._begin(each))
-        await self._each([each for each in sources if each.append_s <= self._now_s()], results, self._append_due)
-        unread = [each for each in sources if each not in results and not (max_records and self._has_few_new(each))]
-        await self._read_new(unread, results, max_bytes, committed)
-        due = [each for each in sources if each not in results and self._is_due(each)]
-        largest = max((each.share.partition.batch_bytes_max for each in due), default=1)
-        for some in split_into_chunks(due, min(max_records, max(1, max_bytes // largest))) if max_records > 0 else ():
-            acquire = partial(
-                self._acquire,
-                limits=limits,
-                most=max_records // len(some),
-                max_bytes=max_bytes // len(some),
-                whole=whole,
-                committed=committed,
-            )
-            await self._each(some, results, acquire)
-            if any(isinstance(results.get(each), Delivery) for each in some):
-                break  # otherwise `wait` would follow, although the others may have records
-        return [results.get(each, Delivery()) for each in sources]
+        sources = [self._get_source(topic, partition) for topic, partition in partitions]
+        results: Outcomes = {}
+
+        without_position = [source for source in sources if source.next_offset < 0]
+        await self._run_for_all(without_position, results, self._load_position)
+        with_due_appends = [source for source in sources if source.append_due_s <= self._now_s()]
+        await self._run_for_all(with_due_appends, results, self._append_due)
+
+        # A few new records are not read here: `_acquire` reads them in the same round trip in which it locks them.
+        to_read = [
+            source
+            for source in sources
+            if source not in results and not (max_records and self._has_few_new_records(source))
+        ]
+        await self._read_new(to_read, results, max_bytes, committed)
+
+        due_sources = [source for source in sources if source not in results and self._is_due(source)]
+        if max_records > 0:
+            # Ask only so many partitions at once that each can return a record, and its largest batch.
+            largest_batch_bytes = max((source.share.partition.batch_bytes_max for source in due_sources), default=1)
+            chunk_size = min(max_records, max(1, max_bytes // largest_batch_bytes))
+            for chunk in split_into_chunks(due_sources, chunk_size):
+                acquire = partial(
+                    self._acquire,
+                    limits=limits,
+                    max_records=max_records // len(chunk),
+                    max_bytes=max_bytes // len(chunk),
+                    whole=whole,
+                    committed=committed,
+                )
+                await self._run_for_all(chunk, results, acquire)
+                # Without a delivery, go on: the caller would `wait`, although other partitions may have records.
+                if any(isinstance(results.get(source), Delivery) for source in chunk):
+                    break
+        return [results.get(source, Delivery()) for source in sources]
 
     async def wait(self, partitions: Sequence[tuple[Topic, int]], timeout_s: float) -> bool:
         """Wait until a `read` may return records; False at the timeout. Call it after a `read` without any."""
         if self._shares.is_paused(self._group):
-            await asyncio.sleep(min(timeout_s, PAUSED_S))
-            return timeout_s > PAUSED_S
-        sources = [self._source(topic, number) for topic, number in partitions]
+            await asyncio.sleep(min(timeout_s, PAUSED_CHECK_S))
+            return timeout_s > PAUSED_CHECK_S
+        sources = [self._get_source(topic, partition) for topic, partition in partitions]
         now_s = self._now_s()
-        due_s = min((min(each.due_s, each.append_s) for each in sources), default=now_s + timeout_s)
-        reads = [each.last for each in sources if each.last is not None]
-        free = {each.share.keys.free: each.free for each in sources}
-        changed = await self._log.wait(reads, 1, max(0.0, min(timeout_s, due_s - now_s)), free)
-        announced = [each for each in sources if self._is_announced(each)] if changed else []
-        if announced:
-            pause_s = min(PAUSE_S_MAX, MISS_S * min(each.misses for each in announced))
-            if pause_s:
-                await asyncio.sleep(random.uniform(0, pause_s))
-        elif changed:
-            for each in sources:  # notifications may have been missed
-                each.due_s = 0.0
-                each.append_s = 0.0
-        return bool(changed) or due_s <= now_s + timeout_s
+        due_s = min((min(source.due_s, source.append_due_s) for source in sources), default=now_s + timeout_s)
+        last_reads = [source.last_read for source in sources if source.last_read is not None]
+        free_counters = {source.share.keys.free: source.seen_free_counter for source in sources}
+        wait_s = max(0.0, min(timeout_s, due_s - now_s))
+        if not await self._log.wait(last_reads, 1, wait_s, free_counters):
+            return due_s <= now_s + timeout_s
+
+        if notified_sources := [source for source in sources if self._is_notified(source)]:
+            # If other processes were faster lately, let them go first.
+            fewest_misses = min(source.misses for source in notified_sources)
+            backoff_s = min(BACKOFF_S_MAX, BACKOFF_PER_MISS_S * fewest_misses)
+            if backoff_s:
+                await asyncio.sleep(random.uniform(0, backoff_s))
+        else:
+            for source in sources:  # notifications may have been missed
+                source.due_s = 0.0
+                source.append_due_s = 0.0
+        return True
 
     async def look(self, partitions: Sequence[tuple[Topic, int]]) -> None:
         """Update `unread` and `oldest_ms`, while the member acquires no records. A failure changes nothing."""
-        sources = [self._source(topic, number) for topic, number in partitions]
-        found = await asyncio.gather(*(each.share.describe() for each in sources), return_exceptions=True)
-        for source, state in zip(sources, found, strict=True):
+        sources = [self._get_source(topic, partition) for topic, partition in partitions]
+        states = await asyncio.gather(*(source.share.describe() for source in sources), return_exceptions=True)
+        for source, state in zip(sources, states, strict=True):
             if isinstance(state, ShareState) and state.next_offset >= 0:
                 source.next_offset = state.next_offset
-                source.new = NOTHING
-        await self._read_new([each for each in sources if each.next_offset >= 0], {}, 1, self._rules().committed)
+                source.new_span = EMPTY_SPAN
+        with_position = [source for source in sources if source.next_offset >= 0]
+        # One byte is enough to get the first batch.
+        await self._read_new(with_position, results={}, max_bytes=1, committed=self._rules().committed)
 
     @property
     def unread(self) -> int:
-        """The records that no member has acquired, as far as the last reads have seen."""
-        return sum(each.left for each in self._sources.values())
+        """The number of records that no member has acquired, as far as the last reads have seen."""
+        return sum(source.new_count for source in self._sources.values())
 
     @property
     def oldest_ms(self) -> int | None:
-        """The time of the oldest of these records; None without one."""
-        batches = [each.new.batches[0].batch for each in self._sources.values() if each.new.batches]
-        return min((read_header(batch).first_timestamp for batch in batches), default=None)
+        """The timestamp of the oldest record that no member has acquired; None if the last reads found none."""
+        spans = [source.new_span for source in self._sources.values()]
+        first_batches = [span.batches[0].batch for span in spans if span.batches]
+        return min((read_header(batch).first_timestamp for batch in first_batches), default=None)
 
     # --- parts of `read` -----------------------------------------------------------------------------------------
 
-    def _source(self, topic: Topic, number: int) -> Source:
-        source = self._sources.get((topic.hex, number))
+    def _get_source(self, topic: Topic, partition: int) -> Source:
+        """Return what this process knows of a partition. Its readers for the same group share that object.
+
+        The first one creates it, and subscribes to the channel `free`.
+        """
+        source = self._sources.get((topic.hex, partition))
         if source is None:
-            sources = self._shares.sources
-            key = (self._group, topic.hex, number, self._keep)
-            source = sources.get(key)
+            shared_sources = self._shares.sources
+            key = (self._group, topic.hex, partition, self._keep)
+            source = shared_sources.get(key)
             if source is None:
-                source = sources[key] = Source(self.share(topic, number))
+                source = Source(self.share(topic, partition))
+                shared_sources[key] = source
                 self._shares.notifications.watch(source.share.keys.free)
-            self._sources[topic.hex, number] = source
+            self._sources[topic.hex, partition] = source
         return source
 
-    async def _each(
+    async def _run_for_all(
         self,
         sources: Sequence[Source],
-        results: dict[Source, Delivery | KafkaError],
+        results: Outcomes,
         work: Callable[[Source], Awaitable[Delivery | KafkaError | None]],
     ) -> None:
-        """Do `work` for all sources at once. A result or an error is stored."""
-        done = await asyncio.gather(*map(work, sources), return_exceptions=True)
-        for source, result in zip(sources, done, strict=True):
+        """Run `work` for all sources at once, and put each result or KafkaError into `results`. Raise other errors."""
+        outcomes = await asyncio.gather(*map(work, sources), return_exceptions=True)
+        for source, result in zip(sources, outcomes, strict=True):
             if isinstance(result, BaseException) and not isinstance(result, KafkaError):
                 raise result
             if result is not None:
                 results[source] = result
 
-    async def _begin(self, source: Source) -> None:
-        """Look where the group is. If it has never read the partition, it begins."""
+    async def _load_position(self, source: Source) -> None:
+        """Load the group's position in a partition. If it has none, store one where the rules let it begin.
+
+        Raises GROUP_ID_NOT_FOUND if it has no position and does not exist.
+        """
         source.next_offset = (await source.share.describe()).next_offset
         if source.next_offset < 0:
             if self._exists and not await self._exists():
                 raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no share group {self._group!r}.")
-            begin = await self._first_offset(source)
-            found = await source.share.acquire(self._member, ShareLimits(), end=0, most=0, begin=begin)
-            source.next_offset = found.next_offset
+            first_offset = await self._find_first_offset(source)
+            # This locks no record. It only stores the position, unless another member was faster.
+            acquired = await source.share.acquire(self._member, ShareLimits(), end=0, most=0, begin=first_offset)
+            source.next_offset = acquired.next_offset
 
     async def _append_due(self, source: Source) -> None:
         """Append records that have waited for their time. `acquire` says when the next one is due.
@@ -360,274 +363,262 @@ class ShareReader:
             await self._log.append_due(*source.share.topic_partition)
         except KafkaError as error:
             log.info("%s: delayed records will be appended later: %s", source.share.partition.name, error)
-            source.append_s = source.retry_s = self._now_s() + APPEND_RETRY_S
+            source.append_retry_s = self._now_s() + APPEND_RETRY_S
+            source.append_due_s = source.append_retry_s
         else:
-            source.append_s = float("inf")
+            source.append_due_s = float("inf")
             source.due_s = 0.0
 
-    async def _first_offset(self, source: Source) -> int:
-        """Where the rules let a group begin."""
-        topic, number, reset = *source.share.topic_partition, self._rules().begin
-        [bounds] = map(raised, await self._log.bounds([(topic, number)]))
-        if reset == "earliest":
+    async def _find_first_offset(self, source: Source) -> int:
+        """Return the offset at which a new group begins: the log's start, its end, or the records of a duration."""
+        topic, partition = source.share.topic_partition
+        offset_reset = self._rules().begin
+        [bounds] = map(raised, await self._log.bounds([(topic, partition)]))
+        if offset_reset == "earliest":
             return bounds.log_start_offset
-        if reset != "latest":
-            since_ms = int(time.time() * 1000) - by_duration_ms(reset)
-            [found] = map(raised, await self._log.find_time([(topic, number, since_ms)]))
-            if found is not None:
-                return found[0]
+        if offset_reset != "latest":
+            since_ms = int(time.time() * 1000) - by_duration_ms(offset_reset)
+            [first_record] = map(raised, await self._log.find_time([(topic, partition, since_ms)]))
+            if first_record is not None:
+                return first_record[0]  # its offset
         return bounds.high_watermark
 
-    async def _read_new(
-        self, sources: Sequence[Source], results: dict[Source, Delivery | KafkaError], max_bytes: int, committed: bool
-    ) -> None:
-        """Read the records that no member has acquired yet, unless they are here."""
-        missing = [each for each in sources if not each.new.batches]
-        reads = [self._read(each, each.next_offset, max_bytes, committed) for each in missing]
-        found = await self._log.read(reads, max_bytes=max_bytes, allow_cached=True, allow_arriving=True)
-        for source, read, result in zip(missing, reads, found, strict=True):
+    async def _read_new(self, sources: Sequence[Source], results: Outcomes, max_bytes: int, committed: bool) -> None:
+        """Read the records that no member has acquired into `new_span`, unless that has some. Put errors into
+        `results`.
+        """
+        to_read = [source for source in sources if not source.new_span.batches]
+        reads = [self._build_read(source, source.next_offset, max_bytes, committed) for source in to_read]
+        read_results = await self._log.read(reads, max_bytes=max_bytes, allow_cached=True, allow_arriving=True)
+        for source, read, result in zip(to_read, reads, read_results, strict=True):
             if not isinstance(result, KafkaError):
-                source.last, source.new = (read, result), Span.of(read.offset, result)
+                source.new_span = Span.from_read(read.offset, result)
+                source.last_read = read, result
                 source.end = result.last_stable_offset if committed else result.high_watermark
-                self._limit_kept(source, result.nbytes)
+                self._track_kept_bytes(source, result.nbytes)
             elif result.code == ErrorCode.OFFSET_OUT_OF_RANGE:
                 source.due_s = 0.0  # retention has deleted the record: `acquire` returns the right offset
             else:
                 results[source] = result
 
-    def _limit_kept(self, source: Source, nbytes: int) -> None:
-        """Forget the oldest reads of this process. A worker reads for the members of all queues."""
-        kept = self._shares.kept
-        kept.pop(source, None)
+    def _track_kept_bytes(self, source: Source, nbytes: int) -> None:
+        """Count a read of `nbytes` that is kept, and drop the oldest ones of this process beyond `KEPT_BYTES_MAX`."""
+        kept_bytes = self._shares.kept_bytes
+        kept_bytes.pop(source, None)
         if self._keep and nbytes > SMALL_BYTES:
-            while kept and sum(kept.values()) + nbytes > KEPT_BYTES_MAX:
-                del kept[old := next(iter(kept))]
-                old.new = NOTHING
-                old.last = None
-                old.due_s = 0.0
-            kept[source] = nbytes
+            # A worker reads for the members of all queues, so this can add up.
+            while kept_bytes and sum(kept_bytes.values()) + nbytes > KEPT_BYTES_MAX:
+                oldest = next(iter(kept_bytes))
+                del kept_bytes[oldest]
+                oldest.new_span = EMPTY_SPAN
+                oldest.last_read = None
+                oldest.due_s = 0.0
+            kept_bytes[source] = nbytes
 
-    def _read(self, source: Source, offset: int, max_bytes: int, committed: bool) -> Read:
-        topic, number = source.share.topic_partition
-        return Read(topic, number, offset, max(1, max_bytes), committed=committed, recent=self._recent)
+    def _build_read(self, source: Source, offset: int, max_bytes: int, committed: bool) -> Read:
+        """Return the request to read a partition from `offset` on. It asks for at least one byte, to get one batch."""
+        topic, partition = source.share.topic_partition
+        return Read(topic, partition, offset, max(1, max_bytes), committed=committed, recent=self._recent)
 
-    def _is_announced(self, source: Source) -> bool:
-        """Whether there are new records, or some can be acquired again."""
-        tail = source.share.partition.keys.tail
-        result = source.last and source.last[1]
-        new = result is not None and self._shares.notifications.moved(tail, result.written)
-        return new or source.share.free_counter > source.free
+    def _is_notified(self, source: Source) -> bool:
+        """Return whether a notification says that there are new records, or that some can be acquired again."""
+        if source.last_read is not None:
+            _, result = source.last_read
+            if self._shares.notifications.moved(source.share.partition.keys.tail, result.written):
+                return True
+        return source.has_freed_records
 
     def _is_due(self, source: Source) -> bool:
-        """Whether the partition may have records for the member."""
-        is_free = source.share.free_counter > source.free or self._now_s() >= source.due_s
-        return is_free or source.left > 0 or self._new_bytes(source) > 0
+        """Return whether the partition may have records for the member."""
+        may_have_older = source.has_freed_records or self._now_s() >= source.due_s
+        return may_have_older or source.new_count > 0 or self._count_notified_bytes(source) > 0
 
-    def _new_bytes(self, source: Source) -> int:
-        """How many bytes were announced since the last read, if all records before them are acquired."""
-        if source.last is None or source.last[1].high_watermark > source.next_offset:
+    def _count_notified_bytes(self, source: Source) -> int:
+        """Return how many bytes were appended since the last read, according to notifications.
+
+        It is 0 while some records before them are not acquired, or if no notification has come since the last
+        `acquire`.
+        """
+        if source.last_read is None:
             return 0
-        notifications = self._shares.notifications
-        tail = source.share.partition.keys.tail
-        counter = notifications.counter(tail)
-        return 0 if counter == source.tail else max(0, counter - source.last[1].written)
+        _, result = source.last_read
+        if result.high_watermark > source.next_offset:
+            return 0
+        counter = self._shares.notifications.counter(source.share.partition.keys.tail)
+        if counter == source.seen_tail_counter:
+            return 0
+        return max(0, counter - result.written)
 
-    def _has_few_new(self, source: Source, max_bytes: int = SMALL_BYTES) -> bool:
-        """Whether one read returns all the announced records, so that they can be acquired meanwhile."""
-        return 0 < self._new_bytes(source) <= min(max_bytes, SMALL_BYTES) and self._announced(source) > 0
+    def _has_few_new_records(self, source: Source, max_bytes: int = SMALL_BYTES) -> bool:
+        """Return whether notifications show new records that fit into one small read: they can be locked meanwhile."""
+        return (
+            0 < self._count_notified_bytes(source) <= min(max_bytes, SMALL_BYTES)
+            and self._count_notified_records(source) > 0
+        )
 
-    def _announced(self, source: Source) -> int:
-        """How many announced records no member has acquired, as far as this process knows."""
+    def _count_notified_records(self, source: Source) -> int:
+        """Count the records that no member has acquired, up to the end of the log in the last notification."""
         return self._shares.notifications.end(source.share.partition.keys.tail) - source.next_offset
 
     async def _acquire(
-        self, source: Source, limits: ShareLimits, most: int, max_bytes: int, whole: bool, committed: bool
+        self, source: Source, *, limits: ShareLimits, max_records: int, max_bytes: int, whole: bool, committed: bool
     ) -> Delivery | KafkaError | None:
-        """Lock records of a partition, and return them. Other members of this process may get them first."""
-        while source.wanted and source.left <= source.wanted:
-            await source.acquired.wait()
+        """Lock records of a partition, and return them with their batches. Return None if the member gets none.
+
+        New records are normally read before they are locked. If notifications show that they are few, the read and the
+        lock share one round trip. An error of the read is returned if there is nothing to deliver.
+        """
+        # Other members of this process are asking for all new records already. Wait to see whether some are left.
+        while source.requested_count and source.new_count <= source.requested_count:
+            await source.acquire_ended.wait()
             if not self._is_due(source):
                 return None
-        failed: dict[Source, Delivery | KafkaError] = {}
-        read = partial(self._read_new, [source], failed, max_bytes, committed)
-        acquire = partial(source.share.acquire, self._member, limits, most=most, whole=whole, new_first=self.new_first)
-        at_once = self._has_few_new(source, max_bytes) and not (whole and self._announced(source) > most)
-        is_unread = (source.left or self._new_bytes(source)) and not source.new.batches
-        source.tail = self._shares.notifications.counter(source.share.partition.keys.tail)
-        if is_unread and not at_once:  # another member has used them, or more have arrived
-            await read()
-            if failed:
-                return failed[source]
-        new = source.new
-        announced = at_once or source.left > 0 or source.share.free_counter > source.free
-        source.free = source.share.free_counter
-        source.wanted += most
-        now_s = self._now_s()  # the reply's times count from here: a test's clock can jump before it arrives
-        try:
-            if at_once and source.last:
-                end, epoch = source.next_offset + self._announced(source), source.last[1].leader_epoch
-                source.due_s = now_s  # the read can find more records, which no notification shows to other members
-                _, found = await asyncio.gather(read(), acquire(end=end, announced_epoch=epoch))
-                new = source.new
-            else:
-                end = new.end_with(most) if whole else new.end
-                if most * source.share.partition.batch_bytes_max > max_bytes:
-                    end = min(end, new.end_within(max_bytes))
-                found = await acquire(end=end)
-        finally:
-            source.wanted -= most
-            source.acquired.set()
-            source.acquired.clear()
-        if found.leader_epoch != new.leader_epoch:
-            new = NOTHING  # records may have been lost, and others may have their offsets
-        source.due_s = now_s
-        source.append_s = (
-            max(source.retry_s, now_s + found.delayed_ms / 1000) if found.delayed_ms >= 0 else float("inf")
+
+        read_errors: Outcomes = {}
+        read = partial(self._read_new, [source], read_errors, max_bytes, committed)
+        acquire = partial(
+            source.share.acquire, self._member, limits, most=max_records, whole=whole, new_first=self.new_first
         )
-        moved = not found.ranges and found.next_offset != source.next_offset  # there may be records after it
-        moved |= (at_once or (bool(new.batches) and end <= found.next_offset)) and found.next_offset < source.end
-        if (
-            not (moved or self.new_first)
-            and sum(each.last_offset - each.first_offset + 1 for each in found.ranges) < most
-        ):
-            source.due_s += PROBE_S if found.wait_ms < 0 else min(PROBE_S, found.wait_ms / 1000)
-        source.misses = 0 if found.ranges else source.misses + announced
-        source.next_offset = found.next_offset
-        new, left = new.divided(found.next_offset)
-        source.new = left if self._keep else NOTHING
-        if dead := [each for each in found.ranges if each.dead]:
-            self._on_dead(source.share, dead)
-        ranges = sorted(each for each in found.ranges if not each.dead)
-        delivery = await self._deliver(source, ranges, new, max_bytes, limits, committed) if ranges else None
-        return delivery or failed.get(source)
+        in_one_trip = self._has_few_new_records(source, max_bytes) and not (
+            whole and self._count_notified_records(source) > max_records
+        )
+        needs_read = (source.new_count or self._count_notified_bytes(source)) and not source.new_span.batches
+        source.seen_tail_counter = self._shares.notifications.counter(source.share.partition.keys.tail)
+        if needs_read and not in_one_trip:  # another member has used the records that were read, or more have arrived
+            await read()
+            if read_errors:
+                return read_errors[source]
+
+        span = source.new_span
+        expects_records = in_one_trip or source.new_count > 0 or source.has_freed_records
+        source.seen_free_counter = source.share.free_counter
+        source.requested_count += max_records
+        sent_s = self._now_s()  # the reply's times count from here: a test's clock can jump before it arrives
+        try:
+            if in_one_trip and source.last_read:
+                _, last_result = source.last_read
+                end = source.next_offset + self._count_notified_records(source)
+                source.due_s = sent_s  # the read can find more records, which no notification shows to other members
+                _, acquired = await asyncio.gather(read(), acquire(end=end, announced_epoch=last_result.leader_epoch))
+                span = source.new_span
+            else:
+                end = span.find_end_by_count(max_records) if whole else span.end
+                if max_records * source.share.partition.batch_bytes_max > max_bytes:
+                    end = min(end, span.find_end_by_size(max_bytes))
+                acquired = await acquire(end=end)
+        finally:
+            source.requested_count -= max_records
+            source.acquire_ended.set()
+            source.acquire_ended.clear()
+
+        if acquired.leader_epoch != span.leader_epoch:
+            span = EMPTY_SPAN  # records may have been lost, and others may have their offsets
+        offer_used_up = in_one_trip or (bool(span.batches) and end <= acquired.next_offset)
+        self._schedule_next_acquire(source, acquired, sent_s, max_records=max_records, offer_used_up=offer_used_up)
+        if acquired.ranges:
+            source.misses = 0
+        elif expects_records:
+            source.misses += 1
+        source.next_offset = acquired.next_offset
+        span, remaining_span = span.split_at(acquired.next_offset)
+        source.new_span = remaining_span if self._keep else EMPTY_SPAN
+
+        if dead_ranges := [locked for locked in acquired.ranges if locked.dead]:
+            self._on_dead(source.share, dead_ranges)
+        ranges = sorted(locked for locked in acquired.ranges if not locked.dead)
+        delivery = None
+        if ranges:
+            delivery = await self._deliver(
+                source, ranges, span, max_bytes=max_bytes, limits=limits, committed=committed
+            )
+        return delivery or read_errors.get(source)
+
+    def _schedule_next_acquire(
+        self, source: Source, acquired: Acquired, sent_s: float, *, max_records: int, offer_used_up: bool
+    ) -> None:
+        """Set when to ask the partition again without a notification, and when to append its delayed records.
+
+        It is asked again at once if it may have more records. `sent_s` is when the request for `acquired` was sent, and
+        `source.next_offset` must still be the one from before. `offer_used_up` says that the request may have stopped
+        only because it reached the last new record that this process knew.
+        """
+        if acquired.delayed_ms >= 0:
+            source.append_due_s = max(source.append_retry_s, sent_s + acquired.delayed_ms / 1000)
+        else:
+            source.append_due_s = float("inf")
+
+        position_moved = not acquired.ranges and acquired.next_offset != source.next_offset  # records may follow it
+        has_more_new = offer_used_up and acquired.next_offset < source.end
+        if position_moved or has_more_new or self.new_first or count_records(acquired.ranges) >= max_records:
+            source.due_s = sent_s
+        elif acquired.wait_ms < 0:  # no record will be due again
+            source.due_s = sent_s + PROBE_S
+        else:
+            source.due_s = sent_s + min(PROBE_S, acquired.wait_ms / 1000)
 
     async def _deliver(
         self,
         source: Source,
         ranges: Sequence[AcquiredRange],
-        new: Span,
+        new_span: Span,
+        *,
         max_bytes: int,
         limits: ShareLimits,
         committed: bool,
     ) -> Delivery | None:
-        """Read older records, and return all that the member has locked.
+        """Return the locked `ranges` with their batches, after reading those that are not in `new_span`.
 
-        Offsets without a record are finished. What is too much for one response is returned to the group.
+        Offsets without a visible record are finished. Records that could not be read, or are too much for one response,
+        are returned to the group. The result is None if no record is left.
         """
-        spans = [
-            new,
-            *await self._read_older(source, divide(ranges, [(new.first_offset, new.end)])[1], max_bytes, committed),
+        _, older_ranges = divide(ranges, [(new_span.first_offset, new_span.end)])
+        older_spans = await self._read_older(source, older_ranges, max_bytes, committed)
+        spans = [new_span, *older_spans]
+        batches_by_offset = {}
+        for span in spans:
+            for batch in span.batches:
+                if batch.base_offset not in span.hidden:
+                    batches_by_offset[batch.base_offset] = batch
+        batches = [batches_by_offset[offset] for offset in sorted(batches_by_offset)]
+
+        visible_ranges, other_ranges = divide(ranges, [(batch.base_offset, batch.next_offset) for batch in batches])
+        gaps, unread_ranges = divide(other_ranges, merge_spans(spans))
+        acknowledgements = [Acknowledgement("accept", gap.first_offset, gap.last_offset) for gap in gaps]
+        delay_ms = 0 if visible_ranges else UNREAD_RETRY_MS
+        acknowledgements += [
+            Acknowledgement("return", unread.first_offset, unread.last_offset, delay_ms) for unread in unread_ranges
         ]
-        found = {
-            each.base_offset: each for span in spans for each in span.batches if each.base_offset not in span.hidden
-        }
-        batches = [found[offset] for offset in sorted(found)]
-        visible, others = divide(ranges, [(each.base_offset, each.next_offset) for each in batches])
-        without, unread = divide(others, united(spans))
-        settled = [Acknowledgement("accept", *each[:2]) for each in without]
-        delay_ms = 0 if visible else UNREAD_RETRY_MS
-        settled += [Acknowledgement("return", *each[:2], delay_ms) for each in unread]
-        if settled:
-            await source.share.acknowledge(self._member, limits, sorted(settled, key=lambda each: each.first_offset))
-        return Delivery(with_records_of(visible, batches), joined(visible)) if visible else None
+        if acknowledgements:
+            acknowledgements.sort(key=attrgetter("first_offset"))
+            await source.share.acknowledge(self._member, limits, acknowledgements)
+        if not visible_ranges:
+            return None
+        return Delivery(select_batches(visible_ranges, batches), merge_ranges(visible_ranges))
 
     async def _read_older(
         self, source: Source, ranges: Sequence[AcquiredRange], max_bytes: int, committed: bool
     ) -> list[Span]:
-        """Read the records of ranges that are due again."""
+        """Read the records of ranges that are due again, up to about `max_bytes`. Skip those whose read fails."""
         spans: list[Span] = []
-        nbytes = max(1, source.share.partition.record_bytes)
-        missing = places(ranges, GAP_BYTES // nbytes)
+        record_bytes = max(1, source.share.partition.record_bytes)  # an estimate
+        missing = plan_reads(ranges, gap_max=GAP_BYTES // record_bytes)
         for _ in range(ROUNDS_MAX):
             reads = [
-                self._read(source, first, (last - first + 1) * nbytes, committed) for first, last in missing[:READS_MAX]
+                self._build_read(source, first, (last - first + 1) * record_bytes, committed)
+                for first, last in missing[:READS_MAX]
             ]
             if not reads or max_bytes <= 0:
                 break
-            found = await self._log.read(reads, max_bytes=max_bytes)
-            rest = list[tuple[int, int]]()
-            for (first, last), result in zip(missing, found, strict=False):
-                if not isinstance(result, KafkaError) and (span := Span.of(first, result)).end > first:
+            results = await self._log.read(reads, max_bytes=max_bytes)
+            incomplete: list[tuple[int, int]] = []
+            for (first, last), result in zip(missing, results, strict=False):
+                if isinstance(result, KafkaError):
+                    continue
+                span = Span.from_read(first, result)
+                if span.end > first:
                     spans.append(span)
                     max_bytes -= result.nbytes
                     if span.end <= last:  # its records are larger than others
-                        rest.append((span.end, last))
-            missing = rest + missing[READS_MAX:]
+                        incomplete.append((span.end, last))
+            missing = incomplete + missing[READS_MAX:]
         return spans
-
-
-def places(ranges: Iterable[AcquiredRange], gap: int) -> list[tuple[int, int]]:
-    """The first and last offsets to read for these ranges. Those with at most `gap` records in between are joined."""
-    found: list[tuple[int, int]] = []
-    for each in ranges:
-        if found and each.first_offset <= found[-1][1] + 1 + gap:
-            found[-1] = found[-1][0], each.last_offset
-        else:
-            found.append((each.first_offset, each.last_offset))
-    return found
-
-
-def united(spans: Iterable[Span]) -> list[tuple[int, int]]:
-    """The offsets that were read, as sorted spans without overlaps."""
-    found: list[tuple[int, int]] = []
-    for first, end in sorted((each.first_offset, each.end) for each in spans):
-        if found and first <= found[-1][1]:
-            found[-1] = found[-1][0], max(end, found[-1][1])
-        else:
-            found.append((first, end))
-    return found
-
-
-def is_hidden(batch: StoredBatch, aborted: Sequence[AbortedTransaction]) -> bool:
-    """Whether consumers skip a batch: a marker, or a part of an aborted transaction."""
-    return read_header(batch.batch).control or any(belongs(batch, each) for each in aborted)
-
-
-def with_records_of(ranges: Sequence[AcquiredRange], batches: Iterable[StoredBatch]) -> list[StoredBatch]:
-    """The batches that have records in the ranges. All are sorted."""
-    found: list[StoredBatch] = []
-    at = 0
-    for each in batches:
-        while at < len(ranges) and ranges[at].last_offset < each.base_offset:
-            at += 1
-        if at < len(ranges) and ranges[at].first_offset < each.next_offset:
-            found.append(each)
-    return found
-
-
-def joined(ranges: Iterable[AcquiredRange]) -> list[AcquiredRange]:
-    """The same records in as few ranges as possible."""
-    found: list[AcquiredRange] = []
-    for each in ranges:
-        if found and found[-1].last_offset == each.first_offset - 1 and found[-1][2:] == each[2:]:
-            found[-1] = found[-1]._replace(last_offset=each.last_offset)
-        else:
-            found.append(each)
-    return found
-
-
-def divide(
-    ranges: Iterable[AcquiredRange], spans: Iterable[tuple[int, int]]
-) -> tuple[list[AcquiredRange], list[AcquiredRange]]:
-    """The parts of ranges that are in spans of offsets, and the parts that are not. All are sorted."""
-    inside = list[AcquiredRange]()
-    outside = list[AcquiredRange]()
-    places = list(spans)
-    at = 0
-    for each in ranges:
-        first = each.first_offset
-        last = each.last_offset
-        while at < len(places) and places[at][1] <= first:
-            at += 1
-        here = at
-        while first <= last and here < len(places) and places[here][0] <= last:
-            begin, end = places[here]
-            if first < begin:
-                outside.append(each._replace(first_offset=first, last_offset=begin - 1))
-            stop = min(end - 1, last)
-            inside.append(each._replace(first_offset=max(first, begin), last_offset=stop))
-            first = stop + 1
-            here = here + 1
-        if first <= last:
-            outside.append(each._replace(first_offset=first))
-    return inside, outside

@@ -38,27 +38,30 @@ CANCEL_CHECK_S = 5.0
 """How often `wait_for_cancel` asks without a notification."""
 CHECK_S = 1.0
 CHECK_S_MAX = 5.0
-"""When `wait` first asks whether a result can still come. Then each time is twice as long."""
+"""When `wait` first asks whether a result can still come. The interval then doubles, up to the maximum."""
 RETRY_S = 0.2
 OTHER_QUEUE = -1
 """The reply of a script if the id is that of a job of another queue. Any producer can write it into a header."""
+LOCK_UNCHANGED = -1
+"""As `lock_ms` of change_job.lua: do not change whether the job counts as running."""
 LAST_CALL_S = 1.0
 """Time limit of a call that begins at the end of the wait."""
-Ask = Callable[[], Awaitable[bytes | None]]
+GetResult = Callable[[], Awaitable[bytes | None]]
+"""A function that returns the result of a job, or None if there is none."""
 
 
-def digest(text: str) -> str:
-    """An id that no sender creates."""
-    return hashlib.sha256(text.encode()).hexdigest()
+def digest(string: str) -> str:
+    """Hash a string to an id that no sender creates: its SHA-256 in hex."""
+    return hashlib.sha256(string.encode()).hexdigest()
 
 
 def second_id(job_id: str, queue: str) -> str:
-    """The id for the state of a job, if a job of another queue has `job_id`."""
+    """Return the id for the state of a job, if a job of another queue has `job_id`."""
     return digest(f"queue {job_id} {queue}")
 
 
-async def nothing() -> None:
-    """The default of `wait`: a result can always come."""
+async def no_substitute() -> None:
+    """Return None, which means for `Results.wait` that a result can still come."""
 
 
 class StoredJob(NamedTuple):
@@ -112,27 +115,37 @@ class Results:
         self._expiry = expiry
 
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
-        """Store what the sender knows of a job that can start in `delay_ms`."""
-        words = -1, UNFINISHED_MS + delay_ms
-        await self._change(job_id, queue, topic, "change_job", lambda id: (*words, self._held(id), "sent", sent))
+        """Store `sent`, what the sender knows of a job that can start in `delay_ms`."""
+        ttl_ms = UNFINISHED_MS + delay_ms
+        await self._change(
+            job_id,
+            queue,
+            "change_job",
+            lambda id: (LOCK_UNCHANGED, ttl_ms, self._hold_argument(id), "sent", sent),
+            topic=topic,
+        )
 
     async def begin(
         self, job_id: str, queue: str, attempt: int, *, lock_ms: int, keep_ms: int, if_cancelled: bytes
     ) -> bool:
-        """An attempt begins. Returns False if the job was cancelled; then `if_cancelled` is its result."""
-        words = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
-        return not await self._change(job_id, queue, "", "begin_job", lambda id: (*words, self._held(id)))
+        """Record that an attempt begins. Return False if the job was cancelled; then `if_cancelled` is its result."""
+        args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
+        is_cancelled = await self._change(job_id, queue, "begin_job", lambda id: (*args, self._hold_argument(id)))
+        return not is_cancelled
 
     async def note(
-        self, job_id: str, queue: str = "", *, lock_ms: int = -1, delay_ms: int = 0, **fields: str | bytes
+        self, job_id: str, queue: str = "", *, lock_ms: int = LOCK_UNCHANGED, delay_ms: int = 0, **fields: str | bytes
     ) -> bool:
         """Store fields of a job that can start in `delay_ms`. Returns whether it should be cancelled.
 
         `lock_ms`: from now on, it counts as running for so long.
         """
-        words = (lock_ms, UNFINISHED_MS + delay_ms)
-        rest = [*chain(*fields.items())]
-        return bool(await self._change(job_id, queue, "", "change_job", lambda id: (*words, self._held(id), *rest)))
+        ttl_ms = UNFINISHED_MS + delay_ms
+        names_and_values = list(chain.from_iterable(fields.items()))
+        should_cancel = await self._change(
+            job_id, queue, "change_job", lambda id: (lock_ms, ttl_ms, self._hold_argument(id), *names_and_values)
+        )
+        return bool(should_cancel)
 
     async def store(
         self,
@@ -144,141 +157,179 @@ class Results:
         topic: str = "",
         queue: str = "",
     ) -> None:
-        """Store a result. A later one replaces it, but no error replaces a success. An empty one keeps any."""
-        words = value, keep_ms, int(cancelled)
-        await self._change(job_id, queue, topic, "store_result", lambda id: (*words, self._held(id, keep_ms)))
+        """Store a result. A later one replaces it, but no error replaces a success. An empty `value` replaces none."""
+        args = value, keep_ms, int(cancelled)
+        await self._change(
+            job_id, queue, "store_result", lambda id: (*args, self._hold_argument(id, keep_ms)), topic=topic
+        )
 
     async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "", queue: str = "") -> bool:
         """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
-        return bool(await self._change(job_id, queue, topic, "cancel_job", lambda _: (if_cancelled,)))
+        return bool(await self._change(job_id, queue, "cancel_job", lambda _: (if_cancelled,), topic=topic))
 
     async def reopen(self, job_id: str, failed: StoredJob, sent: bytes, *, topic: str) -> None:
-        """The dead letter of a job was sent again, after `failed` was read."""
-        await self._write(job_id, topic, "reopen_job", failed.until, sent, UNFINISHED_MS, self._held(job_id))
+        """Reopen a failed job, because its dead letter was sent again. `failed` is its state as read before that."""
+        args = failed.until, sent, UNFINISHED_MS, self._hold_argument(job_id)
+        await self._write(job_id, topic, "reopen_job", *args)
 
     async def read(self, job_id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
-        """All that is stored of a job. With `brief`, its value and progress are empty if it has them.
+        """Load all that is stored of a job, or return None if nothing is.
 
-        If it is a job of another `queue`, only the name of that is loaded.
+        With `brief`, its value and progress are empty if it has them. If it belongs to another queue than `queue`, only
+        the name of its queue is loaded.
         """
-        now_ms, *words = loaded(await self._storage.run(script("read_job"), (self._key(job_id),), (int(brief), queue)))
-        if not words:
+        reply = await self._storage.run(script("read_job"), (self._job_key(job_id),), (int(brief), queue))
+        now_ms, *names_and_values = loaded(reply)
+        if not names_and_values:
             return None
-        field = dict(zip(words[::2], words[1::2], strict=True)).get
-        error = field(b"error")
+        fields = dict(zip(names_and_values[::2], names_and_values[1::2], strict=True))
+        error = fields.get(b"error")
+        if error:
+            error = error.decode(errors="replace")
         return StoredJob(
-            now_ms,
-            field(b"value"),
-            field(b"queue", b"").decode(),
-            field(b"sent"),
-            int(field(b"attempt", 0)),
-            int(field(b"until", 0)) > now_ms,
-            field(b"progress"),
-            error and error.decode(errors="replace"),
-            field(b"cancel") is not None,
-            field(b"until", b""),
+            now_ms=now_ms,
+            value=fields.get(b"value"),
+            queue=fields.get(b"queue", b"").decode(),
+            sent=fields.get(b"sent"),
+            attempt=int(fields.get(b"attempt", 0)),
+            is_running=int(fields.get(b"until", 0)) > now_ms,
+            progress=fields.get(b"progress"),
+            error=error,
+            cancel=fields.get(b"cancel") is not None,
+            until=fields.get(b"until", b""),
         )
 
     async def value_bytes(self, job_id: str) -> int:
-        """The size of the result of a job."""
-        return int(await self._storage.run(script("result_bytes"), (self._key(job_id),), ()))
+        """Return the size of the result of a job."""
+        return int(await self._storage.run(script("result_bytes"), (self._job_key(job_id),), ()))
 
     async def queue_of(self, job_id: str) -> str | None:
-        """The queue of a job. It is empty if that is not stored, and None if nothing is."""
-        key = self._key(job_id)
+        """Return the queue of a job. It is empty if that is not stored, and None if nothing is."""
+        key = self._job_key(job_id)
         if queue := await self._storage.call(key, "HGET", key, "queue"):
             return str(queue.decode())
-        return None if (job := await self.read(job_id, brief=True)) is None else job.queue
+        job = await self.read(job_id, brief=True)
+        return None if job is None else job.queue
 
     async def wait_for_cancel(self, job_id: str, queue: str) -> None:
-        """Return when a job should be cancelled. While Redis is unreachable, the wait continues."""
-        key = self._key(job_id)
+        """Wait until a job should be cancelled. While Redis is unreachable, the wait continues."""
+        key = self._job_key(job_id)
         while True:
             self._notifications.watch(key)
             counter = self._notifications.counter(key)
             with contextlib.suppress(KafkaError):
-                owner, cancel = await self._storage.call(key, "HMGET", key, "queue", "cancel")
-                if owner not in (None, queue.encode()):
-                    key = self._key(second_id(job_id, queue))
+                stored_queue, should_cancel = await self._storage.call(key, "HMGET", key, "queue", "cancel")
+                if stored_queue not in (None, queue.encode()):  # a job of another queue has this id
+                    key = self._job_key(second_id(job_id, queue))
                     counter = 0
-                elif cancel:
+                elif should_cancel:
                     return
             await self._notifications.wait({key: counter}, 1, CANCEL_CHECK_S)
 
-    async def wait(self, job_id: str, timeout_s: float, instead: Ask = nothing) -> bytes | None:
-        """The result of a job, or None after `timeout_s`.
+    async def wait(self, job_id: str, timeout_s: float, instead: GetResult = no_substitute) -> bytes | None:
+        """Wait for the result of a job and return it, or None after `timeout_s`.
 
-        `instead` is asked now and then, and at the end. If no result can come any more, it returns what this returns.
-        While Redis is unreachable, the wait continues. Raises KafkaError if it is still unreachable at the end.
+        `instead` is called now and then, and at the end. It returns None while a result can still come, and otherwise a
+        substitute, which is returned here. While Redis is unreachable, the wait continues. Raises KafkaError if it is
+        still unreachable at the end.
         """
-        key = self._key(job_id)
-        announced = None
+        key = self._job_key(job_id)
+        notified_result = None
 
-        def receive(text: bytes) -> None:
-            nonlocal announced
-            if text.startswith(b"="):
-                announced = text.replace(b"\x01", b" ")
+        def receive(message: bytes) -> None:
+            nonlocal notified_result
+            if message.startswith(b"="):  # the notification contains the result
+                notified_result = message.replace(b"\x01", b" ")
 
         async def read() -> bytes | None:
-            return announced or await self._storage.call(key, "HGET", key, "value") or announced
+            """Return the result from a notification, or else from Redis. One can arrive during that call."""
+            return notified_result or await self._storage.call(key, "HGET", key, "value") or notified_result
 
         with self._notifications.reading(key, receive):
             return await self._wait(key, timeout_s, read, instead)
 
-    async def _wait(self, key: bytes, timeout_s: float, read: Ask, instead: Ask) -> bytes | None:
+    async def _wait(self, key: bytes, timeout_s: float, read: GetResult, instead: GetResult) -> bytes | None:
+        """Call `read` after each notification on `key`, until it returns a result or `timeout_s` has passed.
+
+        At growing intervals and at the end, also call `instead`, and return its substitute if it has one.
+        """
         now_s = asyncio.get_running_loop().time
         end_s = now_s() + timeout_s
-        pause_s = CHECK_S
-        check_s = now_s() + pause_s
+        check_interval_s = CHECK_S
+        next_check_s = now_s() + check_interval_s
         while True:
             counter = self._notifications.counter(key)
-            found = None
+            result = None
             try:
                 async with timeout(max(LAST_CALL_S, end_s - now_s())):
-                    found = await read()
-                    if found is None and now_s() >= min(check_s, end_s):
-                        pause_s = min(2 * pause_s, CHECK_S_MAX)
-                        check_s = now_s() + pause_s
-                        if (other := await instead()) is not None:
-                            found = await read() or other  # it may have been stored meanwhile
+                    result = await read()
+                    if result is None and now_s() >= min(next_check_s, end_s):
+                        check_interval_s = min(2 * check_interval_s, CHECK_S_MAX)
+                        next_check_s = now_s() + check_interval_s
+                        substitute = await instead()
+                        if substitute is not None:
+                            result = await read() or substitute  # it may have been stored meanwhile
             except TimeoutError:
                 return None
             except KafkaError as error:
                 if not error.retriable or now_s() >= end_s:
                     raise
                 await asyncio.sleep(RETRY_S)
-            if found is not None or (left_s := end_s - now_s()) <= 0:
-                return found
-            await self._notifications.wait({key: counter}, 1, min(left_s, max(0.0, check_s - now_s())))
+            if result is not None:
+                return result
+            left_s = end_s - now_s()
+            if left_s <= 0:
+                return None
+            until_check_s = max(0.0, next_check_s - now_s())
+            await self._notifications.wait({key: counter}, 1, min(left_s, until_check_s))
 
     async def _change(
-        self, job_id: str, queue: str, topic: str, operation: str, words: Callable[[str], Sequence[Argument]]
+        self,
+        job_id: str,
+        queue: str,
+        operation: str,
+        build_args: Callable[[str], Sequence[Argument]],
+        *,
+        topic: str = "",
     ) -> Any:
-        """Run a script that compares the queue. `words` returns its other arguments for an id."""
-        if (reply := await self._write(job_id, topic, operation, queue, *words(job_id))) != OTHER_QUEUE:
+        """Run a script on the state of a job, and return its reply. With a `topic`, wait for the copies of that.
+
+        If the id belongs to a job of another queue, the script runs again with `second_id`. `build_args` returns the
+        arguments after the queue, for either id.
+        """
+        reply = await self._write(job_id, topic, operation, queue, *build_args(job_id))
+        if reply != OTHER_QUEUE:
             return reply
-        second = second_id(job_id, queue)
-        return await self._write(second, topic, operation, queue, *words(second))
+        other_id = second_id(job_id, queue)
+        return await self._write(other_id, topic, operation, queue, *build_args(other_id))
 
     async def _write(self, job_id: str, topic: str, operation: str, *args: Argument) -> Any:
-        key = self._key(job_id)
+        """Run a script on the key of a job. Unless `topic` is empty, wait for as many copies as that topic requires.
+
+        Raises REQUEST_TIMED_OUT if the change is stored, but too few replicas have confirmed it.
+        """
+        key = self._job_key(job_id)
         if not topic:
             return await self._storage.run(script(operation), (key,), args)
-        found = self._find_topic(topic)
+        job_topic = self._find_topic(topic)
         slot = key_slot(key)
-        replicas = self._durability.copies(found, slot) - 1
+        replicas = self._durability.copies(job_topic, slot) - 1
         reply, acked = await self._storage.run_acked(
             script(operation), (key,), args, replicas=replicas, timeout_ms=self._timeout_ms
         )
         if acked < replicas:
-            few = (
-                f"only {acked} of {replicas} replicas confirmed it in time{self._durability.choice(found, slot) or '.'}"
-            )
-            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {few}")
+            advice = self._durability.choice(job_topic, slot) or "."
+            problem = f"only {acked} of {replicas} replicas confirmed it in time{advice}"
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {problem}")
         return reply
 
-    def _held(self, job_id: str, keep_ms: int = UNFINISHED_MS) -> int:
-        return self._expiry.holds(self._key(job_id), keep_ms)
+    def _hold_argument(self, job_id: str, keep_ms: int = UNFINISHED_MS) -> int:
+        """Return the scripts' argument `held`, for a job that must be kept for at least `keep_ms`.
 
-    def _key(self, job_id: str) -> bytes:
+        It is 1 if Redis could evict a key with an expiry. Then this also registers the key with `Expiry`, which looks
+        after it instead.
+        """
+        return self._expiry.holds(self._job_key(job_id), keep_ms)
+
+    def _job_key(self, job_id: str) -> bytes:
         return ResultKeys(self._prefix, job_id).result

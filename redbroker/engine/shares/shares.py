@@ -35,10 +35,12 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 DEAD_LETTER = b"!"
+"""The beginning of the owner of a range that must be copied to the dead-letter topic."""
 EXHAUSTED = b"!1"
 REJECTED = b"!2"
 """The owners of dead letters that had all their attempts, and of the others."""
 NEW_GROUP = -1
+"""In place of an offset: the group has no position in the partition."""
 AT_ONCE = 100
 """Partitions that are changed at the same time."""
 HELD_AT_ONCE = 2_000
@@ -67,12 +69,12 @@ class ShareLimits(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings) -> ShareLimits:
-        """The limits of a group, by `Configs.group_settings`."""
+        """Return the limits of a group from its settings, as `Configs.group_settings` returns them."""
         return cls(
-            settings.group_share_record_lock_duration_ms,
-            settings.group_share_delivery_count_limit,
-            settings.group_share_partition_max_record_locks,
-            bool(settings.group_share_dlq_topic),
+            lock_ms=settings.group_share_record_lock_duration_ms,
+            attempts_max=settings.group_share_delivery_count_limit,
+            in_flight_max=settings.group_share_partition_max_record_locks,
+            dead_letters=bool(settings.group_share_dlq_topic),
         )
 
 
@@ -109,7 +111,11 @@ class Acquired(NamedTuple):
 
 
 class Acknowledgement(NamedTuple):
-    """What a member says about the records from `first_offset` to `last_offset`: see acknowledge.lua."""
+    """What a member says about the records from `first_offset` to `last_offset`.
+
+    "accept" and "reject" finish them. "release" lets them be acquired again after `delay_ms`. So does "return", but the
+    attempt does not count. "renew" begins their lock again. acknowledge.lua has the details.
+    """
 
     type: Literal["accept", "release", "return", "reject", "renew"]
     first_offset: int
@@ -152,9 +158,12 @@ class HeldRange(NamedTuple):
     member: str | None
 
 
-def member_of(owner: bytes) -> str | None:
-    """The member that has locked a range. It is empty for dead letters that are being copied."""
-    return "" if owner.startswith(DEAD_LETTER) else owner[1:].decode() or None
+def parse_member(owner: bytes) -> str | None:
+    """Return the member that has locked a range, or None. Return "" for dead letters that are being copied."""
+    if owner.startswith(DEAD_LETTER):
+        return ""
+    member_id = owner[1:].decode()  # after the `=`
+    return member_id or None
 
 
 class SharePartition:
@@ -175,7 +184,7 @@ class SharePartition:
 
     @property
     def free_counter(self) -> int:
-        """What the channel `free` has announced last. It grows when records can be acquired again."""
+        """The counter of the last notification on the channel `free`. It grows when records can be acquired again."""
         return self._shares.notifications.counter(self.keys.free)
 
     async def acquire(
@@ -194,7 +203,7 @@ class SharePartition:
 
         `whole`: all new ones before `end`. `begin`: where a group begins that is new in this partition. Without it,
         such a group gets `next_offset` -1 and no records. `new_first`: only new ones, if there are some.
-        `announced_epoch`: `end` was announced in this leader epoch, and the records are not read yet.
+        `announced_epoch`: `end` is from a notification in this leader epoch, and the records are not read yet.
         """
         leader_epoch, next_offset, wait_ms, delayed_ms, *ranges = await self._shares.storage.run(
             script("acquire"),
@@ -224,7 +233,9 @@ class SharePartition:
                 limits.alone_from or limits.attempts_max,
             ),
         )
-        return Acquired(leader_epoch, next_offset, wait_ms, delayed_ms, [AcquiredRange._make(each) for each in ranges])
+        return Acquired(
+            leader_epoch, next_offset, wait_ms, delayed_ms, [AcquiredRange._make(fields) for fields in ranges]
+        )
 
     async def acknowledge(
         self, member: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], *, strict: bool = False
@@ -235,61 +246,76 @@ class SharePartition:
         acknowledge.lua): none is applied then, and only the first one is returned.
         Records that become dead letters are passed to `Shares.on_dead`.
         """
+        owner = f"={member}"
         if strict:
-            return await self._acknowledge(f"={member}", limits, acknowledgements, strict=True)
-        lost = list[int]()
-        for first in range(0, len(acknowledgements), TOGETHER_MAX):
-            some = acknowledgements[first : first + TOGETHER_MAX]
-            lost += [first + index for index in await self._acknowledge(f"={member}", limits, some, strict=False)]
-        return lost
+            return await self._acknowledge(owner, limits, acknowledgements, strict=True)
+        lost_indexes: list[int] = []
+        for start in range(0, len(acknowledgements), TOGETHER_MAX):
+            chunk = acknowledgements[start : start + TOGETHER_MAX]
+            lost_in_chunk = await self._acknowledge(owner, limits, chunk, strict=False)
+            lost_indexes += [start + index for index in lost_in_chunk]
+        return lost_indexes
 
     async def copied(self, copies: Iterable[AcquiredRange]) -> None:
         """Finish records that were copied to the dead-letter topic."""
-        for each in copies:
-            done = Acknowledgement("accept", each.first_offset, each.last_offset)
-            await self._acknowledge(each.owner, ShareLimits(), [done], strict=False)
+        for dead_range in copies:
+            acceptance = Acknowledgement("accept", dead_range.first_offset, dead_range.last_offset)
+            await self._acknowledge(dead_range.owner, ShareLimits(), [acceptance], strict=False)
 
     async def _acknowledge(
         self, owner: str | bytes, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], *, strict: bool
     ) -> list[int]:
+        """Run acknowledge.lua once. Return the indexes of acknowledgements for records that `owner` does not hold."""
         keys = self.partition.keys
         topic = self.partition.topic
-        words: list[Any] = [topic.hex, self.group, owner, limits.lock_ms, limits.attempts_max]
-        words += [limits.in_flight_max, int(limits.dead_letters), int(strict)]
-        for each in acknowledgements:
-            words += each
-        names = keys.state, keys.shares, self.keys.held, self.keys.due, self.keys.free
-        reply = await self._shares.write(topic, "acknowledge", names, words)
-        lost = [each - 1 for each in reply if isinstance(each, int)]
-        if dead := [AcquiredRange._make(each) for each in reply[len(lost) :]]:
-            self._shares.on_dead(self, dead)
-        return lost
+        args: list[Any] = [topic.hex, self.group, owner, limits.lock_ms, limits.attempts_max]
+        args += [limits.in_flight_max, int(limits.dead_letters), int(strict)]
+        for acknowledgement in acknowledgements:
+            args += acknowledgement  # its four fields
+        script_keys = keys.state, keys.shares, self.keys.held, self.keys.due, self.keys.free
+        reply = await self._shares.write(topic, "acknowledge", script_keys, args)
+        # The reply has the positions of lost acknowledgements, counted from 1, and then the new dead letters.
+        lost_indexes = [position - 1 for position in reply if isinstance(position, int)]
+        if dead_ranges := [AcquiredRange._make(fields) for fields in reply[len(lost_indexes) :]]:
+            self._shares.on_dead(self, dead_ranges)
+        return lost_indexes
 
     async def release_member(self, member: str, *, uncounted: bool = False) -> int:
-        """Release all records that a member holds, and return their number. `uncounted`: it has not handled them."""
+        """Release all records that a member holds, and return their number.
+
+        Pass `uncounted` if the member has not handled them: then this attempt does not count.
+        """
         keys = self.keys.held, self.keys.due, self.keys.free
         released = 0
-        start = 0
-        while start >= 0:
-            args = f"={member}", int(uncounted), start
-            count, start = await self._shares.storage.run(script("release_member"), keys, args)
+        next_offset = 0
+        while next_offset >= 0:  # the script returns -1 after the last range
+            args = f"={member}", int(uncounted), next_offset
+            count, next_offset = await self._shares.storage.run(script("release_member"), keys, args)
             released += count
         return released
 
     async def describe(self) -> ShareState:
-        """How far the group has read the partition."""
+        """Load how far the group has read the partition, and what is in flight or delayed there."""
         keys = self.partition.keys
-        own = self.keys
-        names = keys.state, keys.shares, own.held, own.due, keys.delayed, own.cancelled, keys.schedule_times
+        script_keys = (
+            keys.state,
+            keys.shares,
+            self.keys.held,
+            self.keys.due,
+            keys.delayed,
+            self.keys.cancelled,
+            keys.schedule_times,
+        )
         args = self.partition.topic.hex, self.group
-        first, end, in_flight, locked, *waiting = await self._shares.storage.run(script("describe_share"), names, args)
-        counts = Counter[str]()
-        for owner, count in zip(locked[::2], locked[1::2], strict=True):
-            counts[member_of(owner) or ""] += count
-        return ShareState(first, end, in_flight, counts, *waiting)
+        reply = await self._shares.storage.run(script("describe_share"), script_keys, args)
+        first_offset, next_offset, in_flight, owners_and_counts, *other_fields = reply
+        locked_by_member = Counter[str]()
+        for owner, count in zip(owners_and_counts[::2], owners_and_counts[1::2], strict=True):
+            locked_by_member[parse_member(owner) or ""] += count
+        return ShareState(first_offset, next_offset, in_flight, locked_by_member, *other_fields)
 
     async def first_unfinished(self) -> int:
-        """The first offset that one of the share groups of this partition has not finished.
+        """Return the first offset that one of the share groups of this partition has not finished.
 
         It is the log start offset if this group has not read the partition.
         """
@@ -298,69 +324,78 @@ class SharePartition:
         return int(await run_declaring(self._shares.storage, "first_unfinished", keys, args))
 
     async def unfinished(self, end: int) -> tuple[int, list[tuple[int, int]]]:
-        """The offset, at most `end`, before which all share groups of the partition have acquired all records.
+        """Return how far all share groups of the partition have acquired its records, and which are unfinished.
 
-        And the first and last offsets of those among them that one of the groups has not finished, sorted and joined.
+        The first result is an offset, at most `end`: all groups have acquired all records before it. The second has the
+        first and last offsets of those records that one of the groups has not finished, sorted and merged.
         """
         keys = (self.partition.keys.state, self.partition.keys.shares)
-        known = 0
-        is_end = False
-        found = []
-        while known < end and not is_end:
-            args = self.partition.topic.hex, known
-            known, is_end, ranges = await run_declaring(self._shares.storage, "unfinished_ranges", keys, args)
-            found += ranges
-        joined: list[tuple[int, int]] = []
-        for first, last in sorted(found):
-            if joined and first <= joined[-1][1] + 1:
-                joined[-1] = joined[-1][0], max(last, joined[-1][1])
+        acquired_end = 0
+        is_complete = False
+        ranges = []
+        while acquired_end < end and not is_complete:
+            args = self.partition.topic.hex, acquired_end
+            acquired_end, is_complete, page = await run_declaring(self._shares.storage, "unfinished_ranges", keys, args)
+            ranges += page
+        merged: list[tuple[int, int]] = []
+        for first, last in sorted(ranges):
+            if merged and first <= merged[-1][1] + 1:
+                previous_first, previous_last = merged[-1]
+                merged[-1] = previous_first, max(last, previous_last)
             else:
-                joined.append((first, last))
-        return min(known, end), joined
+                merged.append((first, last))
+        return min(acquired_end, end), merged
 
     async def held(self, offset: int, count: int) -> list[HeldRange]:
-        """Up to `count` ranges in flight with this offset or later ones, and perhaps one more."""
+        """Return up to `count` ranges in flight that begin after `offset`, preceded by the one that contains it."""
         key = self.keys.held
         call = self._shares.storage.call
-        around, later = await asyncio.gather(
+        preceding, following = await asyncio.gather(
             call(key, "ZREVRANGEBYSCORE", key, offset, "-inf", "LIMIT", 0, 1),
             call(key, "ZRANGEBYSCORE", key, f"({offset}", "+inf", "LIMIT", 0, count),
         )
-        return [
-            HeldRange(int(first), int(last), int(attempts), int(due_ms), member_of(owner))
-            for first, last, attempts, due_ms, owner in (each.split(b" ", 4) for each in (*around, *loaded(later)))
-            if int(last) >= offset
-        ]
+        ranges = []
+        for stored in (*preceding, *loaded(following)):
+            first, last, attempts, due_ms, owner = stored.split(b" ", 4)
+            if int(last) >= offset:
+                ranges.append(HeldRange(int(first), int(last), int(attempts), int(due_ms), parse_member(owner)))
+        return ranges
 
     async def all_held(self) -> list[tuple[int, int]]:
-        """The first and last offsets of the ranges in flight."""
-        found = list[tuple[int, int]]()
+        """Return the first and last offsets of all ranges in flight."""
+        ranges = list[tuple[int, int]]()
         offset = 0
-        while len(found) < HELD_MAX:
+        while len(ranges) < HELD_MAX:
             check_loads()
-            some = await self.held(offset, HELD_AT_ONCE)
-            found += [(max(offset, each.first_offset), each.last_offset) for each in some]
-            if len(some) < HELD_AT_ONCE:
+            page = await self.held(offset, HELD_AT_ONCE)
+            ranges += [(max(offset, held.first_offset), held.last_offset) for held in page]
+            if len(page) < HELD_AT_ONCE:
                 break
-            offset = some[-1].last_offset + 1
-        return found
+            offset = page[-1].last_offset + 1
+        return ranges
 
     async def cancelled(self, first: int, last: int) -> set[int]:
-        """The offsets from `first` to `last` that are cancelled. Ask only if `describe` counts some."""
+        """Return the cancelled offsets from `first` to `last`. Call it only if `describe` counts some."""
         key = self.keys.cancelled
-        return set(map(int, loaded(await self._shares.storage.call(key, "ZRANGEBYSCORE", key, first, last))))
+        offsets = await self._shares.storage.call(key, "ZRANGEBYSCORE", key, first, last)
+        return set(map(int, loaded(offsets)))
 
     async def count_cancelled(self, first: int, last: int) -> int:
-        """The number of these offsets."""
+        """Count the cancelled offsets from `first` to `last`."""
         return int(await self._shares.storage.call(self.keys.cancelled, "ZCOUNT", self.keys.cancelled, first, last))
 
     async def change(self, action: Literal["cancel", "run"], offset: int, leader_epoch: int) -> Outcome:
-        """Cancel a record that no member has locked, or end its pause: see change_record.lua."""
-        own = self.keys
+        """Cancel a record that no member has locked, or with "run", end its backoff so that it can be acquired now.
+
+        The outcome is "done", or why not: the record is "running" or "finished", or the leader epoch has "changed"
+        since the caller read the record in `leader_epoch`.
+        """
+        share_keys = self.keys
         keys = self.partition.keys
-        names = keys.state, keys.shares, own.held, own.due, own.cancelled, own.free
+        script_keys = keys.state, keys.shares, share_keys.held, share_keys.due, share_keys.cancelled, share_keys.free
         args = self.partition.topic.hex, self.group, action, offset, leader_epoch
-        outcome: Outcome = (await self._shares.write(self.partition.topic, "change_record", names, args)).decode()
+        reply = await self._shares.write(self.partition.topic, "change_record", script_keys, args)
+        outcome: Outcome = reply.decode()
         return outcome
 
     async def move(self, offset: int) -> bool:
@@ -393,14 +428,14 @@ class Shares:
         self._log = log
         self.sources: WeakValueDictionary[tuple[str, bytes, int, bool], Any] = WeakValueDictionary()
         """What the readers in this process know, by group, topic id, partition, and whether they keep records."""
-        self.kept: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-        """The sources that have read many bytes ahead, the oldest first."""
+        self.kept_bytes: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        """The sources that have read many bytes ahead, and how many. The oldest comes first."""
         self.on_dead: Callable[[SharePartition, Sequence[AcquiredRange]], None] = lambda share, ranges: None
         """Copies the ranges to the dead-letter topic."""
         self.is_paused: Callable[[str], bool] = lambda group: False
         """Whether the members of a group must not acquire records."""
         self.choice: Callable[[Topic, int], str] = lambda topic, slot: ""
-        """See `Durability.choice`."""
+        """Returns advice on missing copies that ends an error message, by topic and hash slot: `Durability.choice`."""
 
     async def write(self, topic: Topic, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Any:
         """Run a script for a partition, and wait until as many copies have its result as acks=all requires."""
@@ -416,12 +451,14 @@ class Shares:
             )
         return reply
 
-    def of(self, topic: Topic, number: int, group: str) -> SharePartition:
-        """What a group does with a partition."""
-        return SharePartition(self, self._log.partitions.get(topic, number), group)
+    def of(self, topic: Topic, partition: int, group: str) -> SharePartition:
+        """Return the object through which a group acquires and acknowledges the records of a partition."""
+        return SharePartition(self, self._log.partitions.get(topic, partition), group)
 
     async def forget(self, group: str, topics: Iterable[Topic]) -> None:
         """Forget how far a group has read these topics."""
-        read = [self.of(topic, number, group) for topic in topics for number in range(topic.partitions)]
-        for some in split_into_chunks(read, AT_ONCE):
-            await asyncio.gather(*(each.move(NEW_GROUP) for each in some))
+        shares: list[SharePartition] = []
+        for topic in topics:
+            shares += [self.of(topic, partition, group) for partition in range(topic.partitions)]
+        for chunk in split_into_chunks(shares, AT_ONCE):
+            await asyncio.gather(*(share.move(NEW_GROUP) for share in chunk))

@@ -13,7 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.shares.reader import MISS_S, PAUSE_S_MAX, PROBE_S
+from redbroker.engine.shares.reader import BACKOFF_PER_MISS_S, BACKOFF_S_MAX, PROBE_S
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -237,7 +237,7 @@ async def test_a_process_that_is_always_late_waits_before_it_asks(
     pauses = list[float]()
 
     def uniform(least: float, most: float) -> float:
-        if most <= PAUSE_S_MAX:  # there are others
+        if most <= BACKOFF_S_MAX:  # there are others
             pauses.append(most)
         return least
 
@@ -260,7 +260,7 @@ async def test_a_process_that_is_always_late_waits_before_it_asks(
                 assert await ben.reader.wait(ben.partitions, 5)
                 found = await ben.read()
             assert found == [number]
-    assert pauses[:3] == [MISS_S, 2 * MISS_S, 3 * MISS_S]
+    assert pauses[:3] == [BACKOFF_PER_MISS_S, 2 * BACKOFF_PER_MISS_S, 3 * BACKOFF_PER_MISS_S]
 
 
 async def test_a_deleted_topic_is_an_error(engine: Engine, topic: Topic) -> None:
