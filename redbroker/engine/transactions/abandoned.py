@@ -11,7 +11,7 @@ import time
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.transactions.markers import OpenTransaction, open_transaction
+from redbroker.engine.transactions.markers import OpenTransaction, parse_open_transaction
 from redbroker.machines.transaction import ProducerEpoch
 
 if TYPE_CHECKING:
@@ -37,15 +37,17 @@ class Abandoned:
         self._transactions = transactions
         self._markers = markers
 
-    async def open_in(self, topic: Topic, partition: int, producer_id: int) -> OpenTransaction | None:
-        """The open transaction of a producer in a partition."""
-        return await self._markers.open_in(self._log.partitions.get(topic, partition).keys.transactions, producer_id)
+    async def find_open(self, topic: Topic, partition: int, producer_id: int) -> OpenTransaction | None:
+        """Return the open transaction of a producer in a partition, or None."""
+        return await self._markers.find_open(self._log.partitions.get(topic, partition).keys.transactions, producer_id)
 
-    async def oldest_in(self, topic: Topic, partition: int) -> OpenTransaction | None:
-        """The open transaction that begins first in a partition. Readers wait for it."""
+    async def find_oldest_open(self, topic: Topic, partition: int) -> OpenTransaction | None:
+        """Return the open transaction that begins first in a partition, or None. Readers wait for that one."""
         key = self._log.partitions.get(topic, partition).keys.open
-        first = await self._storage.call(key, "ZRANGE", key, 0, 0)
-        return await self.open_in(topic, partition, int(first[0], 16)) if first else None
+        hex_producer_ids = await self._storage.call(key, "ZRANGE", key, 0, 0)
+        if not hex_producer_ids:
+            return None
+        return await self.find_open(topic, partition, int(hex_producer_ids[0], 16))
 
     async def end_by_hand(self, topic: Topic, partition: int, producer: ProducerEpoch, *, commits: bool) -> None:
         """End the open transaction of a producer in one partition, whatever its coordinator knows.
@@ -53,77 +55,80 @@ class Abandoned:
         Raises INVALID_PRODUCER_EPOCH if the partition knows a newer epoch.
         """
         key = self._log.partitions.get(topic, partition).keys.producers
-        known = await self._storage.call(key, "HGET", key, f"{producer.id:016x}")
-        if known is not None and int(known.split()[0]) > producer.epoch:
+        stored_producer = await self._storage.call(key, "HGET", key, f"{producer.id:016x}")
+        if stored_producer is not None and int(stored_producer.split()[0]) > producer.epoch:
             raise KafkaError(ErrorCode.INVALID_PRODUCER_EPOCH)
-        found = await self.open_in(topic, partition, producer.id)
-        if found is not None:
+        transaction = await self.find_open(topic, partition, producer.id)
+        if transaction is not None:
             await self._markers.end(
-                found.transactional_id,
+                transaction.transactional_id,
                 [(topic, partition)],
                 producer,
-                found.number,
+                transaction.number,
                 commits=commits,
                 now_ms=int(time.time() * 1000),
             )
 
     async def end(self, topic: Topic, partition: int, producer_id: int) -> bool:
-        """End the open transaction of a producer in a partition, if it is abandoned. False if it is still open."""
-        found = await self.open_in(topic, partition, producer_id)
-        if found is None:
+        """End the open transaction of a producer in a partition, if it is abandoned. Return False if one is left."""
+        transaction = await self.find_open(topic, partition, producer_id)
+        if transaction is None:
             return True
-        outcome = await self._outcome(found)
-        if outcome is not None and await self.open_in(topic, partition, producer_id) == found:  # not just marked
-            log.warning("%s-%d: %s", topic.name, partition, lost(found, commits=outcome))
+        commits = await self._find_outcome(transaction)
+        # Read it again, because its marker may have been written just now.
+        if commits is not None and await self.find_open(topic, partition, producer_id) == transaction:
+            log.warning("%s-%d: %s", topic.name, partition, format_lost_marker(transaction, commits=commits))
             await self._markers.end(
-                found.transactional_id,
+                transaction.transactional_id,
                 [(topic, partition)],
-                ProducerEpoch(producer_id, 0),
-                found.number,
-                commits=outcome,
-                now_ms=self._transactions.now_ms(found.transactional_id),
+                ProducerEpoch(producer_id, epoch=0),
+                transaction.number,
+                commits=commits,
+                now_ms=self._transactions.now_ms(transaction.transactional_id),
             )
-        return await self.open_in(topic, partition, producer_id) is None
+        return await self.find_open(topic, partition, producer_id) is None
 
     async def end_offsets(self, group: str) -> list[OpenTransaction]:
-        """The same for all pending offsets of a group. Returns the transactions that are still open."""
+        """End the abandoned transactions that have pending offsets in a group. Return those that are still open."""
         still_open = []
         key = self._pending_offsets.transactions_key(group)
-        flat = iter(await self._storage.call(key, "HGETALL", key))
-        for producer, stored in zip(flat, flat, strict=True):
-            found = open_transaction(int(producer, 16), stored)
-            if found is None:
+        reply = await self._storage.call(key, "HGETALL", key)
+        for hex_producer_id, stored in zip(reply[::2], reply[1::2], strict=True):
+            transaction = parse_open_transaction(int(hex_producer_id, 16), stored)
+            if transaction is None:
                 continue
-            outcome = await self._outcome(found)
-            if outcome is None:
-                still_open.append(found)
-            elif await self._markers.open_in(key, found.producer_id) == found:
-                log.warning("Group %r: %s", group, lost(found, commits=outcome))
+            commits = await self._find_outcome(transaction)
+            if commits is None:
+                still_open.append(transaction)
+            elif await self._markers.find_open(key, transaction.producer_id) == transaction:
+                log.warning("Group %r: %s", group, format_lost_marker(transaction, commits=commits))
                 await self._pending_offsets.end(
-                    group, found.producer_id, found.transactional_id, found.number, commits=outcome
+                    group, transaction.producer_id, transaction.transactional_id, transaction.number, commits=commits
                 )
         return still_open
 
-    async def _outcome(self, found: OpenTransaction) -> bool | None:
-        """Whether a transaction was committed whose marker is lost. None if it is open, or its coordinator ends it.
+    async def _find_outcome(self, transaction: OpenTransaction) -> bool | None:
+        """Return True if a transaction whose marker is lost was committed, and False if it was aborted.
 
-        The coordinator remembers which of its last transactions were committed. Older ones are aborted.
+        Return None if it is not abandoned: it is open, or its coordinator is still ending it. In the last case, this
+        writes the missing markers. The coordinator remembers which of its last transactions were committed. Older ones
+        are aborted.
         """
-        name = found.transactional_id
-        number = found.number
-        known = await self._transactions.get(name, certain=True)
-        if known is not None and not known.is_known:
+        name = transaction.transactional_id
+        number = transaction.number
+        latest = await self._transactions.get(name, certain=True)
+        if latest is not None and not latest.is_known:
             return None  # a later version has the outcome
-        if known is not None and known.number == number:
-            if known.ending:
+        if latest is not None and latest.number == number:
+            if latest.ending:
                 await self._transactions.finish(name)
                 return None
-            if known.is_open:
+            if latest.is_open:
                 return None
-        return known is not None and number in known.committed
+        return latest is not None and number in latest.committed
 
 
-def lost(found: OpenTransaction, *, commits: bool) -> str:
-    """The warning that a marker was lost."""
+def format_lost_marker(transaction: OpenTransaction, *, commits: bool) -> str:
+    """Format the warning that a marker was lost."""
     outcome = "committed" if commits else "aborted"
-    return f"Redis has lost the marker of a transaction of {found.transactional_id!r}. It is {outcome} now."
+    return f"Redis has lost the marker of a transaction of {transaction.transactional_id!r}. It is {outcome} now."

@@ -45,8 +45,8 @@ class HeldUp:
         self._maintenance = maintenance
         self._abandoned = abandoned
         self._loop = asyncio.get_running_loop()
-        self._readers: dict[tuple[Partition, int], float] = {}  # (partition, first open offset) -> since when
-        self._groups: dict[str, float] = {}
+        self._readers_since_s: dict[tuple[Partition, int], float] = {}  # by partition and first open offset
+        self._groups_since_s: dict[str, float] = {}
 
     async def run(self) -> None:
         """Check every second what consumers wait for. Never returns."""
@@ -55,28 +55,36 @@ class HeldUp:
             await self.round()
 
     async def round(self) -> None:
-        """Look after those that have waited for `WAIT_S`."""
-        readers = self._partitions.held_up
+        """Try to end the transactions for which readers or groups have waited for `WAIT_S`."""
+        held_partitions = self._partitions.held_up
         self._partitions.held_up = set()
-        groups = self._offsets.held_up
+        held_groups = self._offsets.held_up
         self._offsets.held_up = set()
-        partitions = self._due(self._readers, ((each, each.first_open_offset) for each in readers))
-        work = [partial(self._free_readers, each) for each, offset in partitions if each.first_open_offset == offset]
-        work += [partial(self._free_group, name) for name in self._due(self._groups, groups)]
-        for some in split_into_chunks(work, AT_ONCE):
-            await asyncio.gather(*map(self._try, some))
 
-    def _due(self, since: dict[T, float], noted: Iterable[T]) -> list[T]:
-        """Add what was noted, and remove what was noted `WAIT_S` ago. If it still waits, it will be noted again."""
+        held_positions = [(partition, partition.first_open_offset) for partition in held_partitions]
+        attempts: list[Callable[[], Awaitable[None]]] = []
+        for partition, offset in self._take_overdue(self._readers_since_s, held_positions):
+            if partition.first_open_offset == offset:  # they still wait for the same transaction
+                attempts.append(partial(self._free_readers, partition))
+        overdue_groups = self._take_overdue(self._groups_since_s, held_groups)
+        attempts += [partial(self._free_group, group) for group in overdue_groups]
+        for chunk in split_into_chunks(attempts, AT_ONCE):
+            await asyncio.gather(*map(self._run_logging_errors, chunk))
+
+    def _take_overdue(self, waiting_since_s: dict[T, float], waiters: Iterable[T]) -> list[T]:
+        """Add new waiters to `waiting_since_s`. Remove and return those that have been there for `WAIT_S`.
+
+        One that still waits then will be added again.
+        """
         now_s = self._loop.time()
-        for each in noted:
-            since.setdefault(each, now_s)
-        due = [each for each, since_s in since.items() if now_s - since_s >= WAIT_S]
-        for each in due:
-            del since[each]
-        return due
+        for waiter in waiters:
+            waiting_since_s.setdefault(waiter, now_s)
+        overdue = [waiter for waiter, since_s in waiting_since_s.items() if now_s - since_s >= WAIT_S]
+        for waiter in overdue:
+            del waiting_since_s[waiter]
+        return overdue
 
-    async def _try(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_logging_errors(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             await work()
         except KafkaError as error:
@@ -85,13 +93,15 @@ class HeldUp:
             log.exception("Consumers still wait for a transaction")
 
     async def _free_readers(self, partition: Partition) -> None:
+        """End the open transactions of a partition, the oldest first, until one is neither overdue nor abandoned."""
         topic = partition.topic
-        number = partition.name.partition
-        while found := await self._abandoned.oldest_in(topic, number):
-            await self._maintenance.end_if_due(found.transactional_id)
-            if not await self._abandoned.end(topic, number, found.producer_id):
+        partition_number = partition.name.partition
+        while transaction := await self._abandoned.find_oldest_open(topic, partition_number):
+            await self._maintenance.end_if_due(transaction.transactional_id)
+            if not await self._abandoned.end(topic, partition_number, transaction.producer_id):
                 return
 
     async def _free_group(self, group: str) -> None:
-        for found in await self._abandoned.end_offsets(group):
-            await self._maintenance.end_if_due(found.transactional_id)
+        """End the transactions with pending offsets in a group that are abandoned or overdue."""
+        for transaction in await self._abandoned.end_offsets(group):
+            await self._maintenance.end_if_due(transaction.transactional_id)

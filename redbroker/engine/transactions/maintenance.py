@@ -34,13 +34,13 @@ AT_ONCE = 50
 """Transactional ids that are checked at the same time."""
 ROUND_S = 1.0
 REFRESH_S = 10.0
-"""How often the list of transactional ids is read; stretched in a large cluster."""
+"""How often the list of transactional ids is read. A large cluster multiplies this interval."""
 IDLE_S = 60.0
 """The longest time between two checks of an id without an open transaction."""
 CHECKS_PER_S = 1_000
 """With more ids, each is checked less often. Consumers that wait are freed earlier: see held_up.py."""
 RETRY_S = 2.0
-LOST_S = 30.0
+STUCK_CHECK_S = 30.0
 """When an id is checked again whose check does not end."""
 TAKEN_OVER_S = 1.0
 """After a worker has left, the checks of its ids are spread over this time."""
@@ -56,14 +56,14 @@ class Maintenance:
         self._workers = workers
         self._outages = outages
         self._loop = asyncio.get_running_loop()
-        self._next_s: dict[str, float] = {}  # when to check each transactional id that this process maintains
-        self._listed: Mapping[str, int] = {}  # all ids, with their time-outs
+        self._next_check_s: dict[str, float] = {}  # when to check each transactional id that this process maintains
+        self._timeouts_ms: Mapping[str, int] = {}  # all ids, with their time-outs
         self._missing: set[str] = set()  # listed, but not found at the last check
-        self._unreachable: dict[str, float] = {}  # masters, and until when their ids wait
+        self._unreachable_until_s: dict[str, float] = {}  # masters, and until when their ids wait
         self._checks = Tasks()
-        self._live: Sequence[Worker] = ()
+        self._live_workers: Sequence[Worker] = ()
         self._refresh_s = 0.0
-        transactions.maintained = self._next_s.keys()
+        transactions.maintained = self._next_check_s.keys()
 
     async def run(self) -> None:
         """Check the transactional ids that are due, every second. Never returns."""
@@ -82,84 +82,97 @@ class Maintenance:
     async def round(self) -> None:
         """Begin to check every transactional id that is due. If one master is slow, the others do not wait for it."""
         now_s = self._loop.time()
-        live = self._workers.live()
-        if live is not self._live or now_s >= self._refresh_s:
-            await self._refresh(live)
+        live_workers = self._workers.live()
+        if live_workers is not self._live_workers or now_s >= self._refresh_s:
+            await self._refresh(live_workers)
             self._refresh_s = now_s + REFRESH_S * self._workers.stretch() * random.uniform(0.8, 1.2)
-        for name in [name for name, next_s in self._next_s.items() if next_s <= now_s]:
+        due_names = [name for name, next_s in self._next_check_s.items() if next_s <= now_s]
+        for name in due_names:
             if len(self._checks) >= AT_ONCE:
                 await asyncio.wait(self._checks, return_when=asyncio.FIRST_COMPLETED)
-            self._next_s[name] = now_s + LOST_S
+            self._next_check_s[name] = now_s + STUCK_CHECK_S
             self._checks.start(self._check(name))
 
-    async def _refresh(self, live: Sequence[Worker]) -> None:
-        """Read the list, and find out which transactional ids this process maintains."""
-        if not live:
-            listed: Mapping[str, int] = self._transactions.cached()
+    async def _refresh(self, live_workers: Sequence[Worker]) -> None:
+        """Read the list of transactional ids, and schedule checks for exactly those that this process maintains.
+
+        Without workers, these are the ids that it has used. With workers, they are those that it coordinates: none if
+        it is no worker itself.
+        """
+        if not live_workers:
+            timeouts_ms: Mapping[str, int] = self._transactions.cached()
         elif self._workers.node_id >= 0:
-            listed = await self._transactions.refresh_list()
+            timeouts_ms = await self._transactions.refresh_list()
         else:
-            listed = {}
-        if listed is self._listed and live is self._live:
+            timeouts_ms = {}
+        if timeouts_ms is self._timeouts_ms and live_workers is self._live_workers:
             return
         now_s = self._loop.time()
-        for some in split_into_chunks([*listed], OWNERS_AT_ONCE):
-            for name in some:
-                if live and not self._is_coordinated(name, live):
-                    self._next_s.pop(name, None)
+        for chunk in split_into_chunks([*timeouts_ms], OWNERS_AT_ONCE):
+            for name in chunk:
+                if live_workers and not self._is_coordinated(name, live_workers):
+                    self._next_check_s.pop(name, None)
                     continue
-                timeout_s = listed[name] / 1000
-                if name not in self._next_s:
-                    self._next_s[name] = now_s + random.uniform(0, min(TAKEN_OVER_S, timeout_s))
-                elif self._listed.get(name) != listed[name]:  # its next transaction may be overdue earlier
-                    self._next_s[name] = min(self._next_s[name], now_s + timeout_s)
+                timeout_s = timeouts_ms[name] / 1000
+                if name not in self._next_check_s:
+                    self._next_check_s[name] = now_s + random.uniform(0, min(TAKEN_OVER_S, timeout_s))
+                elif self._timeouts_ms.get(name) != timeouts_ms[name]:  # its next transaction may be overdue earlier
+                    self._next_check_s[name] = min(self._next_check_s[name], now_s + timeout_s)
             await asyncio.sleep(0)
-        for name in self._next_s.keys() - listed.keys():
-            del self._next_s[name]
-        self._missing &= self._next_s.keys()
-        self._listed = listed
-        self._live = live
+        for name in self._next_check_s.keys() - timeouts_ms.keys():
+            del self._next_check_s[name]
+        self._missing &= self._next_check_s.keys()
+        self._timeouts_ms = timeouts_ms
+        self._live_workers = live_workers
 
-    def _is_coordinated(self, name: str, live: Sequence[Worker]) -> bool:
-        if live is self._live and name in self._listed:
-            return name in self._next_s
+    def _is_coordinated(self, name: str, live_workers: Sequence[Worker]) -> bool:
+        """Return whether this worker coordinates an id. While the workers are the same, reuse the last result."""
+        if live_workers is self._live_workers and name in self._timeouts_ms:
+            return name in self._next_check_s
         return self._workers.owns(name)
 
     # --- one transactional id --------------------------------------------------------------------------------------
 
     async def _check(self, name: str) -> None:
+        """End the transaction of an id if that is due, and schedule its next check. Errors are only logged."""
         server = self._transactions.server(name)
-        next_s = RETRY_S * random.uniform(0.5, 1)
-        if self._may_try(server):
+        delay_s = RETRY_S * random.uniform(0.5, 1)
+        if self._claim_attempt(server):
             try:
                 left_s = await self.end_if_due(name)
                 if left_s is None:
-                    next_s = await self._missed(name)
+                    delay_s = await self._handle_missing(name)
                 else:
-                    next_s = max(left_s, len(self._next_s) / CHECKS_PER_S)
+                    delay_s = max(left_s, len(self._next_check_s) / CHECKS_PER_S)
                     self._missing.discard(name)
-                self._unreachable.pop(server, None)
+                self._unreachable_until_s.pop(server, None)
             except KafkaError as error:
                 log.debug("Transaction %r could not be maintained: %s", name, error)
                 if error.code in STORAGE_ERRORS or error.code is ErrorCode.COORDINATOR_NOT_AVAILABLE:
-                    self._unreachable[server] = self._loop.time() + RETRY_S
+                    self._unreachable_until_s[server] = self._loop.time() + RETRY_S
             except Exception:
                 log.exception("Transaction %r could not be maintained", name)
-        if name in self._next_s:
-            self._next_s[name] = self._loop.time() + next_s
+        if name in self._next_check_s:
+            self._next_check_s[name] = self._loop.time() + delay_s
 
-    def _may_try(self, server: str) -> bool:
-        """False if a master has just failed. Then one id tries it again after `RETRY_S`, and the others wait for it."""
-        until_s = self._unreachable.get(server)
+    def _claim_attempt(self, server: str) -> bool:
+        """Return False if a master has just failed, so that the checks of its ids wait.
+
+        After `RETRY_S`, one caller gets True and tries the master again, while the others wait for another `RETRY_S`.
+        """
+        until_s = self._unreachable_until_s.get(server)
         if until_s is None:
             return True
         may_try = until_s <= self._loop.time()
         if may_try:
-            self._unreachable[server] = self._loop.time() + RETRY_S
+            self._unreachable_until_s[server] = self._loop.time() + RETRY_S
         return may_try
 
-    async def _missed(self, name: str) -> float:
-        """Redis does not have a listed id: it has expired, or will be created in a moment."""
+    async def _handle_missing(self, name: str) -> float:
+        """Handle a listed id that Redis does not have, and return the seconds until its next check.
+
+        It has expired, or will be created in a moment. So it is removed from the list only the second time in a row.
+        """
         if name in self._missing:
             await self._transactions.remove_from_list(name)
         self._missing.add(name)
@@ -170,23 +183,24 @@ class Maintenance:
 
         None: the id does not exist. Any process may call this for any id.
         """
-        known = await self._transactions.get(name)
-        if known is None:
+        transaction = await self._transactions.get(name)
+        if transaction is None:
             return None
-        if not known.is_known:
-            log.warning(known_later(f"Transaction {name!r} has the state {known.state}").message)
-        elif known.ending:
+        if not transaction.is_known:
+            log.warning(known_later(f"Transaction {name!r} has the state {transaction.state}").message)
+        elif transaction.ending:
             await self._transactions.finish(name)
-        elif known.deadline_ms is not None:
+        elif transaction.deadline_ms is not None:
             now_ms = self._transactions.now_ms(name)
             server = self._transactions.server(name)
-            left_ms = self._outages.deadline_ms(server, known.started_ms, known.timeout_ms, now_ms) - now_ms
+            deadline_ms = self._outages.deadline_ms(server, transaction.started_ms, transaction.timeout_ms, now_ms)
+            left_ms = deadline_ms - now_ms
             if left_ms > 0:
                 return left_ms / 1000
-            if await self._transactions.abort(name, known.number):
+            if await self._transactions.abort(name, transaction.number):
                 log.info(
                     "Transaction %r was open for longer than its transaction.timeout.ms (%d), so it was aborted.",
                     name,
-                    known.timeout_ms,
+                    transaction.timeout_ms,
                 )
-        return min(known.timeout_ms / 1000, IDLE_S * random.uniform(0.8, 1))
+        return min(transaction.timeout_ms / 1000, IDLE_S * random.uniform(0.8, 1))

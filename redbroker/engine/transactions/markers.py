@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.machines.transaction import ProducerEpoch, Transaction
     from redbroker.settings.config import Settings
 
-DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
+TOPIC_DELETED_ERRORS = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 """The topic was deleted, so there is nothing to mark."""
 AT_ONCE = 500
 """How many markers are sent at the same time. With more, the heartbeats of this worker would come too late."""
@@ -39,18 +39,21 @@ class OpenTransaction(NamedTuple):
     transactional_id: str
 
 
-def open_transaction(producer_id: int, stored: bytes) -> OpenTransaction | None:
+def parse_open_transaction(producer_id: int, stored: bytes) -> OpenTransaction | None:
     """Decode an entry of lua/lib/transactions.lua. None if the transaction has ended."""
     number, _, state, name = stored.split(b" ", 3)
     return OpenTransaction(producer_id, int(number), name.decode()) if state == b"open" else None
 
 
-async def errors_of(works: Sequence[Coroutine[Any, Any, None]]) -> list[BaseException | None]:
-    """Run them at the same time. A single one, as in most transactions, needs no task: its client waits for it."""
-    if len(works) > 1:
-        return await asyncio.gather(*works, return_exceptions=True)
+async def collect_errors(coroutines: Sequence[Coroutine[Any, Any, None]]) -> list[BaseException | None]:
+    """Run coroutines at the same time, and return their exceptions. The list may have None for a success.
+
+    A single one, as in most transactions, runs without a task, because its client waits for it.
+    """
+    if len(coroutines) > 1:
+        return await asyncio.gather(*coroutines, return_exceptions=True)
     try:
-        await works[0]
+        await coroutines[0]
     except Exception as error:
         return [error]
     return []
@@ -76,15 +79,15 @@ class Markers:
         """
         marker = transaction.marker
         assert marker is not None
-        partitions = await self._partitions(transaction)
+        partitions = await self._resolve_partitions(transaction)
         number = transaction.number
         commits = transaction.commits
-        ends = [self.end(name, partitions, marker, number, commits=commits, now_ms=now_ms, token=token)]
-        ends += [
+        writes = [self.end(name, partitions, marker, number, commits=commits, now_ms=now_ms, token=token)]
+        writes += [
             self._pending_offsets.end(group, marker.id, name, number, commits=commits, token=token)
             for group in transaction.groups
         ]
-        for error in await errors_of(ends):
+        for error in await collect_errors(writes):
             if isinstance(error, KafkaError) and error.code is ErrorCode.CONCURRENT_TRANSACTIONS and not token:
                 await self._end_older(name, transaction, partitions, marker, now_ms)
             if error is not None:
@@ -98,22 +101,26 @@ class Markers:
         marker: ProducerEpoch,
         now_ms: int,
     ) -> None:
-        """End older transactions of the producer. All their markers were stored, so Redis has lost some."""
-        for partition in partitions:
-            found = await self.open_in(self._log.partitions.get(*partition).keys.transactions, marker.id)
-            if found is not None and found.number < transaction.number:
-                commits = found.number in transaction.committed
-                await self.end(name, [partition], marker, found.number, commits=commits, now_ms=now_ms)
-        for group in transaction.groups:
-            found = await self.open_in(self._pending_offsets.transactions_key(group), marker.id)
-            if found is not None and found.number < transaction.number:
-                commits = found.number in transaction.committed
-                await self._pending_offsets.end(group, marker.id, name, found.number, commits=commits)
+        """End older transactions of the producer that are still open in the partitions and groups of `transaction`.
 
-    async def open_in(self, key: bytes, producer_id: int) -> OpenTransaction | None:
-        """The open transaction of a producer in a partition or group. `key` has its transactions."""
+        All their markers were stored once, so Redis has lost these.
+        """
+        for partition in partitions:
+            key = self._log.partitions.get(*partition).keys.transactions
+            older = await self.find_open(key, marker.id)
+            if older is not None and older.number < transaction.number:
+                commits = older.number in transaction.committed
+                await self.end(name, [partition], marker, older.number, commits=commits, now_ms=now_ms)
+        for group in transaction.groups:
+            older = await self.find_open(self._pending_offsets.transactions_key(group), marker.id)
+            if older is not None and older.number < transaction.number:
+                commits = older.number in transaction.committed
+                await self._pending_offsets.end(group, marker.id, name, older.number, commits=commits)
+
+    async def find_open(self, key: bytes, producer_id: int) -> OpenTransaction | None:
+        """Return the open transaction of a producer, or None. `key` has the transactions of a partition or group."""
         stored = await self._storage.call(key, "HGET", key, f"{producer_id:016x}")
-        return None if stored is None else open_transaction(producer_id, stored)
+        return None if stored is None else parse_open_transaction(producer_id, stored)
 
     async def end(
         self,
@@ -126,23 +133,34 @@ class Markers:
         now_ms: int,
         token: str = "",
     ) -> None:
-        """End one transaction in some partitions. Raises the first error, after it has tried all."""
+        """Append the commit or abort marker of transaction `number` to these partitions.
+
+        Raises the first error, after it has tried all; a deleted topic is no error. With a `token`, a marker is written
+        only if the call of swap_transaction.lua with this token has stored the outcome.
+        """
         batch = marker_batch(*producer, commits=commits, now_ms=now_ms)
         header = read_header(batch)
-        words = f"{'commit' if commits else 'abort'}{token and ':'}{token} {number} {name}".encode()
-        appends = [Append(topic, each, batch, header, words) for topic, each in partitions]
+        action = "commit" if commits else "abort"
+        if token:
+            action += f":{token}"
+        transaction_argument = f"{action} {number} {name}".encode()
+        appends = [Append(topic, partition, batch, header, transaction_argument) for topic, partition in partitions]
         errors = []
-        for some in split_into_chunks(appends, AT_ONCE):
-            results = self._log.submit(some, acks=-1, timeout_ms=self._timeout_ms)
-            errors += [each for each in [await each for each in results] if not isinstance(each, Appended)]
+        for chunk in split_into_chunks(appends, AT_ONCE):
+            for reply in self._log.submit(chunk, acks=-1, timeout_ms=self._timeout_ms):
+                result = await reply
+                if not isinstance(result, Appended):
+                    errors.append(result)
         for error in errors:
-            if error.code not in DELETED:
+            if error.code not in TOPIC_DELETED_ERRORS:
                 raise error
 
-    async def _partitions(self, transaction: Transaction) -> list[tuple[Topic, int]]:
-        """The partitions of a transaction whose topics exist."""
-        ids = {topic_id: UUID(topic_id) for topic_id, _ in transaction.partitions}
-        if any(self._topics.by_id(each) is None for each in ids.values()):
+    async def _resolve_partitions(self, transaction: Transaction) -> list[tuple[Topic, int]]:
+        """Return the partitions of a transaction whose topics still exist."""
+        uuids = {topic_id: UUID(topic_id) for topic_id, _ in transaction.partitions}
+        if any(self._topics.by_id(uuid) is None for uuid in uuids.values()):
             await self._topics.reload()  # a topic that this process does not know is new, or deleted
-        found = [(self._topics.by_id(ids[topic_id]), number) for topic_id, number in transaction.partitions]
-        return [(topic, number) for topic, number in found if topic is not None]
+        partitions = [
+            (self._topics.by_id(uuids[topic_id]), partition) for topic_id, partition in transaction.partitions
+        ]
+        return [(topic, partition) for topic, partition in partitions if topic is not None]

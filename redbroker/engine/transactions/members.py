@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 def transactional_id_of(group: str, member: str) -> str:
-    """The transactional id of a member. `member` is its member id, or the instance id of a static member."""
+    """Return the transactional id of a member. `member` is its member id, or the instance id of a static member."""
     return f"{group}/{member}"
 
 
@@ -29,10 +29,10 @@ async def abort_of_members(transactions: Transactions, group: str, members: Coll
     """Abort the open transactions of members that the group has removed."""
 
     async def abort(name: str) -> None:
-        known = await transactions.get(name)
-        if known is None or known.state != ONGOING or group not in known.groups:
+        transaction = await transactions.get(name)
+        if transaction is None or transaction.state != ONGOING or group not in transaction.groups:
             return  # others may use such an id, too
-        if await transactions.abort(name, known.number):
+        if await transactions.abort(name, transaction.number):
             log.info("A transaction of %r is aborted, because the session of its member has expired.", name)
 
     await asyncio.gather(*(abort(transactional_id_of(group, member)) for member in members))

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 PROBE_S = 1.0
 GAP_MS = 2_500
-"""A longer time without a reply is an outage. What the pause is longer than `PROBE_S` is added."""
+"""A longer time without a reply is an outage. If probes are more than `PROBE_S` apart, the excess is added."""
 OUTAGES_MAX = 100
 """How many outages of each master are remembered."""
 START_MS = 5_000
@@ -35,7 +35,7 @@ class Master:
     def __init__(self, now_ms: int) -> None:
         self.first_ms = now_ms
         self.last_ms = now_ms
-        self.outages: deque[tuple[int, int]] = deque(maxlen=OUTAGES_MAX)
+        self.outages: deque[tuple[int, int]] = deque(maxlen=OUTAGES_MAX)  # the start and end of each
 
 
 class Outages:
@@ -43,55 +43,68 @@ class Outages:
 
     def __init__(self, storage: Storage, stretch: Stretch = unstretched) -> None:
         self._storage = storage
-        self._stretch = stretch
+        self._interval_multiplier = stretch
         self._masters: dict[str, Master] = {}  # by address
 
     async def run(self) -> None:
-        """Ask all masters again and again. Never returns."""
+        """Ask all masters for their time, again and again. Never returns."""
         while True:
             for address, reply in self._storage.each_master("TIME", fail_fast=True).items():
                 reply.add_done_callback(partial(self._receive, address))
-            await asyncio.sleep(self._pause_s)
+            await asyncio.sleep(self._probe_interval_s)
 
     @property
-    def _pause_s(self) -> float:
-        return PROBE_S * self._stretch()
+    def _probe_interval_s(self) -> float:
+        return PROBE_S * self._interval_multiplier()
 
     def _is_outage(self, silent_ms: int) -> bool:
-        return silent_ms > GAP_MS + 1000 * (self._pause_s - PROBE_S)
+        """Return whether this time without a reply is too long to be the normal gap between two probes."""
+        return silent_ms > GAP_MS + 1000 * (self._probe_interval_s - PROBE_S)
 
     def _receive(self, address: str, reply: asyncio.Future[Any]) -> None:
+        """Record a master's reply to TIME. Ignore a failed call: it shows as a gap."""
         if not reply.cancelled() and reply.exception() is None:
             seconds, microseconds = reply.result()
-            self.replied(address, int(seconds) * 1000 + int(microseconds) // 1000)
+            self.record_reply(address, int(seconds) * 1000 + int(microseconds) // 1000)
 
-    def replied(self, address: str, now_ms: int) -> None:
-        """A master has replied at this time."""
+    def record_reply(self, address: str, now_ms: int) -> None:
+        """Record that a master has replied at its time `now_ms`, and an outage if it was silent for too long.
+
+        A new address takes over the history of a master that serves no slots any more, because that was a failover.
+        """
         master = self._masters.get(address)
         if master is None:
-            gone = self._masters.keys() - self._storage.slots().keys()
-            replaced = min(gone, key=lambda each: self._masters[each].last_ms, default=None)
+            former_addresses = self._masters.keys() - self._storage.slots().keys()
+            replaced = min(former_addresses, key=lambda old_address: self._masters[old_address].last_ms, default=None)
             master = Master(now_ms) if replaced is None else self._masters.pop(replaced)
             self._masters[address] = master
         if master.last_ms - now_ms > GAP_MS:  # the clock was set back, or that of a new master is behind
-            master = self._masters[address] = Master(now_ms)
+            master = Master(now_ms)
+            self._masters[address] = master
         if self._is_outage(now_ms - master.last_ms):
             master.outages.append((master.last_ms, now_ms))
         master.last_ms = now_ms
 
     def deadline_ms(self, address: str, started_ms: int, timeout_ms: int, now_ms: int) -> int:
-        """When a transaction that is stored at this master must be aborted."""
+        """Return when a transaction that is stored at this master must be aborted.
+
+        That is `timeout_ms` after it started, plus the outages since then. If it started before this process first
+        reached the master, its client has at least `START_MS` from then on.
+        """
         master = self._masters.get(address)
         if master is not None and started_ms - now_ms > GAP_MS:  # the clock was set back, perhaps only now
             if master.last_ms - now_ms > GAP_MS:
                 return now_ms + timeout_ms
             started_ms = master.first_ms
-        ends_ms = started_ms + timeout_ms
+        deadline_ms = started_ms + timeout_ms
         if master is None:  # it has just appeared; a storage in memory has none
-            return ends_ms if not self._masters else max(ends_ms, now_ms + START_MS)
+            return deadline_ms if not self._masters else max(deadline_ms, now_ms + START_MS)
         if started_ms < master.first_ms:
-            ends_ms = max(ends_ms, master.first_ms + START_MS)
+            deadline_ms = max(deadline_ms, master.first_ms + START_MS)
         outages = [*master.outages]
         if self._is_outage(now_ms - master.last_ms):
             outages.append((master.last_ms, now_ms))
-        return ends_ms + sum(max(0, end_ms - max(begun_ms, started_ms)) for begun_ms, end_ms in outages)
+        for outage_start_ms, outage_end_ms in outages:
+            overlap_ms = outage_end_ms - max(outage_start_ms, started_ms)
+            deadline_ms += max(0, overlap_ms)
+        return deadline_ms

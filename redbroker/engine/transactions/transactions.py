@@ -14,7 +14,7 @@ If one server is the only copy, the outcome and the markers of a small transacti
 writes a marker only if the call before it has stored the outcome.
 
 A transaction begins only after all markers of the one before are stored. `Complete` needs no request of its own: the
-next event of the transactional id stores it, or `_store_completed` after a moment.
+next event of the transactional id stores it, or `_flush_completed` after a moment.
 """
 
 from __future__ import annotations
@@ -68,18 +68,20 @@ log = logging.getLogger(__name__)
 CACHED_MAX = 10_000
 """Most transactional ids in the cache of this process."""
 ATTEMPTS = 30
+"""How often an event is applied again because another process has changed the transaction."""
 BACKOFF_S = 0.002
 RETRY_S = 0.1
-"""The first pause before missing markers are written again. It doubles up to `RETRY_MAX_S`."""
+"""The first delay before missing markers are written again. It doubles up to `RETRY_MAX_S`."""
 RETRY_MAX_S = 2.0
 MARKER_ATTEMPTS = 30
-ANSWER_S = 0.05
+MARKERS_WAIT_S = 0.05
 """EndTxn waits this long for the markers. The outcome is certain before, but the next transaction needs them."""
 AT_ONCE_MAX = 10
 """Most partitions, and most groups, whose markers are sent together with the outcome."""
 FINISH_S = 2.0
 """How long other requests wait for missing markers."""
 STORE_S = 0.1
+"""How long a complete transaction waits for its next change, before its state is stored by itself."""
 ADDED_S = 1.0
 """For how long the cache shows that a transaction has a group. After a restore, a group can lack its marker."""
 FORGOTTEN_MS = 1_000
@@ -87,7 +89,7 @@ FORGOTTEN_MS = 1_000
 CLOSE_S = 1.0
 READ_AT_ONCE = 100
 LISTED_AT_ONCE = 2_000
-"""How many words of the list are decoded before other tasks may run."""
+"""How many entries of the list are decoded before other tasks may run."""
 ID_BYTES_MAX = 1_000
 """Kafka allows 32,767. But workers read the list of all ids, and partitions store those of their producers."""
 
@@ -104,7 +106,7 @@ def unpack(value: bytes) -> Transaction | None:
     try:
         return Transaction.from_json(orjson.loads(value)) if value else None
     except (AttributeError, KeyError, TypeError, ValueError):
-        return Transaction(ProducerEpoch(-1, -1), 60_000, "Unknown")
+        return Transaction(ProducerEpoch(-1, -1), timeout_ms=60_000, state="Unknown")
 
 
 class CachedTransaction:
@@ -113,18 +115,18 @@ class CachedTransaction:
     `version` is None if it is unknown what Redis has, and b"0" if it has nothing. `lock` is held during all calls that
     change these two.
     `transaction` can be ahead of Redis: it is complete, but only the next change will store that.
-    `finishing` writes the markers. `shared`: another process has changed it since it was last complete.
+    `marker_task` writes the markers. `changed_by_others`: another process has changed it since it was last complete.
     """
 
-    __slots__ = ("finishing", "key", "lock", "name", "shared", "stored_s", "transaction", "version")
+    __slots__ = ("changed_by_others", "key", "lock", "marker_task", "name", "stored_s", "transaction", "version")
 
     def __init__(self, name: str, key: bytes) -> None:
         self.name = name
         self.key = key
         self.version: bytes | None = None
         self.transaction: Transaction | None = None
-        self.finishing: asyncio.Task[None] | None = None
-        self.shared = False
+        self.marker_task: asyncio.Task[None] | None = None
+        self.changed_by_others = False
         self.stored_s = float("-inf")  # when this process began the last change that it has stored
         self.lock = asyncio.Lock()
 
@@ -158,14 +160,14 @@ class Transactions:
         )
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedTransaction] = {}
-        self._clocks_ms: dict[str, float] = {}  # by master: its time minus that of the event loop
+        self._clock_offsets_ms: dict[str, float] = {}  # by master: its time minus that of the event loop
         self._completed: set[CachedTransaction] = set()  # ahead of Redis
-        self._storing: asyncio.Task[None] | None = None
-        self._finishing = Tasks()
+        self._flush_task: asyncio.Task[None] | None = None
+        self._background_tasks = Tasks()
         self._one_server = not (storage.cluster or storage.keeps_in_sync)
-        self._listed: dict[str, int] = {}
-        self._ids = ListCopy(storage, keys.transactional_ids, keys.changed_ids, keys.workers)
-        self._listed_from: dict[str, bytes] | None = None
+        self._timeouts_ms: dict[str, int] = {}
+        self._id_list = ListCopy(storage, keys.transactional_ids, keys.changed_ids, keys.workers)
+        self._decoded_entries: dict[str, bytes] | None = None
         self.ended = {"committed": 0, "aborted": 0, "timed out": 0}
         """For metrics: the transactions that this process has ended."""
         self.maintained: Collection[str] = ()
@@ -180,7 +182,8 @@ class Transactions:
 
         `known` is the producer that the client had before an error (KIP-360). Raises PRODUCER_FENCED if another client
         has initialized the id since, INVALID_TRANSACTION_TIMEOUT, INVALID_REQUEST, COORDINATOR_NOT_AVAILABLE.
-        `outlives_restore`: see `InitProducer`.
+        With `outlives_restore`, a `known` producer that is newer than the stored one gets a new id and is not fenced.
+        That happens after Redis was restored from a backup.
         """
         check_transactional_id(name)
         longest_ms = self._settings.transaction_timeout_ms_max
@@ -189,30 +192,35 @@ class Transactions:
                 ErrorCode.INVALID_TRANSACTION_TIMEOUT,
                 f"transaction.timeout.ms must be 1 to {longest_ms} (transaction.max.timeout.ms), not {timeout_ms}.",
             )
-        await self._list(name, timeout_ms)
+        await self._add_to_list(name, timeout_ms)
         event = InitProducer(timeout_ms, self._new_producer_id(), known, outlives_restore)
         producer: ProducerEpoch = await self._apply(name, event)
         return producer
 
-    def open_number(self, name: str, producer: ProducerEpoch, partitions: Iterable[tuple[Topic, int]]) -> int | None:
-        """The number of the open transaction if this process knows that it has all these partitions, else None.
+    def find_open_number(
+        self, name: str, producer: ProducerEpoch, partitions: Iterable[tuple[Topic, int]]
+    ) -> int | None:
+        """Return the number of the open transaction if the cache shows that it has all these partitions, else None.
 
         It may have ended since. Then the partitions reject batches with this number.
         """
         cached = self._cache.get(name)
-        known = None if cached is None else cached.transaction
-        if known is None or known.state != ONGOING or known.producer != producer:
+        transaction = None if cached is None else cached.transaction
+        if transaction is None or transaction.state != ONGOING or transaction.producer != producer:
             return None
-        if all((topic.hex.decode(), number) in known.partitions for topic, number in partitions):
-            return known.number
+        if all((topic.hex.decode(), partition) in transaction.partitions for topic, partition in partitions):
+            return transaction.number
         return None
 
-    def just_added(self, name: str, producer: ProducerEpoch, group: str) -> int | None:
-        """The same for a group, if this process has just stored the transaction."""
+    def find_open_number_with_group(self, name: str, producer: ProducerEpoch, group: str) -> int | None:
+        """Return the number of the open transaction if the cache shows that it has this group, else None.
+
+        The cache counts only if this process has stored the transaction within the last `ADDED_S`.
+        """
         cached = self._cache.get(name)
         if cached is None or cached.transaction is None or self._loop.time() - cached.stored_s > ADDED_S:
             return None
-        return self.open_number(name, producer, ()) if group in cached.transaction.groups else None
+        return self.find_open_number(name, producer, ()) if group in cached.transaction.groups else None
 
     async def add(
         self,
@@ -229,7 +237,7 @@ class Transactions:
         INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, CONCURRENT_TRANSACTIONS (markers of the one before are still
         missing), COORDINATOR_NOT_AVAILABLE.
         """
-        added = frozenset((topic.hex.decode(), number) for topic, number in partitions)
+        added = frozenset((topic.hex.decode(), partition) for topic, partition in partitions)
         number: int = await self._apply(name, Add(producer, added, frozenset(groups), new))
         return number
 
@@ -246,84 +254,104 @@ class Transactions:
         """Commit or abort the open transaction. Returns the producer for the next one.
 
         The outcome is certain then. All records are visible, too, unless writing the markers takes longer than
-        `ANSWER_S`, or the transaction has more than `awaited_max` partitions: then they are a moment later.
+        `MARKERS_WAIT_S`, or the transaction has more than `awaited_max` partitions: then they are a moment later.
 
         If `bumps`, each transaction has its own epoch (KIP-890). Without it, `number` is the transaction that the
         client means. Raises INVALID_TXN_STATE, PRODUCER_FENCED, INVALID_PRODUCER_ID_MAPPING, CONCURRENT_TRANSACTIONS,
         COORDINATOR_NOT_AVAILABLE.
         """
-        event = End(producer, commit, bumps, self._new_producer_id() if bumps else -1, number)
-        changed: ProducerEpoch = await self._apply(name, event, awaited_max=awaited_max)
-        return changed
+        spare_producer_id = self._new_producer_id() if bumps else -1  # for when the epochs are used up
+        event = End(producer, commit, bumps, spare_producer_id, number)
+        next_producer: ProducerEpoch = await self._apply(name, event, awaited_max=awaited_max)
+        return next_producer
 
     async def abort(self, name: str, number: int) -> bool:
         """Abort the transaction with this number, and fence its producer. False if it is no longer open."""
         return bool(await self._apply(name, Abort(number, self._new_producer_id())))
 
     async def get(self, name: str, *, certain: bool = False) -> Transaction | None:
-        """The last transaction of a transactional id, as it is in Redis; None if the id is unknown.
+        """Load the last transaction of a transactional id from Redis. Return None if the id is unknown.
 
         It may be lost again in a failover, or older than the one in Redis, if this master was replaced. With `certain`,
         all copies have it.
         """
-        before = self._by_version(name)  # `Complete` may be stored meanwhile
-        version, value = await self._read(self._key(name), b"", certain=certain)
-        known = before | self._by_version(name)
-        return known[version] if version in known else unpack(value)
+        # The cache can be ahead of Redis: it knows that a transaction is complete before that is stored. So prefer it
+        # if it has the version that was read. Look before and after the read: `Complete` may be stored meanwhile.
+        cached_before = self._cached_by_version(name)
+        version, value = await self._read(self._key(name), known_version=b"", certain=certain)
+        cached_by_version = cached_before | self._cached_by_version(name)
+        if version in cached_by_version:
+            return cached_by_version[version]
+        return unpack(value)
 
-    def _by_version(self, name: str) -> dict[bytes | None, Transaction | None]:
+    def _cached_by_version(self, name: str) -> dict[bytes | None, Transaction | None]:
+        """Return `{version: transaction}` as it is cached now, or an empty dict if the id is not cached."""
         cached = self._cache.get(name)
         return {} if cached is None else {cached.version: cached.transaction}
 
     async def is_committed(self, name: str, number: int) -> bool:
-        """Whether one of the last transactions is committed, on all copies."""
-        known = await self.get(name, certain=True)
-        return known is not None and number in known.committed
+        """Return whether transaction `number` is committed, on all copies. Only the last ones are remembered."""
+        latest = await self.get(name, certain=True)
+        return latest is not None and number in latest.committed
 
     async def get_all(self, names: Sequence[str]) -> dict[str, Transaction]:
-        """The last transactions of those transactional ids that are known."""
-        found: dict[str, Transaction | None] = {}
-        for some in split_into_chunks(names, READ_AT_ONCE):
-            found.update(zip(some, await asyncio.gather(*map(self.get, some)), strict=True))
-        return {name: known for name, known in found.items() if known is not None}
+        """Load the last transaction of each transactional id. Unknown ids are left out."""
+        by_name: dict[str, Transaction | None] = {}
+        for chunk in split_into_chunks(names, READ_AT_ONCE):
+            transactions = await asyncio.gather(*map(self.get, chunk))
+            by_name.update(zip(chunk, transactions, strict=True))
+        return {name: transaction for name, transaction in by_name.items() if transaction is not None}
 
     async def finish(self, name: str) -> None:
         """Write the missing markers of a transaction whose outcome is decided, if there is one.
 
         Raises CONCURRENT_TRANSACTIONS if some are still missing after a moment. This process goes on writing them.
         """
-        await self._apply(name, Finish(), ANSWER_S)
+        await self._apply(name, Finish(), finish_s=MARKERS_WAIT_S)
 
     def server(self, name: str) -> str:
-        """The address of the Redis master that stores a transactional id now."""
+        """Return the address of the Redis master that stores a transactional id now."""
         return str(self._storage.master_of(self._key(name)))
 
     def now_ms(self, name: str) -> int:
-        """The time of the Redis master that stores a transactional id. All times in a transaction are its times."""
-        clock_ms = self._clocks_ms.get(self.server(name))
-        return int(time.time() * 1000 if clock_ms is None else clock_ms + self._loop.time() * 1000)
+        """Return the time of the Redis master that stores a transactional id. Transactions use its clock."""
+        clock_offset_ms = self._clock_offsets_ms.get(self.server(name))
+        if clock_offset_ms is None:  # it has not replied yet
+            return int(time.time() * 1000)
+        return int(clock_offset_ms + self._loop.time() * 1000)
 
     def _set_clock(self, key: bytes, server_ms: int) -> None:
-        self._clocks_ms[str(self._storage.master_of(key))] = server_ms - self._loop.time() * 1000
+        """Remember how far the clock of the master that has `key` is from that of the event loop."""
+        self._clock_offsets_ms[str(self._storage.master_of(key))] = server_ms - self._loop.time() * 1000
 
     async def names(self) -> list[str]:
-        """All transactional ids."""
+        """Return all transactional ids."""
         return [name.decode() for name in await self._storage.call(self._ids_key, "HKEYS", self._ids_key)]
 
     # --- apply, compare and set ------------------------------------------------------------------------------------
 
-    def _cached(self, name: str) -> CachedTransaction:
+    def _get_cached(self, name: str) -> CachedTransaction:
+        """Return the cache entry of a transactional id, and create it if necessary."""
         cached = self._cache.get(name)
         if cached is None:
             key = self._key(name)
             if len(self._cache) >= CACHED_MAX:
-                idle = [old for old, each in self._cache.items() if not each.lock.locked() and each.finishing is None]
-                for old in idle[: CACHED_MAX // 4]:
-                    self._completed.discard(self._cache.pop(old))
-            cached = self._cache[name] = CachedTransaction(name, key)
+                self._evict_idle_ids()
+            cached = CachedTransaction(name, key)
+            self._cache[name] = cached
         return cached
 
+    def _evict_idle_ids(self) -> None:
+        """Drop up to a quarter of the cache: the oldest entries that no request and no task uses."""
+        idle_names = [
+            name for name, cached in self._cache.items() if not cached.lock.locked() and cached.marker_task is None
+        ]
+        for name in idle_names[: CACHED_MAX // 4]:
+            evicted = self._cache.pop(name)
+            self._completed.discard(evicted)
+
     def _key(self, name: str) -> bytes:
+        """Return the Redis key of a transactional id. Raise INVALID_REQUEST if it cannot be one."""
         check_transactional_id(name)
         return TransactionKeys(self._settings.key_prefix, name).transaction
 
@@ -332,45 +360,54 @@ class Transactions:
     ) -> Any:
         """Apply an event, and return its response or raise its error. All copies have the change then.
 
-        `finish_s`: how long to wait for missing markers. `awaited_max`: see `end`.
+        If the event needs markers that are still missing, wait up to `finish_s` for them. If it ends the transaction,
+        wait up to `MARKERS_WAIT_S` for its markers, unless it has more than `awaited_max` partitions.
         """
         for attempt in range(ATTEMPTS):
-            cached = self._cached(name)
+            cached = self._get_cached(name)
             async with cached.lock:
-                response = await self._try(cached, event, awaited_max)
-                markers = self._finish(cached)
+                response = await self._apply_once(cached, event, awaited_max)
+                marker_task = self._ensure_marker_task(cached)
             if response is LOST_RACE:
                 await asyncio.sleep(random.uniform(0, BACKOFF_S * min(attempt, 10)))
-            elif response is not UNFINISHED:
+            elif response is UNFINISHED:  # the event must wait for the markers of the last transaction
+                if marker_task is not None:
+                    done, _ = await asyncio.wait([marker_task], timeout=finish_s)
+                    if not done:
+                        raise KafkaError(
+                            ErrorCode.CONCURRENT_TRANSACTIONS,
+                            "The last transaction is still being ended. Send the request again.",
+                        )
+            else:
                 ending = cached.transaction
-                if markers is not None and (
-                    awaited_max is None or ending is None or len(ending.partitions) <= awaited_max
-                ):
-                    await asyncio.wait([markers], timeout=ANSWER_S)
+                is_too_large = awaited_max is not None and ending is not None and len(ending.partitions) > awaited_max
+                if marker_task is not None and not is_too_large:
+                    await asyncio.wait([marker_task], timeout=MARKERS_WAIT_S)
                 return response
-            elif markers is not None and not (await asyncio.wait([markers], timeout=finish_s))[0]:
-                raise KafkaError(
-                    ErrorCode.CONCURRENT_TRANSACTIONS,
-                    "The last transaction is still being ended. Send the request again.",
-                )
         raise KafkaError(
             ErrorCode.CONCURRENT_TRANSACTIONS, f"Too many processes change transaction {name!r} at the same time."
         )
 
-    async def _try(self, cached: CachedTransaction, event: Event, awaited_max: int | None) -> Any:
-        """Apply an event once. Returns `LOST_RACE` if another process has changed the transaction."""
+    async def _apply_once(self, cached: CachedTransaction, event: Event, awaited_max: int | None) -> Any:
+        """Apply an event once, store the result, and return the response or raise its error.
+
+        Returns `LOST_RACE` if another process has changed the transaction meanwhile.
+        """
         try:
-            fresh = cached.version is None and await self._load(cached)
+            just_loaded = cached.version is None and await self._load(cached)
             now_ms = self.now_ms(cached.name)
-            before, (after, response) = cached.transaction, step(cached.transaction, event, now_ms)
-            if after is before and not fresh and await self._load(cached):  # another process has changed it
-                before, (after, response) = cached.transaction, step(cached.transaction, event, now_ms)
+            before = cached.transaction
+            after, response = step(before, event, now_ms)
+            # Without a change, no compare and set shows whether the cache was up to date. So ask Redis.
+            if after is before and not just_loaded and await self._load(cached):
+                before = cached.transaction  # another process has changed it
+                after, response = step(before, event, now_ms)
             if after is not before:
-                marks = isinstance(event, End) and self._marks_at_once(after, awaited_max)
-                if not await self._store(cached, after, marks=marks):
+                with_markers = isinstance(event, End) and self._can_send_markers_with_outcome(after, awaited_max)
+                if not await self._store(cached, after, with_markers=with_markers):
                     return LOST_RACE
                 if before is not None and before.state == ONGOING and after is not None and after.ending:
-                    self.ended[result_of(after, event)] += 1
+                    self.ended[describe_outcome(after, event)] += 1
         except KafkaError as error:
             if error.code not in STORAGE_ERRORS:
                 raise
@@ -379,12 +416,16 @@ class Transactions:
             raise KafkaError(response.code, response.message)
         return response
 
-    async def _read(self, key: bytes, known: bytes, *, certain: bool) -> tuple[bytes, bytes]:
-        """The version and the value in Redis. The value is empty if the version is `known`."""
+    async def _read(self, key: bytes, known_version: bytes, *, certain: bool) -> tuple[bytes, bytes]:
+        """Return the version and the value in Redis. The value is empty if the version is `known_version`.
+
+        With `certain`, the script also writes, and this waits until all copies have that version.
+        """
+        args = (known_version, int(certain))
         if certain:
-            reply = await self._durability.write(self._storage, "load_transaction", (key,), (known, 1), required=True)
+            reply = await self._durability.write(self._storage, "load_transaction", (key,), args, required=True)
         else:
-            reply = await self._storage.run(script("load_transaction"), (key,), (known, 0))
+            reply = await self._storage.run(script("load_transaction"), (key,), args)
         version, now_ms, value = reply
         self._set_clock(key, now_ms)
         return bytes(version), value
@@ -394,7 +435,9 @@ class Transactions:
         version, value = await self._read(cached.key, cached.version or b"", certain=True)
         if version == cached.version:
             return False
-        cached.version, cached.transaction, cached.shared = version, unpack(value), True
+        cached.version = version
+        cached.transaction = unpack(value)
+        cached.changed_by_others = True
         self._completed.discard(cached)
         return True
 
@@ -404,47 +447,50 @@ class Transactions:
         transaction: Transaction | None,
         expiration_ms: int | None = None,
         *,
-        marks: bool = False,
+        with_markers: bool = False,
     ) -> bool:
-        """Store a transaction on all copies. False if another process has changed it.
+        """Store a transaction on all copies, and update the cache. Return False if another process has changed it.
 
-        With `marks`, it has an outcome, and its markers are sent in the same round trip.
+        By default, an open transaction does not expire, and an ended one after `transactional_id_expiration_ms`.
+        `with_markers` says that it has an outcome, and sends its markers in the same round trip.
         """
         assert cached.version is not None and transaction is not None
         if expiration_ms is None:
             expiration_ms = 0 if transaction.is_open else self._settings.transactional_id_expiration_ms
         keys = (cached.key,)
         token = secrets.token_hex(6)
-        marked = False
-        held = expiration_ms and self._expiry.holds(cached.key, expiration_ms)
-        words = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms, held)
+        markers_stored = False
+        held = self._expiry.holds(cached.key, expiration_ms) if expiration_ms else 0  # protects it from eviction
+        args = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms, held)
         cached.version = None  # unknown if this fails or is cancelled
         began_s = self._loop.time()
         self._completed.discard(cached)
-        if marks:
-            swap = self._storage.run(script("swap_transaction"), keys, words)
+        if with_markers:
+            swap = self._storage.run(script("swap_transaction"), keys, args)
             self._storage.flush(0)  # Redis stores the outcome while this process prepares the markers
             try:
-                marked = await self._mark(cached, transaction, token)
+                markers_stored = await self._send_markers_with_outcome(cached, transaction, token)
                 reply = await swap
             finally:
                 swap.cancel()  # if the request is cancelled
         else:
-            reply = await self._durability.write(self._storage, "swap_transaction", keys, words, required=True)
+            reply = await self._durability.write(self._storage, "swap_transaction", keys, args, required=True)
         swapped, version, now_ms = reply
         self._set_clock(cached.key, now_ms)
         if swapped:
             cached.version = bytes(version)
             cached.transaction = transaction
             cached.stored_s = began_s
-            if marked:
-                self._complete(cached, transaction)
+            if markers_stored:
+                self._mark_complete(cached, transaction)
         return bool(swapped)
 
     # --- markers -------------------------------------------------------------------------------------------------
 
-    def _marks_at_once(self, ending: Transaction | None, awaited_max: int | None) -> bool:
-        """Whether markers are sent together with the outcome: the client waits for them, and there is only one copy."""
+    def _can_send_markers_with_outcome(self, ending: Transaction | None, awaited_max: int | None) -> bool:
+        """Return whether to send the markers together with the outcome: the client waits for them, and there is one
+        copy.
+        """
         return (
             self._one_server
             and ending is not None
@@ -455,8 +501,8 @@ class Transactions:
             and self._durability.copies(None, 0) == 1
         )
 
-    async def _mark(self, cached: CachedTransaction, ending: Transaction, token: str) -> bool:
-        """Send the markers behind their outcome. False if some are missing: then `_finish` writes them."""
+    async def _send_markers_with_outcome(self, cached: CachedTransaction, ending: Transaction, token: str) -> bool:
+        """Send the markers right behind their outcome. Return False if some are missing; a task then writes those."""
         try:
             await self._markers.write(cached.name, ending, self.now_ms(cached.name), token)
         except KafkaError as error:
@@ -466,14 +512,14 @@ class Transactions:
             return False
         return True
 
-    def _finish(self, cached: CachedTransaction) -> asyncio.Task[None] | None:
-        """If the transaction is being ended, return the task that writes its markers."""
+    def _ensure_marker_task(self, cached: CachedTransaction) -> asyncio.Task[None] | None:
+        """Return the task that writes the markers, and start it if necessary. Return None if none are needed."""
         ending = cached.transaction
         if cached.version is None or ending is None or not ending.ending:
             return None
-        if cached.finishing is None:
-            cached.finishing = self._finishing.start(self._write_markers(cached, ending))
-        return cached.finishing
+        if cached.marker_task is None:
+            cached.marker_task = self._background_tasks.start(self._write_markers(cached, ending))
+        return cached.marker_task
 
     async def _write_markers(self, cached: CachedTransaction, ending: Transaction) -> None:
         """Write markers until all are stored. Then the transaction is complete, unless another process has changed it.
@@ -492,33 +538,34 @@ class Transactions:
             else:
                 return
             if cached.transaction is ending:
-                self._complete(cached, ending)
+                self._mark_complete(cached, ending)
         except Exception:
             log.exception("The markers of transaction %r could not be written", cached.name)
         finally:
-            cached.finishing = None
+            cached.marker_task = None
 
-    def _complete(self, cached: CachedTransaction, ending: Transaction) -> None:
-        """All markers are stored. Redis learns this later."""
-        cached.transaction = step(ending, Complete(ending.number), 0).transaction
+    def _mark_complete(self, cached: CachedTransaction, ending: Transaction) -> None:
+        """Mark a transaction as complete in the cache, now that its markers are stored. A task stores that in Redis."""
+        cached.transaction = step(ending, Complete(ending.number), now_ms=0).transaction
         self._completed.add(cached)
-        if cached.shared:  # the worker with the next request must not write the markers again
-            cached.shared = False
-            self._finishing.start(self._store_complete(cached))
-        elif self._storing is None:
-            self._storing = self._loop.create_task(self._store_completed())
+        if cached.changed_by_others:  # the worker with the next request must not write the markers again
+            cached.changed_by_others = False
+            self._background_tasks.start(self._store_complete(cached))
+        elif self._flush_task is None:
+            self._flush_task = self._loop.create_task(self._flush_completed())
 
-    async def _store_completed(self) -> None:
+    async def _flush_completed(self) -> None:
         """Store that transactions are complete, unless their next change has stored it meanwhile."""
         try:
             while self._completed:
-                due = list(self._completed)
+                completed = list(self._completed)
                 await asyncio.sleep(STORE_S)
-                await asyncio.gather(*map(self._store_complete, due))
+                await asyncio.gather(*map(self._store_complete, completed))
         finally:
-            self._storing = None
+            self._flush_task = None
 
     async def _store_complete(self, cached: CachedTransaction) -> None:
+        """Store that one transaction is complete, unless that is done or a request is changing it. Only log errors."""
         if cached.lock.locked():
             return
         async with cached.lock:
@@ -530,23 +577,24 @@ class Transactions:
 
     # --- the list of ids -------------------------------------------------------------------------------------------
 
-    async def _list(self, name: str, timeout_ms: int) -> None:
+    async def _add_to_list(self, name: str, timeout_ms: int) -> None:
         """Add a transactional id to the list, so that workers look after its transactions."""
         key = self._ids_key
-        count, listed = await asyncio.gather(
+        id_count, entry = await asyncio.gather(
             self._storage.call(key, "HLEN", key), self._storage.call(key, "HGET", key, name)
         )
-        known_ms, *later = (listed or b"").split(b" ", 1)  # a later version may append something
-        if known_ms == b"%d" % timeout_ms:
+        stored_timeout_ms, *later_fields = (entry or b"").split(b" ", 1)  # a later version may append something
+        if stored_timeout_ms == b"%d" % timeout_ms:
             return  # if Redis is full, a new producer must still be able to abort the transaction of the old one
 
-        async def store(most: int) -> bool:
-            if count >= most and listed is None:
+        async def store(limit: int) -> bool:
+            """Store the entry, and return whether it is new."""
+            if id_count >= limit and entry is None:
                 raise KafkaError(
-                    ErrorCode.POLICY_VIOLATION, f"transactional_ids_max ({most}) transactional ids exist already."
+                    ErrorCode.POLICY_VIOLATION, f"transactional_ids_max ({limit}) transactional ids exist already."
                 )
-            await self._ids.store(name, b" ".join([b"%d" % timeout_ms, *later]))
-            return listed is None
+            await self._id_list.store(name, b" ".join([b"%d" % timeout_ms, *later_fields]))
+            return entry is None
 
         await self._creators.create(name, store)
 
@@ -556,48 +604,58 @@ class Transactions:
         If it has not changed, this returns the same object. The ids that this process knows are added if they are
         missing but still exist: Redis may have lost the list.
         """
-        if (entries := await self._ids.read()) is not self._listed_from:
-            listed: dict[str, int] = {}
-            for some in split_into_chunks([*entries], LISTED_AT_ONCE):
-                listed.update((name, int(entries[name].partition(b" ")[0])) for name in some)
+        entries = await self._id_list.read()
+        if entries is not self._decoded_entries:
+            timeouts_ms: dict[str, int] = {}
+            for chunk in split_into_chunks([*entries], LISTED_AT_ONCE):
+                for name in chunk:
+                    timeout_ms, _, _ = entries[name].partition(b" ")
+                    timeouts_ms[name] = int(timeout_ms)
                 await asyncio.sleep(0)
-            self._listed = listed
-            self._listed_from = entries
-        for name in self.cached().keys() - self._listed.keys():
-            known = await self.get(name)
-            if known is not None:
-                await self._list(name, known.timeout_ms)
-        return self._listed
+            self._timeouts_ms = timeouts_ms
+            self._decoded_entries = entries
+        for name in self.cached().keys() - self._timeouts_ms.keys():
+            transaction = await self.get(name)
+            if transaction is not None:
+                await self._add_to_list(name, transaction.timeout_ms)
+        return self._timeouts_ms
 
     async def forget(self, name: str) -> None:
         """Delete a transactional id that its client will not use again, unless its transaction is open."""
-        cached = self._cached(name)
+        cached = self._get_cached(name)
         async with cached.lock:
             await self._load(cached)
-            known = cached.transaction
-            if known is not None and not known.is_open and await self._store(cached, known, FORGOTTEN_MS):
+            transaction = cached.transaction
+            if (
+                transaction is not None
+                and not transaction.is_open
+                and await self._store(cached, transaction, FORGOTTEN_MS)
+            ):
                 await self.remove_from_list(name)
 
     async def remove_from_list(self, name: str) -> None:
-        """Remove a transactional id that has expired."""
+        """Remove a transactional id that has expired from the list of ids, and forget who created it."""
         self._creators.forget(name)
-        await self._ids.remove(name)
+        await self._id_list.remove(name)
 
     def cached(self) -> dict[str, int]:
-        """The transactional ids that this process has used, with the time-out of each."""
-        known = ((name, each.transaction) for name, each in self._cache.items())
-        return {name: transaction.timeout_ms for name, transaction in known if transaction is not None}
+        """Return the transactional ids that this process has used, with the transaction.timeout.ms of each."""
+        return {
+            name: cached.transaction.timeout_ms
+            for name, cached in self._cache.items()
+            if cached.transaction is not None
+        }
 
     async def close(self) -> None:
         """Stop writing markers. Another process writes the missing ones."""
-        await stop(*self._finishing, self._storing)
+        await stop(*self._background_tasks, self._flush_task)
         with contextlib.suppress(TimeoutError):
             async with timeout(CLOSE_S):  # if this is not stored, another process ends them again
                 await asyncio.gather(*map(self._store_complete, self._completed))
 
 
-def result_of(ending: Transaction, event: Event) -> str:
-    """How a transaction ends, as metrics name it. Workers only use `Abort` for those that are open too long."""
+def describe_outcome(ending: Transaction, event: Event) -> str:
+    """Return how a transaction ends, as metrics name it. Workers only use `Abort` for those that are open too long."""
     if ending.commits:
         return "committed"
     return "timed out" if isinstance(event, Abort) else "aborted"

@@ -44,19 +44,19 @@ class TransactionalWrites:
     async def enter(
         self, name: str, producer: ProducerEpoch, partitions: Sequence[tuple[Topic, int]], *, add: bool
     ) -> bytes:
-        """Return `Append.transaction` for batches to these partitions.
+        """Make sure that the transaction has these partitions, and return `Append.transaction` for batches to them.
 
         With `add`, partitions are added to the transaction, and its sequences begin with 0 (KIP-890). Otherwise
         INVALID_TXN_STATE is raised if one was not added before. Other errors are those of `Transactions.add`.
         """
-        number = self._transactions.open_number(name, producer, partitions)
+        number = self._transactions.find_open_number(name, producer, partitions)
         if number is None:
             number = await self._transactions.add(name, producer, partitions, new=add)
-        return words(name, number, add)
+        return encode_transaction(name, number, add)
 
     async def append(self, name: str, number: int, entry: Append, timeout_ms: int) -> Appended | KafkaError:
         """Store a batch of a partition that was added to the transaction with this number."""
-        entry = entry._replace(transaction=words(name, number))
+        entry = entry._replace(transaction=encode_transaction(name, number))
         [reply] = self._log.submit([entry], acks=-1, timeout_ms=timeout_ms)
         result = await reply
         if isinstance(result, KafkaError) and result.code in OUTDATED:
@@ -76,11 +76,12 @@ class TransactionalWrites:
         epoch: int = -1,
         instance_id: str | None = None,
     ) -> list[KafkaError | None]:
-        """Store offsets of a group that become valid when the transaction commits. `add` as for `enter`.
+        """Store offsets of a group that become valid when the transaction commits. Return an error or None for each.
 
-        `number`: the group was added to the transaction with this number.
+        Pass `number` if the group was added to the transaction with this number. Otherwise it is added here; without
+        `add`, INVALID_TXN_STATE is raised if it was not added before.
 
-        Errors as `PendingOffsets.commit` and `Transactions.add`.
+        Raises the errors of `PendingOffsets.commit` and `Transactions.add`.
         """
         commit = partial(
             self._pending_offsets.commit,
@@ -92,13 +93,14 @@ class TransactionalWrites:
             epoch=epoch,
             instance_id=instance_id,
         )
-        if number is None and (known := self._transactions.just_added(name, producer, group)) is not None:
-            try:
-                return await commit(known, unchecked=True)
-            except KafkaError as error:  # the number can be outdated, and errors of the transaction come first
-                if error.retriable and error.code not in OUTDATED:
-                    raise
         if number is None:
+            cached_number = self._transactions.find_open_number_with_group(name, producer, group)
+            if cached_number is not None:
+                try:
+                    return await commit(cached_number, unchecked=True)
+                except KafkaError as error:  # the number can be outdated, and errors of the transaction come first
+                    if error.retriable and error.code not in OUTDATED:
+                        raise
             number = await self._transactions.add(name, producer, groups=[group], new=add)
         try:
             try:
@@ -106,7 +108,7 @@ class TransactionalWrites:
             except KafkaError as error:
                 if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
                     raise
-                await self._abandoned.end_offsets(group)
+                await self._abandoned.end_offsets(group)  # an older transaction has not ended in this group
                 return await commit(number)
         except KafkaError as error:
             if error.code is ErrorCode.INVALID_TXN_STATE:  # it has just ended: raise PRODUCER_FENCED if that is why
@@ -123,7 +125,8 @@ class TransactionalWrites:
         key = (append.topic.hex, append.partition, append.transaction)
         renewal = self._renewals.get(key)
         if renewal is None:
-            renewal = self._renewals[key] = asyncio.ensure_future(self._renew(name, append, error, add))
+            renewal = asyncio.ensure_future(self._renew(name, append, error, add))
+            self._renewals[key] = renewal
             renewal.add_done_callback(lambda _: self._renewals.pop(key))
         transaction = await shielded(renewal)
         if isinstance(transaction, KafkaError):
@@ -132,19 +135,26 @@ class TransactionalWrites:
         return await result
 
     async def _renew(self, name: str, append: Append, error: KafkaError, add: bool) -> bytes | KafkaError:
-        """Return the present `Append.transaction` of a rejected batch, or why it has none."""
+        """Ask the coordinator for the current `Append.transaction` of a rejected batch. Return it, or why there is
+        none.
+
+        If an older transaction blocks the partition, it is ended first if it is abandoned.
+        """
         producer = ProducerEpoch(append.header.producer_id, append.header.producer_epoch)
         try:
             if error.code is ErrorCode.CONCURRENT_TRANSACTIONS:
                 await self._abandoned.end(append.topic, append.partition, producer.id)
             number = await self._transactions.add(name, producer, [(append.topic, append.partition)], new=add)
-        except KafkaError as found:
-            return found
-        transaction = words(name, number, add)
-        ended = transaction == append.transaction and error.code is ErrorCode.INVALID_TXN_STATE
-        return error if ended else transaction
+        except KafkaError as failure:
+            return failure
+        transaction = encode_transaction(name, number, add)
+        has_ended = transaction == append.transaction and error.code is ErrorCode.INVALID_TXN_STATE
+        return error if has_ended else transaction
 
 
-def words(name: str, number: int, add: bool = True) -> bytes:
-    """`Append.transaction` of a batch in this transaction. `add` as for `TransactionalWrites.enter`."""
+def encode_transaction(name: str, number: int, add: bool = True) -> bytes:
+    """Encode `Append.transaction` for a batch in the transaction with this number.
+
+    With `add`, the producer adds partitions by writing to them, and its sequences begin with 0 (KIP-890).
+    """
     return b"%s %d %s" % (b"write0" if add else b"write", number, name.encode())

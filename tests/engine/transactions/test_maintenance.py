@@ -98,7 +98,7 @@ async def test_another_worker_ends_the_transactions_of_a_dead_one(valkey: Server
             other.transactions._markers.write = lambda *_: stuck.wait()  # type: ignore
             await decided.end()
             assert (await TransactionalProducer(survivor, decided.name).state()).state == PREPARE_COMMIT
-            other.workers._own = None  # it dies without leaving
+            other.workers._own_worker = None  # it dies without leaving
         await until_state(TransactionalProducer(survivor, overdue.name), COMPLETE_ABORT)
         await until_state(TransactionalProducer(survivor, decided.name), COMPLETE_COMMIT)
 

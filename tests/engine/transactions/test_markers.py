@@ -16,7 +16,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.transactions import markers
-from redbroker.engine.transactions.writes import words
+from redbroker.engine.transactions.writes import encode_transaction
 from redbroker.machines.transaction import COMPLETE_COMMIT
 from redbroker.settings.config import Settings
 from tests.support.engines import either_engine, read_partition
@@ -66,7 +66,9 @@ async def test_a_late_batch_or_offset_finds_the_transaction_ended(
     number = await engine.transactions.add("shop", producer.producer, [(topic, 0)], ["g"])
     await producer.end()
     late = Append.of(topic, 0, a_batch(producer_id=producer.producer.id, producer_epoch=0, base_sequence=0))
-    [result] = await engine.log.append([late._replace(transaction=words("shop", number))], acks=-1, timeout_ms=1000)
+    [result] = await engine.log.append(
+        [late._replace(transaction=encode_transaction("shop", number))], acks=-1, timeout_ms=1000
+    )
     assert code_of(result) is ErrorCode.INVALID_TXN_STATE
     with raises_code(ErrorCode.INVALID_TXN_STATE):
         await engine.transactional_writes.commit_offsets(

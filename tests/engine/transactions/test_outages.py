@@ -8,7 +8,7 @@ from redbroker.engine.transactions.outages import START_MS, Outages
 
 def replies(outages: Outages, first_ms: int, last_ms: int, address: str = "a") -> None:
     for now_ms in range(first_ms, last_ms + 1, 1_000):
-        outages.replied(address, now_ms)
+        outages.record_reply(address, now_ms)
 
 
 async def test_a_deadline_moves_by_the_outages_in_its_transaction() -> None:
@@ -24,7 +24,7 @@ async def test_a_deadline_moves_by_the_outages_in_its_transaction() -> None:
 async def test_the_longer_pauses_of_a_large_cluster_are_no_outages() -> None:
     outages = Outages(MemoryStorage(lambda: 0), lambda: 4)
     for now_ms in (0, 5_000, 10_000, 16_000):
-        outages.replied("a", now_ms)
+        outages.record_reply("a", now_ms)
     assert outages.deadline_ms("a", 0, 20_000, 21_000) == 26_000
 
 
@@ -45,7 +45,7 @@ async def test_clients_have_a_moment_after_the_process_has_started() -> None:
 async def test_a_new_master_continues_where_the_old_one_stopped() -> None:
     outages = Outages(MemoryStorage(lambda: 0))
     replies(outages, 0, 50_000, "old")
-    outages.replied("new", 60_000)
+    outages.record_reply("new", 60_000)
     assert outages.deadline_ms("new", 45_000, 5_000, 60_000) == 60_000
 
 

@@ -316,10 +316,10 @@ async def test_looking_at_transactions_replaces_none_in_the_cache(monkeypatch: p
         await producer.write(topic)
         for number in range(8):
             await engine.transactions.get(f"other-{number}")
-        assert engine.transactions.open_number("shop", producer.producer, [(topic, 0)])
+        assert engine.transactions.find_open_number("shop", producer.producer, [(topic, 0)])
         for number in range(8):
             await engine.transactions.init_producer(f"other-{number}", 60_000)
-        assert not engine.transactions.open_number("shop", producer.producer, [(topic, 0)])
+        assert not engine.transactions.find_open_number("shop", producer.producer, [(topic, 0)])
         assert engine.transactions.now_ms("shop") >= server_ms
 
 
@@ -395,7 +395,7 @@ async def test_a_kafka_client_gets_no_response_before_the_markers_are_stored(
     ending = asyncio.create_task(engine.transactions.end("shop", written.producer, commit=True, awaited_max=10))
     await scripts.holds.wait()
     assert (await written.state()).state == PREPARE_COMMIT
-    assert not (await asyncio.wait([ending], timeout=2 * transactions.ANSWER_S))[0]
+    assert not (await asyncio.wait([ending], timeout=2 * transactions.MARKERS_WAIT_S))[0]
     ending.cancel()
 
 

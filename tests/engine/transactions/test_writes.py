@@ -99,5 +99,5 @@ async def test_offsets_do_not_wait_while_partitions_are_added(
     await producer.commit_offset("g", Commit("orders", 0, 1))
     adding = asyncio.create_task(producer.write(engine.topics.all()["orders"]))
     await asyncio.sleep(0)
-    assert engine.transactions.just_added("shop", producer.producer, "g")
+    assert engine.transactions.find_open_number_with_group("shop", producer.producer, "g")
     await adding
