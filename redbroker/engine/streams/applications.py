@@ -1,7 +1,7 @@
 """The list of stream applications: a hash in Redis, with a description of each (`streams/description.py`).
 
 applications = Applications(storage, durability, key_prefix)
-text = await applications.read("fraud")                # None if it never ran
+description = await applications.read("fraud")         # None if it never ran
 await applications.change("fraud", lambda before: ...)
 """
 
@@ -31,21 +31,24 @@ class Applications:
         self._key = MetaKeys(key_prefix).streams
 
     async def all(self) -> dict[str, bytes]:
-        """The descriptions by application id."""
+        """Return the descriptions of all applications, by application id."""
         return parse_hash(await self._storage.call(self._key, "HGETALL", self._key))
 
     async def read(self, application_id: str) -> bytes | None:
-        """The description of one application. None if there is none."""
-        found: bytes | None = await self._storage.call(self._key, "HGET", self._key, application_id)
-        return found
+        """Return the description of one application, or None if there is none."""
+        description: bytes | None = await self._storage.call(self._key, "HGET", self._key, application_id)
+        return description
 
     async def change(self, application_id: str, change: Callable[[bytes | None], bytes | Awaitable[bytes]]) -> None:
         """Replace a description by what `change` makes of it. It is called again if another process was faster."""
         for _ in range(ATTEMPTS):
             before = await self.read(application_id)
-            after = made if isinstance(made := change(before), bytes) else await made
-            words = (application_id, before or b"", after)
-            if after == before or await self._durability.write(self._storage, "swap_application", (self._key,), words):
+            result = change(before)
+            after = result if isinstance(result, bytes) else await result
+            if after == before:
+                return
+            args = (application_id, before or b"", after)
+            if await self._durability.write(self._storage, "swap_application", (self._key,), args):
                 return
         raise KafkaError(
             ErrorCode.REQUEST_TIMED_OUT, f"The application {application_id} is started too often at once. Retry later."

@@ -32,57 +32,80 @@ class StoreSize(NamedTuple):
 
 
 def total(sizes: Sequence[StoreSize]) -> StoreSize:
-    """The size of several stores, or of the parts of one."""
-    entries, nbytes, estimated = map(sum, zip(StoreSize(0, 0), *sizes, strict=True))
-    return StoreSize(entries, nbytes, bool(estimated))
+    """Add up the sizes of several stores, or of the parts of one. The sum is estimated if one of them is."""
+    return StoreSize(
+        entries=sum(size.entries for size in sizes),
+        nbytes=sum(size.nbytes for size in sizes),
+        estimated=any(size.estimated for size in sizes),
+    )
 
 
 async def store_size(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str] = ()) -> StoreSize:
     """Measure a store of one task: its hash, timers, windows and references. `stores` are all those of the task."""
-    timers = keys.timers(store)
-    values, due, clock = await asyncio.gather(
+    timers_key = keys.timers(store)
+    values, timers, clock_timers = await asyncio.gather(
         measure(storage, "HLEN", [keys.store(store)]),
-        measure(storage, "ZCARD", [timers]),
+        measure(storage, "ZCARD", [timers_key]),
         measure(storage, "ZCARD", [keys.clock_timers(store)]),
     )
-    some = min(due.entries, KEYS_MAX)
-    ranks = [(2 * each + 1) * due.entries // (2 * some) for each in range(some)]  # old and new windows differ
-    found = await asyncio.gather(*(storage.call(timers, "ZRANGE", timers, rank, rank) for rank in ranks))
-    windows = [keys.window(store, int(each[0])) for each in found if each and WINDOW_START.fullmatch(each[0])]
-    sizes = [values, due._replace(entries=0), clock._replace(entries=0)]
-    sizes.append(await measure(storage, "HLEN", windows, due.entries))
-    if f"{store}-waiting" in stores:
-        sizes.append(await _references(storage, keys, store, stores))
+    window_keys = await _sample_window_keys(storage, keys, store, timer_count=timers.entries)
+    windows = await measure(storage, "HLEN", window_keys, among=timers.entries)
+    # Timers need memory, but are no entries of the store.
+    sizes = [values, timers._replace(entries=0), clock_timers._replace(entries=0), windows]
+    if f"{store}-waiting" in stores:  # the store belongs to a foreign-key join
+        sizes.append(await _measure_references(storage, keys, store, stores))
     return total(sizes)
 
 
-async def _references(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str]) -> StoreSize:
-    """Nothing lists the foreign keys. If Redis has too many keys to search, those of the task's tables are tried."""
-    pattern = _beginning(keys.references(store, b"").decode())
-    cursor, names = await storage.call(keys.task, "SCAN", 0, "MATCH", pattern, "COUNT", PAGE_KEYS)
-    if cursor == b"0":
-        return await measure(storage, "ZCARD", names[:KEYS_MAX], len(names))
+async def _sample_window_keys(storage: Storage, keys: TaskKeys, store: str, timer_count: int) -> list[bytes]:
+    """Return the keys of up to `KEYS_MAX` windows of a store. Each window has a timer that is named after its start.
+
+    The sample is spread evenly over the timers, because old and new windows differ.
+    """
+    timers_key = keys.timers(store)
+    sample_size = min(timer_count, KEYS_MAX)
+    ranks = [(2 * index + 1) * timer_count // (2 * sample_size) for index in range(sample_size)]
+    replies = await asyncio.gather(*(storage.call(timers_key, "ZRANGE", timers_key, rank, rank) for rank in ranks))
+    timer_names = [reply[0] for reply in replies if reply]
+    return [keys.window(store, int(name)) for name in timer_names if WINDOW_START.fullmatch(name)]
+
+
+async def _measure_references(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str]) -> StoreSize:
+    """Measure the references of a store: one sorted set for each foreign key.
+
+    Nothing lists the foreign keys, so this searches Redis for them. If it has too many keys for that, random row keys
+    of each of the task's tables are tried as foreign keys, and the largest estimate counts.
+    """
+    pattern = _prefix_pattern(keys.references(store, b"").decode())
+    cursor, reference_keys = await storage.call(keys.task, "SCAN", 0, "MATCH", pattern, "COUNT", PAGE_KEYS)
+    if cursor == b"0":  # one page has covered all keys
+        return await measure(storage, "ZCARD", reference_keys[:KEYS_MAX], among=len(reference_keys))
     sizes = []
     for table in map(keys.store, stores):
-        rows = await storage.call(table, "HLEN", table)
-        some = await storage.call(table, "HRANDFIELD", table, KEYS_MAX)
-        sizes.append(await measure(storage, "ZCARD", [keys.references(store, each) for each in some], rows))
+        row_count = await storage.call(table, "HLEN", table)
+        row_keys = await storage.call(table, "HRANDFIELD", table, KEYS_MAX)
+        sample = [keys.references(store, row_key) for row_key in row_keys]
+        sizes.append(await measure(storage, "ZCARD", sample, among=row_count))
     return max(sizes)._replace(estimated=True)
 
 
-async def measure(storage: Storage, count: str, names: Sequence[bytes], among: int = 0) -> StoreSize:
-    """The size of some keys, or of the `among` keys that they are a sample of. The command `count` returns a length."""
+async def measure(storage: Storage, length_command: str, names: Sequence[bytes], among: int = 0) -> StoreSize:
+    """Measure Redis keys: their entries, counted with `length_command` such as HLEN, and their memory.
+
+    If `names` is a sample of `among` keys, the result is scaled up to all of those.
+    """
     lengths, sizes = await asyncio.gather(
-        asyncio.gather(*(storage.call(name, count, name) for name in names)), usage(storage, names)
+        asyncio.gather(*(storage.call(name, length_command, name) for name in names)), usage(storage, names)
     )
-    share = max(1, among / len(names)) if any(lengths) else 1
-    estimated = share > 1 or max([0, *lengths]) > FEW_SAMPLES
-    return StoreSize(round(share * sum(lengths)), round(share * sum(sizes)), estimated)
+    scale = max(1, among / len(names)) if any(lengths) else 1
+    estimated = scale > 1 or max([0, *lengths]) > FEW_SAMPLES
+    return StoreSize(round(scale * sum(lengths)), round(scale * sum(sizes)), estimated)
 
 
-def _beginning(stem: str) -> str:
-    """The pattern of SCAN for the keys that begin with a text."""
-    return "".join(f"\\{each}" if each in "*?[]\\" else each for each in stem) + "*"
+def _prefix_pattern(prefix: str) -> str:
+    """Return the SCAN pattern for the keys that begin with `prefix`."""
+    escaped = "".join(f"\\{character}" if character in "*?[]\\" else character for character in prefix)
+    return escaped + "*"
 
 
 async def delete_state(storage: Storage, key_prefix: str, application_id: str) -> int:
@@ -91,15 +114,16 @@ async def delete_state(storage: Storage, key_prefix: str, application_id: str) -
     This reads the names of all keys on each master, because a former version of the application may have had stores
     that no description names.
     """
-    pattern = _beginning(f"{key_prefix}:{{s:{application_id}:")
-    deleted = 0
+    pattern = _prefix_pattern(f"{key_prefix}:{{s:{application_id}:")
+    deleted_count = 0
     for slot in storage.slots().values():
-        master = copies_key(slot)
+        routing_key = copies_key(slot)
         cursor = b"0"
         while True:
-            cursor, found = await storage.call(master, "SCAN", cursor, "MATCH", pattern, "COUNT", PAGE_KEYS)
-            for some in split_into_chunks(found, DELETED_TOGETHER):
-                deleted += sum(await asyncio.gather(*(storage.call(name, "UNLINK", name) for name in some)))
+            cursor, names = await storage.call(routing_key, "SCAN", cursor, "MATCH", pattern, "COUNT", PAGE_KEYS)
+            for chunk in split_into_chunks(names, DELETED_TOGETHER):
+                counts = await asyncio.gather(*(storage.call(name, "UNLINK", name) for name in chunk))
+                deleted_count += sum(counts)
             if cursor == b"0":
                 break
-    return deleted
+    return deleted_count

@@ -41,7 +41,7 @@ LOST = frozenset({ErrorCode.PRODUCER_FENCED, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUM
 HasTooMany = Callable[[Sequence[Mapping[bytes, bytes | None]]], bool]
 
 
-class Taken(NamedTuple):
+class TakenTask(NamedTuple):
     """A task as its new owner finds it: the fields of `task` (see keys.py), and the outputs in its outbox."""
 
     fields: dict[str, bytes]
@@ -55,20 +55,23 @@ class Changes:
 
     def __init__(self) -> None:
         self.keys: dict[bytes, int] = {}  # their positions in KEYS; 1 is the task
-        self.words: list[Argument] = []
+        self.words: list[Argument] = []  # for each call: command, position of its key, argument count, arguments
 
     def add(self, command: str, key: bytes, arguments: Sequence[Argument], step: int = 1) -> None:
-        """Run a command. Many arguments are split between several calls, in multiples of `step`."""
-        place = self.keys.setdefault(key, len(self.keys) + 2)
-        most = ARGUMENTS_MAX // step * step
-        for first in range(0, max(1, len(arguments)), most):
-            part = arguments[first : first + most]
-            self.words += command, place, len(part), *part
+        """Add a command to the commit. Many arguments are split between several calls, in multiples of `step`."""
+        key_position = self.keys.setdefault(key, len(self.keys) + 2)
+        chunk_size = ARGUMENTS_MAX // step * step
+        for start in range(0, max(1, len(arguments)), chunk_size):  # a command without arguments is one call, too
+            chunk = arguments[start : start + chunk_size]
+            self.words += command, key_position, len(chunk), *chunk
 
     @property
     def nbytes(self) -> int:
-        """The size of all keys and values, as far as a smaller batch would have a smaller one."""
-        return sum(min(len(each), VALUE_BYTES) for each in self.words if isinstance(each, bytes))
+        """The size of all keys and values in the commands. Each counts with at most `VALUE_BYTES`.
+
+        A smaller batch would not make such a large value smaller.
+        """
+        return sum(min(len(argument), VALUE_BYTES) for argument in self.words if isinstance(argument, bytes))
 
 
 class StoredTask:
@@ -80,20 +83,24 @@ class StoredTask:
         self._durability = durability
         self._timeout_ms = timeout_ms
         self._slot = key_slot(keys.task)
-        self._commit = script("commit_task")
-        self._attempts = Attempts(f"The task {keys.stem.decode()} cannot commit")
+        self._commit_script = script("commit_task")
+        self._retry_delay = RetryDelay(f"The task {keys.stem.decode()} cannot commit")
         self.epoch = 0
-        self.number = 0
+        self.number = 0  # of the last commit
         self.error: KafkaError | None = None
         """Why the commit is repeated now."""
 
-    async def take(self, owner: str, producer_id: int) -> Taken:
-        """Become the owner. The result is on as many copies as acks=all requires."""
+    async def take(self, owner: str, producer_id: int) -> TakenTask:
+        """Become the owner of the task, and return its stored fields and outbox. Commits of earlier owners now fail.
+
+        The change is on as many copies as acks=all requires.
+        """
         keys = (self.keys.task, self.keys.outbox)
         fields, outbox = await self._durability.write(self.storage, "take_task", keys, (owner, producer_id))
         task = parse_hash(fields)
-        self.epoch, self.number = int(task["epoch"]), int(task["commit"])
-        return Taken(task, outbox)
+        self.epoch = int(task["epoch"])
+        self.number = int(task["commit"])
+        return TakenTask(task, outbox)
 
     async def commit(self, changes: Changes) -> None:
         """Store changes on as many copies as acks=all requires. Retries until that has succeeded.
@@ -103,12 +110,12 @@ class StoredTask:
         """
         self.number += 1
         keys = (self.keys.task, *changes.keys)
-        words = (self.epoch, self.number, *changes.words)
+        args = (self.epoch, self.number, *changes.words)
         while True:
             replicas = self._durability.copies(None, self._slot) - 1
             try:
                 _, acked = await self.storage.run_acked(
-                    self._commit, keys, words, replicas=replicas, timeout_ms=self._timeout_ms
+                    self._commit_script, keys, args, replicas=replicas, timeout_ms=self._timeout_ms
                 )
                 if acked >= replicas:
                     self.error = None
@@ -119,7 +126,7 @@ class StoredTask:
                     raise
                 error = failure
             self.error = error
-            await self._attempts.pause(error)
+            await self._retry_delay.wait_after(error)
 
 
 class StateError(KafkaError):
@@ -138,29 +145,29 @@ class StateReads:
         self.has_too_many = has_too_many
         self.written: list[Any] | None = None
         self._storage = storage
-        self._attempts = Attempts(f"The task {keys.stem.decode()} cannot read its state")
+        self._retry_delay = RetryDelay(f"The task {keys.stem.decode()} cannot read its state")
 
     async def call(self, key: bytes, *command: Argument) -> Any:
-        """The reply to a command. Raises StateError if repeating it does not help."""
+        """Send a command and return its reply. Retry while the error is retriable; raise others as StateError."""
         while True:
             try:
                 return await self._storage.call(key, *command)
             except KafkaError as error:
                 if not error.retriable:
                     raise StateError(error.code, error.message) from error
-                await self._attempts.pause(error)
+                await self._retry_delay.wait_after(error)
 
 
-class Attempts:
-    """The pause between attempts. After `EXPLAIN_AFTER` of them, a warning explains what waits."""
+class RetryDelay:
+    """The delay between attempts. Every `EXPLAIN_AFTER` of them, a warning says what waits."""
 
-    def __init__(self, what: str) -> None:
-        self._what = what
-        self._count = 0
+    def __init__(self, problem: str) -> None:
+        self._problem = problem
+        self._failure_count = 0
 
-    async def pause(self, error: KafkaError) -> None:
-        """Wait after an attempt that has failed."""
-        self._count += 1
-        level = logging.INFO if self._count % EXPLAIN_AFTER else logging.WARNING
-        log.log(level, "%s, and retries: %s", self._what, error)
+    async def wait_after(self, error: KafkaError) -> None:
+        """Log a failed attempt, and sleep before the next one."""
+        self._failure_count += 1
+        level = logging.WARNING if self._failure_count % EXPLAIN_AFTER == 0 else logging.INFO
+        log.log(level, "%s, and retries: %s", self._problem, error)
         await asyncio.sleep(RETRY_S)
