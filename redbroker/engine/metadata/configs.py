@@ -11,8 +11,8 @@ the value.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.settings.config import DEFAULTS, Settings
@@ -24,18 +24,23 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
 
 BROKER_CONFIGS_MAX = 1_000
-NONE: Mapping[str, str] = {}
+NO_CONFIGS: Mapping[str, str] = {}
 KEEP = "queue.keep.ms"
+"""The group config for how long a job queue keeps finished jobs."""
 PAUSED = "queue.paused"
+"""The group config that is "true" while the members of a share group get no records."""
 DLQ = "queue.dlq"
-OF_QUEUES = {
+"""The group config with the name of a job queue's dead-letter topic."""
+QUEUE_CONFIGS = {
     "share.auto.offset.reset": "earliest",
     "share.partition.max.record.locks": "10000",
     "errors.deadletterqueue.copy.record.enable": "true",
 }
+"""The group configs that the SDK sets for each job queue."""
 METADATA_MIN = 2_048
+"""The lowest value for the longest metadata of a committed offset."""
 DLQ_PREFIX = RULES["group_share_dlq_prefix"]
-ORDERS = (
+ORDERED_SETTINGS = (
     ("group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms", 1),
     ("group_share_heartbeat_interval_ms", "group_share_session_timeout_ms", 1),
     ("group_streams_heartbeat_interval_ms", "group_streams_session_timeout_ms", 1),
@@ -43,21 +48,26 @@ ORDERS = (
     ("memory_throttle_share", "memory_refuse_share", 0),
     ("num_partitions", "partitions_max", 0),
 )
-"""The first setting must be below the second one by at least the number."""
+"""Pairs of settings, and a gap: the first one must be below the second one by at least the gap."""
 
-Store = Callable[[bytes, Mapping[str, str | None], bool], Awaitable[None]]
 Check = Callable[[Mapping[str, str]], None]
 
 
+class Store(Protocol):
+    """Changes fields of a hash in Redis; None removes one. With `noted`, the audit log gets the change."""
+
+    async def __call__(self, key: bytes, values: Mapping[str, str | None], *, noted: bool) -> None: ...
+
+
 def dlq_of(name: str) -> str:
-    """The dead-letter topic of a job queue. Its share group can use it, whatever the name and configs should be."""
+    """Return the default dead-letter topic of a job queue. Its share group can use it without the prefix or configs."""
     return f"{name}.dlq"
 
 
 def queue_of(topic: str) -> str:
-    """The job queue that a topic can belong to: those of its priorities are `NAME.high` and `NAME.low`."""
-    name, _, level = topic.rpartition(".")
-    return name if name and level in ("high", "low") else topic
+    """Return the job queue that a topic can belong to: those of its priorities are `NAME.high` and `NAME.low`."""
+    name, _, priority = topic.rpartition(".")
+    return name if name and priority in ("high", "low") else topic
 
 
 class Configs:
@@ -78,7 +88,7 @@ class Configs:
         """The settings of this process, without the rules of the cluster."""
         self.broker: Mapping[str, str] = {}
         """The broker configs, which apply to all workers."""
-        self._groups: dict[str, dict[str, str]] = {}
+        self._group_configs: dict[str, dict[str, str]] = {}
         self._group_settings: dict[str, Settings] = {}  # created when first needed
 
     @property
@@ -87,67 +97,83 @@ class Configs:
         return self.own_settings.auto_create_topics and self._settings.auto_create_topics
 
     def groups(self) -> list[str]:
-        """The groups that have configs."""
-        return sorted(self._groups)
+        """Return the names of the groups that have configs, sorted."""
+        return sorted(self._group_configs)
 
     def of_group(self, group: str) -> Mapping[str, str]:
-        """The configs that are set on a group."""
-        return self._groups.get(group, NONE)
+        """Return the configs that are set on a group."""
+        return self._group_configs.get(group, NO_CONFIGS)
 
     def is_paused(self, group: str) -> bool:
-        """Whether the members of a share group get no records."""
-        return self._groups.get(group, NONE).get(PAUSED) == "true"
+        """Return whether the members of a share group get no records."""
+        return self._group_configs.get(group, NO_CONFIGS).get(PAUSED) == "true"
 
     def is_queue(self, group: str) -> bool:
-        """Whether the SDK has stored the configs of a group for a job queue. Versions up to 0.7 stored no `KEEP`."""
-        return KEEP in self.of_group(group) or self.of_group(group).items() >= OF_QUEUES.items()
+        """Return whether the SDK has stored the configs of a job queue for this group."""
+        configs = self.of_group(group)
+        return KEEP in configs or configs.items() >= QUEUE_CONFIGS.items()  # versions up to 0.7 stored no `KEEP`
 
     def is_level(self, topic: str, queue: str) -> bool:
-        """False if a topic that is named as a priority of this queue is that of another one, such as `mails.low`."""
+        """Return whether a topic that is named like a priority of `queue` really belongs to that queue.
+
+        `mails.low` does not belong to `mails` if it is a queue itself.
+        """
         return topic == queue or not self.is_queue(topic)
 
     def letters_of(self, queue: str) -> str:
-        """The name of the dead-letter topic of a job queue."""
+        """Return the name of the dead-letter topic of a job queue."""
         return self.of_group(queue).get(DLQ) or dlq_of(queue)
 
     def keep_of(self, topic: str) -> tuple[str, int] | None:
-        """The job queue of a topic, and how long it keeps finished jobs. None if no app has stored that."""
+        """Return the job queue of a topic, and for how many ms it keeps finished jobs. None if that is not stored."""
         for queue in (topic, queue_of(topic)):
-            if (keep_ms := int(self.of_group(queue).get(KEEP, -1))) >= 0:
+            keep_ms = int(self.of_group(queue).get(KEEP, -1))
+            if keep_ms >= 0:
                 return queue, keep_ms
         return None
 
     def group_settings(self, group: str) -> Settings:
-        """The settings for a group: those of the engine, replaced by the group's configs."""
-        if group in self._groups and group not in self._group_settings:
-            self._group_settings[group] = self._settings.model_copy(update=group_settings(self._groups[group]))
+        """Return the settings for a group: those of the engine, replaced by the group's configs."""
+        if group in self._group_configs and group not in self._group_settings:
+            self._group_settings[group] = self._settings.model_copy(update=group_settings(self._group_configs[group]))
         return self._group_settings.get(group, self._settings)
 
     def read(self, broker: Mapping[str, bytes], groups: Mapping[str, bytes]) -> bool:
         """Replace all configs by those of the hashes. Returns whether the settings for a group may have changed."""
-        set = {name: value.decode() for name, value in broker.items()}
-        others = {name: value for name, value in set.items() if name not in BROKER_CONFIGS}  # for plugins of clients
-        before = self._settings.model_copy(update={})
-        usable = readable(BROKER_CONFIGS, set)
-        self.broker = others | {name: value for name, value in usable.items() if not _wrong_rule(name, value)}
-        ruled = _without_contradictions(self._ruled_by(self.broker), self.broker)
-        vars(self._settings).update({name: ruled[name] for name in RULES})
-        self._durability.use_broker_configs(self.broker)
-        by_group: dict[str, dict[str, str]] = {}
+        settings_before = self._settings.model_copy(update={})
+        self._apply_broker_configs(broker)
+        stored_by_group: dict[str, dict[str, str]] = {}
         for field, value in groups.items():
             name, _, group = field.partition(":")
-            by_group.setdefault(group, {})[name] = value.decode()
-        known = {group: readable(GROUP_CONFIGS, stored) for group, stored in by_group.items()}
-        if known == self._groups and before == self._settings:
+            stored_by_group.setdefault(group, {})[name] = value.decode()
+        configs_by_group = {group: readable(GROUP_CONFIGS, stored) for group, stored in stored_by_group.items()}
+        if configs_by_group == self._group_configs and settings_before == self._settings:
             return False
-        self._groups = known
+        self._group_configs = configs_by_group
         self._group_settings = {}
         return True
+
+    def _apply_broker_configs(self, stored: Mapping[str, bytes]) -> None:
+        """Use the stored broker configs, except invalid ones. The rules among them change the engine's settings."""
+        configs = {name: value.decode() for name, value in stored.items()}
+        # Configs that RedBroker does not know are for plugins of clients.
+        plugin_configs = {name: value for name, value in configs.items() if name not in BROKER_CONFIGS}
+        readable_configs = readable(BROKER_CONFIGS, configs)
+        valid_configs = {
+            name: value for name, value in readable_configs.items() if not _find_value_problem(name, value)
+        }
+        self.broker = plugin_configs | valid_configs
+        values = _resolve_contradictions(self._settings_with_rules(self.broker), self.broker)
+        vars(self._settings).update({name: values[name] for name in RULES})  # in place: all parts share the settings
+        self._durability.use_broker_configs(self.broker)
 
     async def change_broker(
         self, set: Mapping[str, str | None], unset: Iterable[str] = (), *, validate_only: bool = False
     ) -> None:
-        """Change broker configs. Raises INVALID_REQUEST, INVALID_CONFIG or POLICY_VIOLATION."""
+        """Remove the broker configs in `unset`, and store those in `set`. With `validate_only`, only check them.
+
+        Raises INVALID_REQUEST, INVALID_CONFIG or POLICY_VIOLATION.
+        """
         parsed = {name: parse_broker_config(name, value) for name, value in set.items()}
         self._durability.check(parsed, self.broker)
         if len({*self.broker, *parsed}) > BROKER_CONFIGS_MAX:
@@ -159,12 +185,12 @@ class Configs:
         if validate_only:
             return
         # A lower min.insync.replicas also applies to its own change, because a replica may be missing.
-        copies = self._durability.copies_default
+        copies_before = self._durability.copies_default
         self._durability.use_broker_configs(after)
-        if self._durability.copies_default > copies:
+        if self._durability.copies_default > copies_before:
             self._durability.use_broker_configs(self.broker)
         try:
-            await self._store(self._keys.configs, changed, True)
+            await self._store(self._keys.configs, changed, noted=True)
         finally:
             self._durability.use_broker_configs(self.broker)
 
@@ -177,75 +203,87 @@ class Configs:
         validate_only: bool = False,
         noted: bool = True,
     ) -> None:
-        """Change the configs of a group, `noted` for the audit log. Raises INVALID_CONFIG or POLICY_VIOLATION."""
+        """Remove the configs of a group in `unset`, and store those in `set`. With `validate_only`, only check them.
+
+        With `noted`, the audit log gets the change. Raises INVALID_CONFIG or POLICY_VIOLATION.
+        """
         parsed = {name: parse_group_config(name, value) for name, value in set.items()}
         changed: dict[str, str | None] = dict.fromkeys(unset) | parsed
-        own = {name: value for name, value in {**self.of_group(group), **changed}.items() if value is not None}
-        after = self._settings.model_copy(update=group_settings(own))
-        if parsed and (problem := _problem(group, after)):
+        configs_after = {
+            name: value for name, value in {**self.of_group(group), **changed}.items() if value is not None
+        }
+        settings_after = self._settings.model_copy(update=group_settings(configs_after))
+        problem = _find_group_problem(group, settings_after) if parsed else None
+        if problem:
             raise KafkaError(ErrorCode.INVALID_CONFIG, problem)
-        if parsed and group not in self._groups and len(self._groups) >= self._settings.groups_max:
+        if parsed and group not in self._group_configs and len(self._group_configs) >= self._settings.groups_max:
             raise KafkaError(
                 ErrorCode.POLICY_VIOLATION, f"groups_max ({self._settings.groups_max}) groups have configs already."
             )
         if not validate_only:
             fields = {f"{name}:{group}": value for name, value in changed.items()}
-            await self._store(self._keys.group_configs, fields, noted)
+            await self._store(self._keys.group_configs, fields, noted=noted)
 
-    def _ruled_by(self, broker: Mapping[str, str]) -> Settings:
-        """The settings of this process with the rules in these broker configs."""
-        names = {name: str(OWN_DYNAMIC[name].setting) for name in broker.keys() & OWN_DYNAMIC.keys()}
-        rules = {setting: Settings.model_fields[setting].parse(broker[name]) for name, setting in names.items()}
+    def _settings_with_rules(self, broker: Mapping[str, str]) -> Settings:
+        """Return a copy of this process's own settings, overridden by the cluster rules in these broker configs."""
+        rules = {}
+        for config in broker.keys() & OWN_DYNAMIC.keys():
+            setting = str(OWN_DYNAMIC[config].setting)
+            rules[setting] = Settings.model_fields[setting].parse(broker[config])
         return self.own_settings.model_copy(update=rules)
 
     def _check_rules(self, changes: Mapping[str, str], broker: Mapping[str, str]) -> None:
         """Raise INVALID_REQUEST if a new value is wrong, or if the change to `broker` causes a contradiction."""
         for name, value in changes.items():
-            if reason := _wrong_rule(name, value):
+            if reason := _find_value_problem(name, value):
                 raise KafkaError(ErrorCode.INVALID_REQUEST, f"{name} = {value!r:.100} is wrong: {reason}.")
-        before = self._ruled_by(self.broker)
-        after = self._ruled_by(broker)
+        before = self._settings_with_rules(self.broker)
+        after = self._settings_with_rules(broker)
         if before == after:  # there can be many groups to check
             return
-        known = {*self._contradictions(before)}
-        for problem in self._contradictions(after):
-            if problem not in known:
+        old_problems = {*self._find_contradictions(before)}
+        for problem in self._find_contradictions(after):
+            if problem not in old_problems:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, problem)
 
-    def _contradictions(self, settings: Settings) -> Iterator[str]:
-        """Return why these rules do not fit together, or do not fit the configs of a group."""
-        for lower, higher, gap in ORDERS:
+    def _find_contradictions(self, settings: Settings) -> Iterator[str]:
+        """Yield a sentence for each way in which these rules contradict each other, or the configs of a group."""
+        for lower, higher, gap in ORDERED_SETTINGS:
             low = getattr(settings, lower)
             high = getattr(settings, higher)
             if low + gap > high:
-                order = "be less than" if gap else "not exceed"
-                yield f"{RULES[lower]} ({low}) must {order} {RULES.get(higher, higher)} ({high})."
+                relation = "be less than" if gap else "not exceed"
+                yield f"{RULES[lower]} ({low}) must {relation} {RULES.get(higher, higher)} ({high})."
         topic = settings.group_share_dlq_topic
         prefix = settings.group_share_dlq_prefix
         if topic and not topic.startswith(prefix):
             yield f"group.share.dlq.topic ({topic}) must begin with {DLQ_PREFIX} ({prefix})."
-        for group, own in self._groups.items():
-            if problem := _problem(group, settings.model_copy(update=group_settings(own))):
+        for group, configs in self._group_configs.items():
+            settings_for_group = settings.model_copy(update=group_settings(configs))
+            if problem := _find_group_problem(group, settings_for_group):
                 yield f"This does not fit the configs of the group {group}: {problem}"
 
 
-def _without_contradictions(settings: Settings, broker: Mapping[str, str]) -> dict[str, Any]:
-    """Return the values of the settings. The process that has set a rule did not know the settings of this one.
+def _resolve_contradictions(settings: Settings, broker: Mapping[str, str]) -> dict[str, Any]:
+    """Return the values of the settings, corrected where a rule of the cluster contradicts another setting.
 
-    A setting that contradicts a rule gets its default. If two rules were changed at the same time, the higher one wins.
+    The process that has set a rule did not know the settings of this one. A local setting that contradicts a rule gets
+    its default. If that does not help, as when two rules were changed at the same time, the setting that must be higher
+    wins, and the other one is lowered.
     """
     values = dict(vars(settings))
-    for lower, higher, gap in ORDERS:
-        own = [name for name in (lower, higher) if RULES.get(name) not in broker]
-        if len(own) < 2 and higher in RULES and values[lower] + gap > values[higher]:
-            values |= {name: DEFAULTS[name] for name in own}
+    for lower, higher, gap in ORDERED_SETTINGS:
+        local_names = [name for name in (lower, higher) if RULES.get(name) not in broker]
+        involves_rule = len(local_names) < 2
+        if involves_rule and higher in RULES and values[lower] + gap > values[higher]:
+            values |= {name: DEFAULTS[name] for name in local_names}
             if values[lower] + gap > values[higher]:
                 values[lower] = values[higher] // 3 if gap else values[higher]
     return values
 
 
-def _wrong_rule(name: str, value: str) -> str | None:
-    """Return why a rule of the cluster cannot have this value."""
+def _find_value_problem(name: str, value: str) -> str | None:
+    """Return why a rule of the cluster cannot have this value, or None if it can."""
     try:
         if name in OWN_DYNAMIC:
             Settings.model_fields[str(OWN_DYNAMIC[name].setting)].parse(value)
@@ -256,8 +294,8 @@ def _wrong_rule(name: str, value: str) -> str | None:
     return None
 
 
-def _problem(group: str, settings: Settings) -> str | None:
-    """Return why the configs of a group do not fit together."""
+def _find_group_problem(group: str, settings: Settings) -> str | None:
+    """Return why the configs of a group do not fit together, or None if they do."""
     for protocol in ("consumer", "share", "streams"):
         session = f"{protocol}_session_timeout_ms"
         heartbeat = f"{protocol}_heartbeat_interval_ms"

@@ -36,90 +36,95 @@ CREATOR: ContextVar[tuple[str, bool]] = ContextVar("redbroker_creator", default=
 """The `Session.holder` of the client whose request a worker handles, and whether it is a super user."""
 
 
-def limit_for(most: int, own: int, *, super_user: bool = False) -> int:
-    """Return how many entries a list may have before a user with `own` entries is rejected, if its limit is `most`.
+def limit_for(limit: int, user_count: int, *, super_user: bool = False) -> int:
+    """Return how many entries a list may have before a user who has created `user_count` of them is rejected.
 
-    The reserve is a tenth. A user may use it while it has fewer entries than are left, so at most half of that. Super
-    users have as much again.
+    Beyond the list's `limit`, there is a reserve of a tenth. A user may use it while it has fewer entries than are
+    left, so at most half of that. Super users have as much again.
     """
-    reserve = (most // 10 + 10) * (2 if super_user else 1)
-    return max(most, most + reserve - own)
+    reserve = (limit // 10 + 10) * (2 if super_user else 1)
+    return max(limit, limit + reserve - user_count)
 
 
 class Creators:
-    """The creators of one list. `listed` and `key` are the hashes of its entries and of their creators.
+    """The creators of the entries of one list.
 
-    `setting` limits the list to `most`.
+    `entries_key` is the hash with the entries, and `creators_key` the hash with their creators. `setting` names the
+    setting that limits the list to `limit` entries.
     """
 
-    def __init__(self, storage: Storage, listed: bytes, key: bytes, setting: str, most: int) -> None:
+    def __init__(self, storage: Storage, entries_key: bytes, creators_key: bytes, setting: str, limit: int) -> None:
         self._storage = storage
-        self._listed = listed
-        self._key = key
+        self._entries_key = entries_key
+        self._creators_key = creators_key
         self._setting = setting
-        self._most = most
+        self._limit = limit
         self._counts: Counter[str] = Counter()
         self._counted_s = -math.inf
         self._counting = asyncio.Lock()
 
     async def create(self, name: str, store: Callable[[int], Awaitable[T]]) -> T:
-        """Call `store` with the limit of the list, and remember the client if it stores an entry.
+        """Add an entry by calling `store` with the limit of the list, and return what it returns.
 
-        If it raises POLICY_VIOLATION, call it again with the limit for this client.
+        If that is truthy, the client of the current request is recorded as the creator. If `store` raises
+        POLICY_VIOLATION, it is called again with the higher limit for this client.
         """
         creator, super_user = CREATOR.get()
         try:
-            stored = await store(self._most)
+            stored = await store(self._limit)
         except KafkaError as error:
             if not creator or error.code is not ErrorCode.POLICY_VIOLATION:
                 raise
             stored = await self._create_in_reserve(creator, super_user, store)
         if creator and stored:
-            self._send("HSET", name, creator)
+            self._send_without_waiting("HSET", name, creator)
         return stored
 
     def forget(self, name: str) -> None:
-        """An entry was deleted."""
-        self._send("HDEL", name)
+        """Remove the creator of a deleted entry, without waiting for Redis."""
+        self._send_without_waiting("HDEL", name)
 
     async def _create_in_reserve(self, creator: str, super_user: bool, store: Callable[[int], Awaitable[T]]) -> T:
-        await self._count()
-        own = self._counts[creator]
+        """Call `store` with the limit for this creator, who may use the reserve of a full list."""
+        await self._refresh_counts()
+        user_count = self._counts[creator]
         self._counts[creator] += 1  # before the others that this client creates at the same time
         try:
-            return await store(limit_for(self._most, own, super_user=super_user))
+            return await store(limit_for(self._limit, user_count, super_user=super_user))
         except KafkaError as error:
             self._counts[creator] -= 1
             if error.code is ErrorCode.POLICY_VIOLATION:
                 error.message = (
-                    f"{self._setting} ({self._most}) is reached, and {creator} has created {own} of them. fix:"
+                    f"{self._setting} ({self._limit}) is reached, and {creator} has created {user_count} of them. fix:"
                     f" delete some that are not needed, or increase {self._setting}."
                 )
             raise
 
-    async def _count(self) -> None:
-        """Count the entries of each creator, unless that was done a moment ago."""
+    async def _refresh_counts(self) -> None:
+        """Count the entries of each creator and warn that the list is full, unless that was done a moment ago."""
         async with self._counting:
             now_s = asyncio.get_running_loop().time()
             if now_s - self._counted_s < COUNT_S:
                 return
-            creators = parse_hash(await self._storage.call(self._key, "HGETALL", self._key))
-            listed = {name.decode() for name in await self._storage.call(self._listed, "HKEYS", self._listed)}
-            for deleted in split_into_chunks([*creators.keys() - listed], DELETED_AT_ONCE):  # by an older worker
-                self._send("HDEL", *deleted)
-            self._counts = Counter(creator.decode() for name, creator in creators.items() if name in listed)
+            creators = parse_hash(await self._storage.call(self._creators_key, "HGETALL", self._creators_key))
+            stored_names = await self._storage.call(self._entries_key, "HKEYS", self._entries_key)
+            entry_names = {name.decode() for name in stored_names}
+            deleted_names = list(creators.keys() - entry_names)  # by an older worker, which leaves their creators
+            for chunk in split_into_chunks(deleted_names, DELETED_AT_ONCE):
+                self._send_without_waiting("HDEL", *chunk)
+            self._counts = Counter(creator.decode() for name, creator in creators.items() if name in entry_names)
             self._counted_s = now_s
-            holder, most = max(self._counts.items(), key=itemgetter(1), default=("", 0))
+            top_creator, top_count = max(self._counts.items(), key=itemgetter(1), default=("", 0))
             log.warning(
                 "%s (%d) is reached; %s has created most: %d. fix: delete some that are not needed, or increase %s.",
                 self._setting,
-                self._most,
-                holder or "no known user",
-                most,
+                self._limit,
+                top_creator or "no known user",
+                top_count,
                 self._setting,
             )
 
-    def _send(self, command: str, *words: str) -> None:
-        """Change the creators. No client waits for this. If it fails, an entry counts for no user."""
-        sent = self._storage.call(self._key, command, self._key, *words)
+    def _send_without_waiting(self, command: str, *args: str) -> None:
+        """Send a command for the hash of creators, and ignore its result. If it fails, an entry counts for no user."""
+        sent = self._storage.call(self._creators_key, command, self._creators_key, *args)
         sent.add_done_callback(lambda done: done.cancelled() or done.exception())

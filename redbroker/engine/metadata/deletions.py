@@ -39,15 +39,19 @@ class Deletions:
         await self._drop_partitions(topic)
         await self._storage.call(self._key, "HDEL", self._key, topic.hex)
 
-    def note(self, deleted: Mapping[str, bytes]) -> None:
+    def track_unfinished(self, deleted: Mapping[str, bytes]) -> None:
         """Remember the unfinished deletions that Redis lists, and since when each is known."""
         now = time.monotonic()
-        found = {UUID(topic_id): orjson.loads(stored) for topic_id, stored in deleted.items()}
-        self._unfinished = {
-            topic_id: self._unfinished.get(topic_id)
-            or (Topic(value["name"], topic_id, value["partitions"], {}, value["created_ms"]), now)
-            for topic_id, value in found.items()
-        }
+        unfinished = {}
+        for hex_id, stored in deleted.items():
+            topic_id = UUID(hex_id)
+            value = orjson.loads(stored)
+            if topic_id in self._unfinished:
+                unfinished[topic_id] = self._unfinished[topic_id]
+            else:
+                topic = Topic(value["name"], topic_id, value["partitions"], configs={}, created_ms=value["created_ms"])
+                unfinished[topic_id] = topic, now
+        self._unfinished = unfinished
 
     async def finish_abandoned(self) -> None:
         """Drop the logs of topics whose deletion is unfinished for `ABANDONED_S`."""

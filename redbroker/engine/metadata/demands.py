@@ -26,35 +26,43 @@ WORKERS_FEW = 16
 
 
 async def exchange_demands(
-    storage: Storage, keys: MetaKeys, node_id: int, own: Mapping[str, float], pause_s: float
+    storage: Storage, keys: MetaKeys, node_id: int, own_demands: Mapping[str, float], interval_s: float
 ) -> dict[str, list[float]]:
     """Store the demands of this worker, and return those of the others, by quota. They may be infinite.
 
-    `pause_s` is the time between two calls.
+    `interval_s` is the time between two calls.
     """
-    arguments = (node_id, EXPIRATION_MS, orjson.dumps(own), WORKERS_FEW, math.ceil(1000 * pause_s / 2))
-    others, totals, before = await storage.run(
-        script("exchange_demands"), (keys.demands, keys.demand_totals), arguments
+    half_interval_ms = math.ceil(1000 * interval_s / 2)
+    args = (node_id, EXPIRATION_MS, orjson.dumps(own_demands), WORKERS_FEW, half_interval_ms)
+    other_workers, totals, own_in_totals = await storage.run(
+        script("exchange_demands"), (keys.demands, keys.demand_totals), args
     )
-    counted = _unpack(before)
-    found = {quota: _of_others(total, counted.get(quota)) for quota, total in parse_hash(totals).items()}
-    for other in others:
-        for quota, demand in _unpack(other).items():
-            found.setdefault(quota, []).append(demand)
-    return found
+    # With many workers, the reply has totals, which include earlier demands of this one. With few, it has each worker.
+    counted_own = _decode_demands(own_in_totals)
+    demands = {
+        quota: _estimate_other_demands(total, counted_own.get(quota)) for quota, total in parse_hash(totals).items()
+    }
+    for stored in other_workers:
+        for quota, demand in _decode_demands(stored).items():
+            demands.setdefault(quota, []).append(demand)
+    return demands
 
 
-def _of_others(total: bytes, own: float | None) -> list[float]:
-    """Demands that have this total together with `own`."""
-    waiting, count, amount = map(float, total.split())
-    if own == math.inf:
-        waiting -= 1
-    elif own is not None:
-        count = count - 1
-        amount = max(0.0, amount - own)
-    return [math.inf] * int(waiting) + [amount / max(1, count)] * int(count)
+def _estimate_other_demands(total: bytes, own_demand: float | None) -> list[float]:
+    """Estimate the demand of each other worker from the total of a quota, which includes `own_demand`.
+
+    A worker whose clients wait has an infinite demand. All others are assumed to need the same.
+    """
+    infinite_count, finite_count, finite_sum = map(float, total.split())
+    if own_demand == math.inf:
+        infinite_count -= 1
+    elif own_demand is not None:
+        finite_count -= 1
+        finite_sum = max(0.0, finite_sum - own_demand)
+    average = finite_sum / max(1, finite_count)
+    return [math.inf] * int(infinite_count) + [average] * int(finite_count)
 
 
-def _unpack(stored: bytes) -> dict[str, float]:
-    # JSON has no infinity, so it is stored as null.
+def _decode_demands(stored: bytes) -> dict[str, float]:
+    """Decode the demands of one worker, by quota. JSON has no infinity, so that is stored as null."""
     return {quota: math.inf if demand is None else demand for quota, demand in orjson.loads(stored).items()}

@@ -41,9 +41,9 @@ class Durability:
     """The number of copies by topic and hash slot. `replica_counts.py` counts the replicas."""
 
     __slots__ = (
-        "_by_slot",
         "_dynamic_min_insync",
         "_in_sync_min",
+        "_replicas_by_slot",
         "_static_min_insync",
         "_timeout_ms",
         "on_unconfirmed",
@@ -53,29 +53,32 @@ class Durability:
     )
 
     def __init__(self, settings: Settings, replicas_seen: int, source: ReplicaSource = "seen") -> None:
-        self.replicas_min = self.replicas_max = replicas_seen if settings.replicas is None else settings.replicas
-        """The number of replicas of the master with the fewest, and of the one with the most."""
+        replica_count = replicas_seen if settings.replicas is None else settings.replicas
+        self.replicas_min = replica_count
+        """The number of replicas of the master with the fewest."""
+        self.replicas_max = replica_count
+        """The number of replicas of the master with the most."""
         self.source: ReplicaSource = source if settings.replicas is None else "setting"
-        self._by_slot = [self.replicas_min] * SLOTS
+        self._replicas_by_slot = [self.replicas_min] * SLOTS
         self._static_min_insync = settings.min_insync_replicas
         self._dynamic_min_insync: int | None = None
         self._timeout_ms = settings.storage_timeout_ms
-        self._in_sync_min = 0
+        self._in_sync_min = 0  # the fewest copies that voters keep in sync; 0 without voters
         self.on_unconfirmed: Callable[[str], None] | None = None
         """If set, `write` calls it with a warning instead of raising REQUEST_TIMED_OUT."""
 
     def set_replicas(self, masters: Iterable[tuple[Sequence[tuple[int, int]], int]]) -> None:
         """Set the number of replicas of each master, which is given by its ranges of slots."""
-        replicas = []
-        for ranges, number in masters:
-            replicas.append(number)
-            for first, last in ranges:
-                self._by_slot[first : last + 1] = [number] * (last + 1 - first)
-        self.replicas_min = min(replicas)
-        self.replicas_max = max(replicas)
+        replica_counts = []
+        for slot_ranges, replica_count in masters:
+            replica_counts.append(replica_count)
+            for first, last in slot_ranges:
+                self._replicas_by_slot[first : last + 1] = [replica_count] * (last + 1 - first)
+        self.replicas_min = min(replica_counts)
+        self.replicas_max = max(replica_counts)
 
     def use_in_sync_copies(self, copies_min: int) -> None:
-        """Voters keep the in-sync copies, at least `copies_min`. acks=all waits for all of them."""
+        """Switch to the rules for voters, who keep at least `copies_min` copies in sync. acks=all waits for all."""
         self._in_sync_min = copies_min
 
     def use_broker_configs(self, configs: Mapping[str, str]) -> None:
@@ -84,42 +87,44 @@ class Durability:
         self._dynamic_min_insync = None if copies is None else int(copies)
 
     def replicas(self, slot: int) -> int:
-        """The number of replicas of the master that serves a slot."""
-        return self._by_slot[slot]
+        """Return the number of replicas of the master that serves a slot."""
+        return self._replicas_by_slot[slot]
 
     def copies(self, topic: Topic | None, slot: int) -> int:
-        """How many copies, including the master, acks=all waits for. `topic` is None for metadata.
+        """Return how many copies, including the master, acks=all waits for. `topic` is None for metadata.
 
         With voters, acks=all waits for all copies in sync, and this is their smallest number.
         """
-        wanted = self._min_insync if topic is None else topic.min_insync_replicas or self._min_insync
+        configured = self._min_insync
+        if topic is not None and topic.min_insync_replicas:
+            configured = topic.min_insync_replicas
         if self._in_sync_min:  # as in Kafka, a topic needs no more copies than there are
-            return max(min(wanted or 0, 1 + self._by_slot[slot]), self._in_sync_min)
-        return wanted or 1 + self._by_slot[slot]
+            return max(min(configured or 0, 1 + self._replicas_by_slot[slot]), self._in_sync_min)
+        return configured or 1 + self._replicas_by_slot[slot]
 
     def choice(self, topic: Topic | None = None, slot: int | None = None) -> str:
-        """Whether writes stop while a copy is missing, and how to choose the opposite. It continues a sentence.
+        """Return advice for a message: whether writes stop while a copy is missing, and how to choose the opposite.
 
-        Empty if there is no choice: with voters, or without replicas.
+        It begins with `;`, to continue a sentence. It is empty if there is no choice: with voters, or without replicas.
         """
-        copies = 1 + (self.replicas_max if slot is None else self._by_slot[slot])
+        copies = 1 + (self.replicas_max if slot is None else self._replicas_by_slot[slot])
         if self._in_sync_min or copies == 1:
             return ""
         command = "redbroker cluster config"
-        wanted = self._min_insync
+        configured = self._min_insync
         undo = f"{command} --unset {MIN_INSYNC}" if self._dynamic_min_insync else "unset min_insync_replicas"
         if topic is not None and MIN_INSYNC in topic.configs:
             command = f"redbroker topic config {topic.name}"
-            wanted = topic.min_insync_replicas
+            configured = topic.min_insync_replicas
             undo = f"{command} --unset {MIN_INSYNC}"
-        if wanted is None or wanted >= copies:
+        if configured is None or configured >= copies:
             return (
                 f"; writes stop while a copy is missing. To continue with {copies - 1} of {copies}, at the risk that a"
                 f" failover loses records: {command} --set {MIN_INSYNC}={copies - 1}"
             )
         return (
-            f"; writes continue with {wanted} of {copies} copies, at the risk that a failover loses records. To wait"
-            f" for all: {undo}"
+            f"; writes continue with {configured} of {copies} copies, at the risk that a failover loses records."
+            f" To wait for all: {undo}"
         )
 
     async def write(
@@ -134,22 +139,23 @@ class Durability:
     ) -> Any:
         """Run a script that changes metadata, and wait until as many copies have it as acks=all requires.
 
-        Raises REQUEST_TIMED_OUT if the script ran, but too few copies confirmed it in time. If the change cannot be
-        repeated, for example because the topic exists then, this is only a warning. See also `on_unconfirmed`, which
-        has no effect if the copies are `required`.
+        Raises REQUEST_TIMED_OUT if the script ran, but too few copies confirmed it in time. If the change is not
+        `repeatable`, for example because the topic exists then, this is only logged as a warning. If `on_unconfirmed`
+        is set, it is called instead of both, unless the copies are `required`.
         """
         slot = key_slot(keys[0])
-        replicas = self.copies(None, slot) - 1
+        replicas = self.copies(topic=None, slot=slot) - 1
         reply, acked = await storage.run_acked(
             script(operation), keys, args, replicas=replicas, timeout_ms=self._timeout_ms
         )
         if acked < replicas:
-            few = "not all copies in sync" if self._in_sync_min else f"only {acked} of {replicas} replicas"
-            sentence = f"The change is stored, but {few} confirmed it in time."
+            confirmers = "not all copies in sync" if self._in_sync_min else f"only {acked} of {replicas} replicas"
+            sentence = f"The change is stored, but {confirmers} confirmed it in time."
             if self.on_unconfirmed is not None and not required:
                 self.on_unconfirmed(sentence)
             elif repeatable:
-                raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{sentence[:-1]}{self.choice(None, slot) or '.'}")
+                advice = self.choice(slot=slot) or "."
+                raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, sentence.removesuffix(".") + advice)
             else:
                 log.warning("%s: %s A failover may lose it. fix: start the missing replicas.", operation, sentence)
         return reply
@@ -161,12 +167,12 @@ class Durability:
         """
         if self._in_sync_min:
             return
-        wanted = configs.get(MIN_INSYNC)
-        if wanted is not None and wanted != before.get(MIN_INSYNC) and int(wanted) > self.replication_factor:
+        new_value = configs.get(MIN_INSYNC)
+        if new_value is not None and new_value != before.get(MIN_INSYNC) and int(new_value) > self.replication_factor:
             copies = counted(self.replication_factor, self.replication_factor, "copy", "copies")
             raise KafkaError(
                 ErrorCode.INVALID_CONFIG,
-                f"{MIN_INSYNC} = {wanted} is too high: Redis has only {copies} of each partition, and acks=all would"
+                f"{MIN_INSYNC} = {new_value} is too high: Redis has only {copies} of each partition, and acks=all would"
                 " always fail. Add replicas, or leave it unset: then acks=all waits for all copies.",
             )
 
@@ -177,7 +183,7 @@ class Durability:
 
     @property
     def copies_if_unset(self) -> int:
-        """The same if nothing sets `min.insync.replicas`: its default."""
+        """The default of `min.insync.replicas`: all copies, or with voters, the fewest that they keep in sync."""
         return self._in_sync_min or self.replication_factor
 
     @property
@@ -187,7 +193,7 @@ class Durability:
 
     @property
     def known_from(self) -> str:
-        """Where the number of copies comes from."""
+        """A phrase that says where the number of copies comes from."""
         if self._dynamic_min_insync is not None:
             return f"broker config {MIN_INSYNC}"
         if self._static_min_insync is not None:
@@ -201,15 +207,19 @@ class Durability:
 
     @property
     def _min_insync(self) -> int | None:
+        """The configured `min.insync.replicas`: the broker config, or else the setting. None if neither is set."""
         return self._dynamic_min_insync or self._static_min_insync
 
     def __str__(self) -> str:
         if self._in_sync_min:
             return f"{counted(self.copies_default, 1 + self.replicas_max, 'copy', 'copies')} (all in sync)"
-        most = self._min_insync or 1 + self.replicas_max
-        return f"{counted(self.copies_default, most, 'copy', 'copies')} ({self.known_from})"
+        copies_max = self._min_insync or 1 + self.replicas_max
+        return f"{counted(self.copies_default, copies_max, 'copy', 'copies')} ({self.known_from})"
 
 
-def counted(fewest: int, most: int, one: str, many: str) -> str:
+def counted(fewest: int, most: int, singular: str, plural: str) -> str:
     """Format a number or range: `1 copy`, `2 copies`, `1 to 2 copies`."""
-    return f"{fewest} {one if fewest == 1 else many}" if fewest == most else f"{fewest} to {most} {many}"
+    if fewest != most:
+        return f"{fewest} to {most} {plural}"
+    noun = singular if fewest == 1 else plural
+    return f"{fewest} {noun}"

@@ -1,7 +1,7 @@
 """Kafka's features, and their levels that all workers support (KIP-584).
 
 A client that uses a feature may send its requests to any worker. So during a rolling upgrade, a new level must wait
-until the last worker of an older version is gone. Each worker announces its levels when it registers.
+until the last worker of an older version is gone. Each worker publishes its levels when it registers.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ FOLLOWS_RULES = "redbroker.rules"
 STORES_AUDIT = "redbroker.audit"
 """Not a feature of Kafka: the worker stores its audit log for the console. Older ones only write it."""
 ANNOUNCED: Levels = tuple(sorted((*FEATURES, (FOLLOWS_RULES, 1), (STORES_AUDIT, 1), (FEATURE, LEVEL))))
-"""What each worker announces. For the last one, see level.py."""
-UNANNOUNCED: Levels = (("group.version", 1),)
-"""The levels of workers that announce none, because their version is older."""
+"""The levels that each worker publishes. `FEATURE` is the level of the stored data that it can open (level.py)."""
+LEVELS_OF_OLD_WORKERS: Levels = (("group.version", 1),)
+"""The levels of workers that publish none, because their version is older."""
 TIER = "redbroker.tier"
 """Not a feature of Kafka: the worker can use the bucket of tiered topics. The level is a checksum of its URL."""
 
@@ -36,7 +36,11 @@ RANK = "redbroker.rank"
 """Not a feature of Kafka: a worker with listeners ranks above all that were live when it joined."""
 
 
-def common_levels(announced: Iterable[Levels]) -> Levels:
-    """The levels that all workers support. Without workers, those of this version."""
-    known = [dict(each) for each in announced]
-    return tuple((name, min([level, *(each.get(name, 0) for each in known)])) for name, level in FEATURES)
+def common_levels(levels_of_workers: Iterable[Levels]) -> Levels:
+    """Return the highest level of each feature that this version and all these workers support."""
+    workers = [dict(levels) for levels in levels_of_workers]
+    common = []
+    for name, own_level in FEATURES:
+        worker_levels = [levels.get(name, 0) for levels in workers]
+        common.append((name, min([own_level, *worker_levels])))
+    return tuple(common)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-NOWHERE = b""
+NO_POSITION = b""
 """The position from which everything is read."""
 
 
@@ -31,42 +31,47 @@ class Follower:
 
     def __init__(self, storage: Storage, reader: str, keys: tuple[bytes, ...]) -> None:
         self._storage = storage
-        self._reader = reader
-        self._reader_keys = keys
-        self._position: bytes | int = NOWHERE
+        self._script_name = reader
+        self._script_keys = keys
+        self._position: bytes | int = NO_POSITION
         self._reading = anyio.Lock()
         self._calls = 0  # of `_catch_up`
-        self._answered_calls = 0  # those that began before the latest read
+        self._served_calls = 0  # the calls that began before the latest read, and need no other
         self._read_error: KafkaError | None = None
 
     async def _catch_up(self, read: Callable[[], Awaitable[None]], *, shared: bool = True) -> None:
-        """Call `read`, which uses `_ask` and `_moving_to`. Only one read runs at a time.
+        """Bring the copy up to date by calling `read`, which uses `_read_journal` and `_moving_to`.
 
-        Calls during a read share the next one. Otherwise each would wait for its own timeout if Redis hangs.
+        Only one read runs at a time, and its KafkaError is raised. Calls that arrive during a read share the next one.
+        Otherwise each would wait for its own timeout if Redis hangs. Without `shared`, this call always has its own
+        read.
         """
         self._calls += 1
-        call = self._calls
+        call_number = self._calls
         async with self._reading:
-            if call > self._answered_calls or not shared:
-                calls = self._calls
+            if call_number > self._served_calls or not shared:
+                calls_before_read = self._calls
                 error = None
                 try:
                     await read()
                 except KafkaError as failure:
                     error = failure
-                self._answered_calls = calls
+                self._served_calls = calls_before_read
                 self._read_error = error
             if self._read_error is not None:
                 raise self._read_error
 
-    def _ask(self, *args: str | int) -> Awaitable[Any]:
-        """Call the script. Its reply begins with the new position."""
-        return self._storage.run(script(self._reader), self._reader_keys, (self._position, *args))
+    def _read_journal(self, *args: str | int) -> Awaitable[Any]:
+        """Run the script that reads the journal from the current position. Its reply begins with the new position."""
+        return self._storage.run(script(self._script_name), self._script_keys, (self._position, *args))
 
     @contextlib.contextmanager
     def _moving_to(self, position: bytes | int) -> Iterator[None]:
-        """The block changes the copy. If it fails, the copy is at no position."""
-        self._position = NOWHERE
+        """Move to `position` if the block, which changes the copy, succeeds.
+
+        If it fails, the copy has no position, so the next read gets everything.
+        """
+        self._position = NO_POSITION
         yield
         self._position = position
 
@@ -75,32 +80,36 @@ class NotifiedFollower(Follower, ABC):
     """Reads after each notification, and every `metadata_refresh_ms` in case one was lost."""
 
     gap_s = 0.0
-    """Pause between two reads, so that many changes cause only few of them."""
+    """The delay between two reads, so that many changes cause only few of them."""
 
     def __init__(self, storage: Storage, reader: str, keys: tuple[bytes, ...], settings: Settings) -> None:
         super().__init__(storage, reader, keys)
         self._settings = settings
         self._changed = anyio.Event()
         self.stretch: Stretch = unstretched
-        self._stretched = 1.0  # the factor of the present pause
+        self._stretched = 1.0  # the multiplier of the current interval between polls
 
     def changed(self) -> None:
         """Read soon, because another process has changed something."""
         self._changed.set()
 
     def maybe_lost(self) -> None:
-        """Redis may have been emptied, for which there is no notification. End a stretched pause."""
+        """Read soon if polls are rarer than normal, because Redis may have been emptied. That has no notification."""
         if self._stretched > 1:
             self.changed()
 
     async def run(self) -> None:
-        """Follow the changes. The pauses are stretched while the reads succeed. Never returns."""
+        """Read after each notification, and at an interval. Never returns.
+
+        A large cluster multiplies the interval, but only while the reads succeed.
+        """
         self._stretched = self.stretch()
         while True:
             with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self._stretched):
                 await self._changed.wait()
             self._changed = anyio.Event()
-            self._stretched = self.stretch() if await self._poll() else 1.0
+            succeeded = await self._poll()
+            self._stretched = self.stretch() if succeeded else 1.0
             await anyio.sleep(self.gap_s)
 
     @abstractmethod
@@ -109,12 +118,12 @@ class NotifiedFollower(Follower, ABC):
 
 
 def parse_changes(reply: Sequence[Any]) -> dict[str, bytes | None]:
-    """The result of `values_of` in lua/lib/journal.lua. The value of a removed field is None."""
+    """Decode the changed fields that `values_of` in lua/lib/journal.lua returns. A removed field becomes None."""
     return {name.decode(): None if value == 0 else value for name, value in zip(reply[::2], reply[1::2], strict=True)}
 
 
 def apply_changes(table: dict[str, bytes], changes: Mapping[str, bytes | None]) -> dict[str, bytes]:
-    """Set and remove fields. Returns `table`."""
+    """Change `table` in place: set the fields in `changes`, and remove those that are None. Return `table`."""
     for name, value in changes.items():
         if value is None:
             table.pop(name, None)

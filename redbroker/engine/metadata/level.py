@@ -23,7 +23,7 @@ VERSIONS = ("0.2.0",)
 LEVEL = len(VERSIONS)
 """The highest level that this version can open."""
 FEATURE = "redbroker.level"
-"""Workers announce their level under this name. Those of 0.1.0 have none, and do not check the level of the data."""
+"""Workers publish their level under this name. Those of 0.1.0 have none, and do not check the level of the data."""
 
 
 async def check_level(storage: Storage, keys: MetaKeys) -> None:

@@ -33,7 +33,7 @@ WORDS_AT_ONCE = 4_000
 
 
 def whole_list_s(size: int, readers: int) -> float:
-    """The longest time between two reads of a whole list."""
+    """Return the longest time between two full reads of a list with `size` entries that `readers` workers follow."""
     return size * max(1, readers) / ENTRIES_PER_S * stretch_for(readers)
 
 
@@ -47,7 +47,7 @@ class ListCopy(Follower):
         self._keys = (listed, changed)
         self._clock = clock
         self._entries: dict[str, bytes] = {}
-        self._read_s = 0.0  # when the whole list was read
+        self._full_read_s = 0.0  # when the whole list was read
         self._spread = random.uniform(*SPREAD)
 
     async def read(self) -> dict[str, bytes]:
@@ -61,25 +61,32 @@ class ListCopy(Follower):
 
     async def remove(self, name: str) -> None:
         """Remove an entry from Redis."""
-        await self.store(name, b"")
+        await self.store(name, value=b"")
 
     async def _read(self) -> None:
-        position, gap, size, readers, changes = await self._ask()
-        entries = apply_changes(dict(self._entries), parse_changes(changes)) if changes else self._entries
+        """Apply the latest changes to the copy. Read the whole list if that is due, or if changes may be missing."""
+        position, journal_has_gap, size, readers, changes = await self._read_journal()
+        entries = self._entries
+        if changes:
+            entries = apply_changes(dict(entries), parse_changes(changes))
         interval_s = whole_list_s(size, readers)
-        due = interval_s <= SMALL_S or self._clock() - self._read_s >= interval_s * self._spread
-        if due or gap or len(entries) != size:
+        is_full_read_due = interval_s <= SMALL_S or self._clock() - self._full_read_s >= interval_s * self._spread
+        if is_full_read_due or journal_has_gap or len(entries) != size:
             entries = await self._read_all()
         with self._moving_to(position):
-            if entries is not self._entries and entries != self._entries:
+            if (
+                entries is not self._entries and entries != self._entries
+            ):  # callers compare the object to notice changes
                 self._entries = entries
 
     async def _read_all(self) -> dict[str, bytes]:
-        key = self._keys[0]
-        entries = dict[str, bytes]()
-        for number, words in enumerate(split_into_chunks(await self._storage.call(key, "HGETALL", key), WORDS_AT_ONCE)):
-            if number:
+        """Read the whole hash, and decode it in chunks so that other tasks can run."""
+        key, _ = self._keys
+        reply = await self._storage.call(key, "HGETALL", key)
+        entries: dict[str, bytes] = {}
+        for index, chunk in enumerate(split_into_chunks(reply, WORDS_AT_ONCE)):
+            if index > 0:
                 await asyncio.sleep(0)
-            entries |= parse_hash(words)
-        self._read_s = self._clock()
+            entries |= parse_hash(chunk)
+        self._full_read_s = self._clock()
         return entries

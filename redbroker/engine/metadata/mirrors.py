@@ -22,39 +22,48 @@ ALIVE_S = 30
 
 
 class MirrorSigns:
-    """The signs of all mirrors, and those of this process."""
+    """The signs of life of all mirrors. A sign is the time and the id of the process that copies a topic."""
 
     def __init__(self, storage: Storage, key_prefix: str) -> None:
         self._storage = storage
         self._key = MetaKeys(key_prefix).mirrors
-        self._process = uuid4().hex.encode()
+        self._process_id = uuid4().hex.encode()
 
     async def claim(self, topics: Iterable[str]) -> None:
         """Show that this process copies these topics from now on."""
-        sign = b"%d %s" % (time.time_ns(), self._process)
-        if words := [word for name in topics for word in (name, sign)]:
-            await self._storage.call(self._key, "HSET", self._key, *words)
+        sign = b"%d %s" % (time.time_ns(), self._process_id)
+        names_and_signs: list[str | bytes] = []
+        for name in topics:
+            names_and_signs += (name, sign)
+        if names_and_signs:
+            await self._storage.call(self._key, "HSET", self._key, *names_and_signs)
 
     async def renew(self, topics: Sequence[str]) -> set[str]:
         """Show that this process still copies these topics. Returns those that another process has claimed.
 
         Call it every few seconds.
         """
-        lost = {name for name, sign in (await self.read(topics)).items() if sign and not sign.endswith(self._process)}
-        await self.claim(name for name in topics if name not in lost)
-        return lost
+        signs = await self.read(topics)
+        lost_topics = {name for name, sign in signs.items() if sign and not sign.endswith(self._process_id)}
+        await self.claim(name for name in topics if name not in lost_topics)
+        return lost_topics
 
     async def read(self, topics: Sequence[str]) -> dict[str, bytes | None]:
-        """The sign of each topic. While it changes, another process copies the topic. None: the process has ended."""
+        """Return the sign of life of each topic's mirror, or None if its process has ended.
+
+        As long as a sign keeps changing, a process copies the topic.
+        """
         signs = await self._storage.call(self._key, "HMGET", self._key, *topics) if topics else ()
         return dict(zip(topics, signs, strict=True))
 
     async def delete(self, topics: Sequence[str]) -> None:
-        """Let other processes continue these topics at once, if no other one has claimed them."""
-        if own := [name for name, sign in (await self.read(topics)).items() if sign and sign.endswith(self._process)]:
-            await self._storage.call(self._key, "HDEL", self._key, *own)
+        """Delete this process's signs for these topics, so that other processes can continue them at once."""
+        signs = await self.read(topics)
+        if own_topics := [name for name, sign in signs.items() if sign and sign.endswith(self._process_id)]:
+            await self._storage.call(self._key, "HDEL", self._key, *own_topics)
 
     async def alive(self, topics: Sequence[str]) -> set[str]:
-        """The topics that a mirror copies now, if the clocks are about right."""
+        """Return the topics whose mirror has written a sign within `ALIVE_S`. This relies on the clocks."""
         oldest_ns = time.time_ns() - ALIVE_S * 1_000_000_000
-        return {name for name, sign in (await self.read(topics)).items() if sign and int(sign.split()[0]) > oldest_ns}
+        signs = await self.read(topics)
+        return {name for name, sign in signs.items() if sign and int(sign.split()[0]) > oldest_ns}

@@ -42,12 +42,12 @@ Values = dict[str, dict[str, list[str]]]
 
 
 def set_command(config: str, value: str) -> str:
-    """The command that makes this value a rule of the cluster."""
+    """Return the command line that makes this value a rule of the cluster."""
     return f"redbroker cluster config --set {shlex.quote(f'{config}={value}')}"
 
 
 class OwnRules:
-    """Announces those of this process, and reads those of all."""
+    """Publishes the rules that this process has as its own settings, and reads those of all processes."""
 
     def __init__(self, storage: Storage, keys: MetaKeys, configs: Configs, lifetime: Lifetime) -> None:
         self._storage = storage
@@ -56,56 +56,59 @@ class OwnRules:
         self._lifetime = lifetime
 
     def announce(self, process: str, instance: str = "", but: Collection[str] = ()) -> None:
-        """Announce the settings that differ from their defaults, except `but`, until the engine closes.
+        """Publish the rules whose settings differ from their defaults, except those in `but`, until the engine closes.
 
         An entry replaces an earlier one with the same `process` and `instance`.
         """
         values = {name: getattr(self._configs.own_settings, name) for name in RULES if name not in but}
-        own = {name: as_text(value) for name, value in values.items() if value != DEFAULTS[name]}
-        if own:
+        own_rules = {name: as_text(value) for name, value in values.items() if value != DEFAULTS[name]}
+        if own_rules:
             self._lifetime.at_end(lambda: self._leave(process + instance))
-            self._lifetime.run(self._renew(process + instance, process, own))
+            self._lifetime.run(self._renew(process + instance, process, own_rules))
 
     async def read(self) -> Values:
-        """The own values of all processes that run."""
+        """Return the running processes that have their own value for a rule, by broker config and value."""
         now_s, _ = await self._storage.call(self._key, "TIME")
         entries: set[tuple[str, str, str]] = set()
-        for stored in (await self._storage.call(self._key, "HGETALL", self._key))[1::2]:
-            ends_ms, _, text = stored.partition(b" ")
+        reply = await self._storage.call(self._key, "HGETALL", self._key)
+        for stored in reply[1::2]:
+            ends_ms, _, entry_json = stored.partition(b" ")
             with contextlib.suppress(AttributeError, KeyError, TypeError, ValueError):  # of a later version
                 if int(ends_ms) > int(now_s) * 1000:
-                    entry = orjson.loads(text)
+                    entry = orjson.loads(entry_json)
                     entries |= {(config, str(value), str(entry["process"])) for config, value in entry["rules"].items()}
-        found: Values = {}
+        processes: Values = {}
         for config, value, process in sorted(entries):
-            found.setdefault(config, {}).setdefault(value, []).append(process)
-        return found
+            processes.setdefault(config, {}).setdefault(value, []).append(process)
+        return processes
 
-    async def _renew(self, field: str, process: str, own: Mapping[str, str]) -> None:
-        entry = orjson.dumps({"process": process, "rules": {RULES[name]: value for name, value in own.items()}})
+    async def _renew(self, field: str, process: str, own_rules: Mapping[str, str]) -> None:
+        """Store this process's entry every `RENEW_S`, and log once where its settings belong. Never returns."""
+        entry = orjson.dumps({"process": process, "rules": {RULES[name]: value for name, value in own_rules.items()}})
         while True:
-            for name, value in own.items():
+            for name, value in own_rules.items():
                 _log_once(name, value, self._configs.broker.get(RULES[name]))
             try:
                 await self._storage.run(
                     script("announce_rules"), (self._key,), (field, EXPIRATION_MS, PROCESSES_MAX, entry)
                 )
             except KafkaError as error:
-                log.debug("The own rules were not announced: %s", error)
+                log.debug("The own rules were not published: %s", error)
             await anyio.sleep(RENEW_S)
 
     async def _leave(self, field: str) -> None:
+        """Delete this process's entry. Give up after an error or `LEAVE_S`, because it expires anyway."""
         with contextlib.suppress(KafkaError), anyio.move_on_after(LEAVE_S):
             await self._storage.call(self._key, "HDEL", self._key, field, fail_fast=True)
 
 
 @lru_cache(1_000)
-def _log_once(setting: str, own: str, of_cluster: str | None) -> None:
+def _log_once(setting: str, own_value: str, cluster_value: str | None) -> None:
     """Log where a setting belongs. Clients can be opened again and again, so each line appears once in a process."""
     config = RULES[setting]
-    if of_cluster is None:
-        log.info("%s=%s applies only to this process. For all: %s", setting, own, set_command(config, own))
+    if cluster_value is None:
+        log.info("%s=%s applies only to this process. For all: %s", setting, own_value, set_command(config, own_value))
     else:
-        level = logging.INFO if own == of_cluster else logging.WARNING
+        level = logging.INFO if own_value == cluster_value else logging.WARNING
         sentence = "%s=%s has no effect, because the cluster has %s=%s. Remove the setting."
-        log.log(level, sentence, setting, own, config, of_cluster)
+        log.log(level, sentence, setting, own_value, config, cluster_value)

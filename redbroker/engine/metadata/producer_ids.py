@@ -23,7 +23,7 @@ class ProducerIds:
     """
 
     def __init__(self) -> None:
-        self._last = 0
+        self._last_id = 0
 
     def new_transactional(self) -> int:
         """Return a new id for a transactional id."""
@@ -38,6 +38,8 @@ class ProducerIds:
 
     def new(self) -> int:
         """Return a new id for a producer without a transactional id."""
-        since = int(time.time() * 1000) - EPOCH_MS
-        self._last = max((since & (2**40 - 1)) << 22 | secrets.randbits(22), self._last + 1)
-        return self._last
+        elapsed_ms = int(time.time() * 1000) - EPOCH_MS
+        time_bits = elapsed_ms & (2**40 - 1)
+        candidate = (time_bits << 22) | secrets.randbits(22)
+        self._last_id = max(candidate, self._last_id + 1)
+        return self._last_id

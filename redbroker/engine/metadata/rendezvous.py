@@ -51,27 +51,31 @@ class Worker(NamedTuple):
 class Rendezvous:
     """A set of workers. The owner of a key is the worker with the highest weight for it."""
 
-    __slots__ = ("_places", "_seeds", "workers")
+    __slots__ = ("_indexes", "_seeds", "workers")
 
     def __init__(self, workers: Iterable[Worker]) -> None:
         self.workers: tuple[Worker, ...] = tuple(sorted(workers))
-        self._places = {worker.node_id: place for place, worker in enumerate(self.workers)}
+        self._indexes = {worker.node_id: index for index, worker in enumerate(self.workers)}
         self._seeds = array("Q", [_seed(worker.node_id) for worker in self.workers]).tobytes()
 
     def owner(self, key: str) -> Worker:
-        """The worker that owns a key. There must be at least one worker."""
-        return self.workers[0 if len(self.workers) == 1 else heaviest(_hash(key), self._seeds)]
+        """Return the worker that owns a key. There must be at least one worker."""
+        if len(self.workers) == 1:
+            return self.workers[0]
+        return self.workers[heaviest(_hash(key), self._seeds)]
 
     def owns(self, node_id: int, key: str) -> bool:
-        """Whether this node owns a key. With many workers, this is faster than `owner`."""
-        place = self._places.get(node_id)
-        return place is not None and (len(self.workers) == 1 or is_heaviest(_hash(key), self._seeds, place))
+        """Return whether this node owns a key. With many workers, this is faster than `owner`."""
+        index = self._indexes.get(node_id)
+        return index is not None and (len(self.workers) == 1 or is_heaviest(_hash(key), self._seeds, index))
 
 
 @lru_cache(maxsize=SEEDS_MAX)
 def _seed(node_id: int) -> int:
+    """Return the number that is combined with the hash of a key to get this worker's weight for it."""
     return _hash(f"worker:{node_id}")
 
 
 def _hash(key: str) -> int:
+    """Return a 64-bit hash that is the same in all processes."""
     return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=8).digest(), "big")

@@ -1,10 +1,10 @@
 """Users, ACLs and quotas, for all workers.
 
-Redis stores them in three hashes, and one script makes each change. Every worker caches all of them, so a right is
-checked without a call to Redis. It follows their changes (follower.py).
+Redis stores them in three hashes, and one script makes each change. Every worker caches all of them, so a permission
+is checked without a call to Redis. It follows their changes (follower.py).
 While Redis is unreachable, the last known ones stay in use.
 
-The keys begin with `<key_prefix>-security`, so that the Redis user of an app needs no right to read them.
+The keys begin with `<key_prefix>-security`, so that the Redis user of an app needs no permission to read them.
 """
 
 from __future__ import annotations
@@ -62,19 +62,19 @@ class Security(NotifiedFollower):
         self._unlogged = Unlogged(storage, keys)
         self.users: Mapping[str, bytes] = {}
         self.acls: dict[str, bytes] = {}
-        """Reloads change it in place, and replace the other two."""
+        """Reloads change it in place, whereas they replace `users` and `quotas`."""
         self.quotas: Mapping[str, bytes] = {}
         self.secret = secrets.token_bytes(SECRET_BYTES)
         """The same in all workers as soon as there is a user."""
         self.on_change: list[Callable[[], None]] = []
         """Called after each reload that found a change."""
         self.reloads = 0
-        """The number of these reloads."""
+        """The number of reloads that found a change."""
         self.changed_acls: Collection[str] | None = None
-        """The ACLs that the last one may have added or removed; None: any."""
+        """The ACLs that the last reload may have added or removed; None: any."""
 
     async def load(self) -> None:
-        """Read what has changed."""
+        """Bring the cached users, ACLs and quotas up to date with Redis."""
         await self._catch_up(self._read)
 
     async def change(
@@ -101,38 +101,42 @@ class Security(NotifiedFollower):
         await self.load()
 
     async def take_changes(self) -> list[list[Any]]:
-        """Return some changes by commands that are not in an audit log yet; see `Unlogged`.
+        """Take some of the changes by commands that are not in an audit log yet, so that this worker logs them.
 
         Each is a list: author, table, field, value; or, if a command changed very much: author, number of other fields.
         """
-        return [orjson.loads(each) for each in await self._unlogged.take()]
+        return [orjson.loads(entry) for entry in await self._unlogged.take()]
 
     async def waiting_changes(self) -> list[list[Any]]:
-        """Return all of these changes, and leave them for a worker."""
-        return [orjson.loads(each) for each in await self._unlogged.waiting()]
+        """Return all changes by commands that are not in an audit log yet, and leave them for a worker."""
+        return [orjson.loads(entry) for entry in await self._unlogged.waiting()]
 
     async def _read(self) -> None:
-        position, *reply = await self._ask()
+        """Apply what has changed since the last read, or replace everything. After a change, call `on_change`."""
+        position, *reply = await self._read_journal()
         if not reply:
             return
-        complete, *tables, secret = reply
+        is_complete, *tables, secret = reply
         with self._moving_to(position):
-            if complete:
+            if is_complete:
                 self.users, self.acls, self.quotas = map(parse_hash, tables)
                 self.changed_acls = None
             else:
                 users, acls, quotas = map(parse_changes, tables)
-                self.users = apply_changes(dict(self.users), users) if users else self.users
-                self.quotas = apply_changes(dict(self.quotas), quotas) if quotas else self.quotas
+                if users:
+                    self.users = apply_changes(dict(self.users), users)
+                if quotas:
+                    self.quotas = apply_changes(dict(self.quotas), quotas)
                 apply_changes(self.acls, acls)
                 self.changed_acls = acls.keys()
         self.reloads += 1
         if secret:
             self.secret = bytes.fromhex(secret.decode())
-        for function in self.on_change:
-            function()
+        for callback in self.on_change:
+            callback()
 
     async def _poll(self) -> bool:
+        """Load what has changed, and return whether that has succeeded. An error is only logged."""
         try:
             await self.load()
         except KafkaError as error:

@@ -64,11 +64,13 @@ class Topic:
     mirror_source: str = field(init=False, compare=False, repr=False)  # if set, only the mirror appends records
 
     def __post_init__(self) -> None:
-        values = {**(topic_defaults({}, {}) if self.defaults is None else self.defaults), **self.configs}
+        """Compute the typed fields from the configs and their defaults."""
+        defaults = topic_defaults({}, {}) if self.defaults is None else self.defaults
+        values = {**defaults, **self.configs}
         copies = values.get("min.insync.replicas")
         tiered = is_tiered(values)
         copying = tiered and values["remote.log.copy.disable"] == "false"
-        typed = {
+        typed_fields = {
             "hex": self.id.hex.encode(),
             "max_message_bytes": int(values["max.message.bytes"]),
             "log_append_time": values["message.timestamp.type"] == "LogAppendTime",
@@ -84,14 +86,14 @@ class Topic:
             "local_retention_ms": _local_retention(values, "retention.ms", copying),
             "local_retention_bytes": _local_retention(values, "retention.bytes", copying),
             "codec": CODECS.get(values["compression.type"].replace("uncompressed", "none")),
-            "codec_level": _level(values),
+            "codec_level": _codec_level(values),
             "min_cleanable_dirty_ratio": float(values["min.cleanable.dirty.ratio"]),
             "min_compaction_lag_ms": int(values["min.compaction.lag.ms"]),
             "max_compaction_lag_ms": int(values["max.compaction.lag.ms"]),
             "delete_retention_ms": int(values["delete.retention.ms"]),
             "mirror_source": "" if values["mirror.source"].startswith(FINISHED) else values["mirror.source"],
         }
-        for name, value in typed.items():
+        for name, value in typed_fields.items():
             object.__setattr__(self, name, value)
 
     @property
@@ -100,11 +102,11 @@ class Topic:
         return self.configs.get("mirror.source", "").rpartition(" ")[2]
 
     def partition_error(self, partition: object) -> str:
-        """The message of an error about a partition that this topic does not have."""
+        """Return the message of an error about a partition that this topic does not have."""
         return f"{self.name} has partitions 0 to {self.partitions - 1}, not {partition}."
 
     def mirror_error(self) -> KafkaError:
-        """The error for producers while a mirror copies this topic from `mirror_source`. Clients try again."""
+        """Return the error for producers while a mirror copies this topic from `mirror_source`. Clients try again."""
         servers = self.mirror_source.partition(" ")[0]
         return KafkaError(
             ErrorCode.KAFKA_STORAGE_ERROR,
@@ -114,37 +116,45 @@ class Topic:
 
 
 def _local_retention(values: Mapping[str, str], name: str, copying: bool) -> int:
-    """The limit for Redis. It is that of the whole log if nothing is copied, or if the local config is -2."""
+    """Return the retention limit `name` for the records in Redis.
+
+    It is that of the whole log if nothing is copied to the bucket, or if the local config is Kafka's -2.
+    """
     local = int(values[f"local.{name}"])
     return local if copying and local != -2 else int(values[name])
 
 
-def _level(values: Mapping[str, str]) -> int | None:
-    """The compression level of the topic's codec, unless it is Kafka's default."""
+def _codec_level(values: Mapping[str, str]) -> int | None:
+    """Return the compression level of the topic's codec, or None if it has none or Kafka's default."""
     name = f"compression.{values['compression.type']}.level"
     return int(values[name]) if name in values and values[name] != TOPIC_CONFIGS[name].default else None
 
 
 def check_name(name: str) -> None:
     """Raise INVALID_TOPIC_EXCEPTION if a name breaks Kafka's rules."""
-    why = None
+    reason = None
     if not name:
-        why = "the empty string is not allowed"
+        reason = "the empty string is not allowed"
     elif name in (".", ".."):
-        why = f"{name!r} is not allowed"
+        reason = f"{name!r} is not allowed"
     elif len(name) > NAME_LENGTH_MAX:
-        why = f"it is longer than {NAME_LENGTH_MAX} characters"
+        reason = f"it is longer than {NAME_LENGTH_MAX} characters"
     elif not re.fullmatch(r"[A-Za-z0-9._-]+", name):
-        why = f"{name[:100]!r} contains characters other than ASCII letters, digits, '.', '_' and '-'"
-    if why:
-        raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, f"Topic name is invalid: {why}.")
+        reason = f"{name[:100]!r} contains characters other than ASCII letters, digits, '.', '_' and '-'"
+    if reason:
+        raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, f"Topic name is invalid: {reason}.")
 
 
 def check_topic_argument(argument: str, name: object) -> None:
     """Raise TypeError or INVALID_TOPIC_EXCEPTION if an argument of the SDK is not the name of a topic."""
     if not isinstance(name, str):
-        example = own if isinstance(own := getattr(name, "name", None), str) else "orders"
-        example = "NAME.dlq" if argument == "dlq" and isinstance(name, bool) else example
+        name_attribute = getattr(name, "name", None)
+        if argument == "dlq" and isinstance(name, bool):
+            example = "NAME.dlq"
+        elif isinstance(name_attribute, str):
+            example = name_attribute
+        else:
+            example = "orders"
         raise TypeError(
             f"{argument} is an object of {type(name).__name__}, but it must be the name of a topic. Fix:"
             f' {argument}="{example}"'
@@ -153,31 +163,43 @@ def check_topic_argument(argument: str, name: object) -> None:
 
 
 def new_topic_id() -> UUID:
-    """A random id. Its base64 form does not begin with `-`, which command lines would read as an option."""
-    while (topic_id := uuid.uuid4()).bytes[0] >> 2 == 62:
-        pass
-    return topic_id
+    """Return a random id whose base64 form does not begin with `-`, which command lines would read as an option."""
+    while True:
+        topic_id = uuid.uuid4()
+        first_base64_digit = topic_id.bytes[0] >> 2
+        if first_base64_digit != 62:  # 62 is `-`
+            return topic_id
 
 
 def pack_topic(topic_id: UUID, partitions: int, configs: Mapping[str, str], created_ms: int) -> bytes:
-    """The stored form of a topic: the same bytes that create_topic.lua writes."""
+    """Encode a topic as it is stored: the same bytes that create_topic.lua writes."""
     value = {"id": topic_id.hex, "partitions": partitions, "configs": dict(configs), "created_ms": created_ms}
     return orjson.dumps(value)
 
 
 def repack_topic(stored: bytes, partitions: int, changed: Mapping[str, str | None]) -> bytes:
-    """The stored form of a topic that has changed: None removes a config. What a later version has added stays."""
+    """Return a stored topic with this number of partitions, and with the `changed` configs. None removes a config.
+
+    What a later version has added stays.
+    """
     value = orjson.loads(stored)
-    configs = {name: given for name, given in {**value["configs"], **changed}.items() if given is not None}
+    configs = {name: config for name, config in {**value["configs"], **changed}.items() if config is not None}
     return orjson.dumps(value | {"partitions": partitions, "configs": configs})
 
 
 def unpack_topic(name: str, stored: bytes, defaults: Mapping[str, str] | None) -> Topic:
-    """The topic from its stored form. Raises UNSUPPORTED_VERSION if it has another form."""
+    """Decode a stored topic. Raise UNSUPPORTED_VERSION if it has an unknown form."""
     try:
         value = orjson.loads(stored)
         configs = readable(TOPIC_CONFIGS, value["configs"])
-        return Topic(name, UUID(value["id"]), int(value["partitions"]), configs, int(value["created_ms"]), defaults)
+        return Topic(
+            name=name,
+            id=UUID(value["id"]),
+            partitions=int(value["partitions"]),
+            configs=configs,
+            created_ms=int(value["created_ms"]),
+            defaults=defaults,
+        )
     except (AttributeError, KeyError, TypeError, ValueError):
         raise KafkaError(
             ErrorCode.UNSUPPORTED_VERSION,

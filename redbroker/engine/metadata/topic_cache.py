@@ -19,33 +19,33 @@ class TopicCache:
     """All topics, by name and id. A topic's object stays the same until the topic changes."""
 
     def __init__(self, settings: Settings) -> None:
-        self._static = static_configs(settings)
+        self._static_configs = static_configs(settings)
         self._broker_configs: Mapping[str, str] = {}
-        self._defaults: Mapping[str, str] = topic_defaults({}, self._static)
+        self._defaults: Mapping[str, str] = topic_defaults({}, self._static_configs)
         self._topics: dict[str, Topic] = {}
         self._by_id: dict[UUID, Topic] = {}
         self._stored: dict[str, bytes] = {}  # by name: the JSON of each topic
         self._tiered: set[str] = set()
-        self._dotted: dict[str, str] = {}  # names with `.`, by their spelling with `_`
+        self._dotted_names: dict[str, str] = {}  # names with `.`, by their spelling with `_`
         self._watchers: set[Callable[[], None]] = set()
-        self.refused: dict[str, KafkaError] = {}  # none: the password of Redis is the right to everything
+        self.refused: dict[str, KafkaError] = {}  # always empty: the password of Redis permits everything
         self.version = 0
         """Grows with each change. Callers compare it to notice changes."""
 
     def default(self, config: str) -> str:
-        """The value of a topic config in a new topic."""
+        """Return the value of a topic config in a new topic."""
         return self._defaults[config]
 
     def get(self, name: str) -> Topic | None:
-        """The topic with this name, or None."""
+        """Return the topic with this name, or None."""
         return self._topics.get(name)
 
     def by_id(self, topic_id: UUID) -> Topic | None:
-        """The topic with this id, or None."""
+        """Return the topic with this id, or None."""
         return self._by_id.get(topic_id)
 
     def all(self) -> Mapping[str, Topic]:
-        """All topics by name. The mapping follows later changes."""
+        """Return all topics by name. The mapping follows later changes."""
         return MappingProxyType(self._topics)
 
     def watch(self, callback: Callable[[], None]) -> Callable[[], None]:
@@ -61,7 +61,8 @@ class TopicCache:
         If one cannot be read, it raises the error after it has replaced the others.
         """
         if broker_configs != self._broker_configs:
-            self._broker_configs, defaults = broker_configs, topic_defaults(broker_configs, self._static)
+            defaults = topic_defaults(broker_configs, self._static_configs)
+            self._broker_configs = broker_configs
             if defaults != self._defaults:  # they are part of each topic, so all must be unpacked again
                 self._defaults = defaults
                 topics = {**self._stored, **topics}
@@ -78,42 +79,49 @@ class TopicCache:
             raise errors[0]
 
     def _unpack(self, name: str, stored: bytes) -> Topic:
+        """Decode a stored topic with the current defaults, without caching it."""
         return unpack_topic(name, stored, self._defaults)
 
     def _put(self, name: str, stored: bytes) -> Topic:
+        """Cache a topic from its stored form, and return it. If it has changed, notify the watchers."""
         before = self._topics.get(name)
         if before is not None and self._stored[name] == stored and before.defaults is self._defaults:
             return before
         topic = self._unpack(name, stored)
         if before is not None:
             self._by_id.pop(before.id, None)
-        self._topics[name] = self._by_id[topic.id] = topic
+        self._topics[name] = topic
+        self._by_id[topic.id] = topic
         self._stored[name] = stored
-        (self._tiered.add if topic.tiered else self._tiered.discard)(name)
+        if topic.tiered:
+            self._tiered.add(name)
+        else:
+            self._tiered.discard(name)
         if "." in name:
-            self._dotted[name.replace(".", "_")] = name
+            self._dotted_names[name.replace(".", "_")] = name
         self._notify()
         return topic
 
     def _remove(self, topic: Topic) -> None:
         """Remove a topic, unless another one has its name now."""
         name = topic.name
-        flat = topic.name.replace(".", "_")
+        underscored = topic.name.replace(".", "_")
         cached = self._topics.get(name)
         if cached is not None and cached.id == topic.id:
             del self._topics[name], self._stored[name]
             self._by_id.pop(topic.id, None)
             self._tiered.discard(name)
-            if self._dotted.get(flat) == name:
-                del self._dotted[flat]
+            if self._dotted_names.get(underscored) == name:
+                del self._dotted_names[underscored]
             self._notify()
 
-    def _colliding(self, name: str) -> str | None:
-        """The topic whose name differs from this one at most in `.` and `_`."""
-        flat = name.replace(".", "_")
-        return flat if flat in self._topics else self._dotted.get(flat)
+    def _find_colliding(self, name: str) -> str | None:
+        """Return the name of a topic that differs from this name at most in `.` and `_`, or None."""
+        underscored = name.replace(".", "_")
+        return underscored if underscored in self._topics else self._dotted_names.get(underscored)
 
     def _notify(self) -> None:
+        """Increase `version`, and call the watchers."""
         self.version += 1
         for callback in tuple(self._watchers):
             callback()

@@ -50,7 +50,7 @@ LOST_REFRESHES = 3
 LOGS_ASKED = 16
 """So many partitions of a new topic are asked if they have records. With hash slots, they are on all masters."""
 SWAP_ATTEMPTS = 20
-SERIOUS = (ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.UNSUPPORTED_VERSION)
+SERIOUS_ERRORS = (ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.UNSUPPORTED_VERSION)
 """Errors of a reload that last: the list of topics is lost, or this process is too old for the data."""
 
 OpenPartitions = Callable[[Topic, int], Awaitable[None]]
@@ -59,7 +59,7 @@ TierProblem = Callable[[], str | None]
 
 
 def no_bucket() -> str:
-    """The reason in a cluster without a bucket."""
+    """Return why topics cannot become tiered in a cluster without a bucket."""
     return "The cluster has no bucket. Set tier_url for all workers."
 
 
@@ -91,51 +91,61 @@ class Topics(TopicCache, NotifiedFollower):
         self._creators = Creators(storage, keys.topics, keys.topic_creators, "topics_max", settings.topics_max)
         self.configs = Configs(settings, durability, keys, self._store_configs, self._check_defaults)
         self._read_version = 0  # the version in Redis of what is cached
-        self._unread: dict[str, int] = {}  # topics that changed in the cache without a reload, and their versions
-        self._reported = False  # a serious error of the reloads
+        self._local_changes: dict[str, int] = {}  # topics changed in the cache without a reload, with their versions
+        self._error_reported = False  # a serious error of the reloads was logged
         self._lost = False
         self.losses = 0
         """How often Redis was empty, although there were topics."""
-        self._wanted: dict[str, tuple[int | None, Mapping[str, ConfigValue | None] | None]] = {}  # from `ensure`
+        # The partitions and configs that `ensure` was last called with, by topic.
+        self._ensured: dict[str, tuple[int | None, Mapping[str, ConfigValue | None] | None]] = {}
 
     # --- read from Redis -----------------------------------------------------------------------------------
 
     async def find(self, name: str) -> Topic | None:
-        """The topic with this name. If it is not cached, read it from Redis: it may be new."""
+        """Return the topic with this name, or None. If it is not cached, ask Redis and cache it: it may be new."""
         topic = self._topics.get(name)
-        if topic is None and (stored := await self._storage.call(self._keys.topics, "HGET", self._keys.topics, name)):
-            topic = self._put(name, stored)
-            self._unread.setdefault(name, 0)
+        if topic is not None:
+            return topic
+        stored = await self._storage.call(self._keys.topics, "HGET", self._keys.topics, name)
+        if not stored:
+            return None
+        topic = self._put(name, stored)
+        self._local_changes.setdefault(name, 0)  # its version is unknown
         return topic
 
     async def catch_up(self, names: Iterable[str]) -> None:
-        """Know these topics, or all, before a consumer begins. Here, notifications have brought them."""
+        """Do nothing: notifications keep this cache up to date.
+
+        A consumer calls it before it begins, because a client of the Kafka port must load these topics, or all, first.
+        """
 
     @property
     def forbids_creation(self) -> str:
-        """The setting that forbids the SDK to create a topic at its first use, or an empty text."""
+        """The setting that forbids the SDK to create a topic at its first use, or an empty string."""
         if self.configs.client_creates_topics:
             return ""
-        return (
-            "the cluster's auto.create.topics.enable"
-            if self.configs.own_settings.auto_create_topics
-            else "auto_create_topics"
-        )
+        if self.configs.own_settings.auto_create_topics:
+            return "the cluster's auto.create.topics.enable"
+        return "auto_create_topics"
 
     async def may_write(self, name: str) -> bool:
-        """Whether this process may write to a topic, or create it if it does not exist."""
+        """Return True: a process with direct access to Redis may write to any topic, and create it."""
         return True
 
     async def auto_create(self, name: str) -> Topic | None:
-        """The topic for a producer of the SDK. None if it does not exist, and may not be created."""
-        return await (self.find(name) if self.forbids_creation else self.ensure(name))
+        """Return the topic for a producer of the SDK, and create it if that is allowed. Otherwise None if it is
+        missing.
+        """
+        if self.forbids_creation:
+            return await self.find(name)
+        return await self.ensure(name)
 
     async def exists(self, topic: Topic) -> bool:
-        """Whether this topic still exists, and was not replaced by another one with its name."""
+        """Return whether this topic still exists, and was not replaced by another one with its name."""
         return await self.current(topic) is not None
 
     async def current(self, topic: Topic) -> Topic | None:
-        """This topic as Redis has it now. None if it was deleted, also if another one has its name."""
+        """Return this topic as Redis has it now. None if it was deleted, also if another one has its name."""
         stored = await self._storage.call(self._keys.topics, "HGET", self._keys.topics, topic.name)
         current = None if stored is None else self._unpack(topic.name, stored)
         return current if current is not None and current.id == topic.id else None
@@ -186,56 +196,63 @@ class Topics(TopicCache, NotifiedFollower):
         check_name(name)
         count = self._settings.num_partitions if partitions in (None, -1) else partitions
         assert count is not None
-        self._check_count(count)
+        self._check_partition_count(count)
         overrides = parse_configs(configs or {})
-        self._check_configs(overrides, None)
+        self._check_configs(overrides, before=None)
         topic_id = new_topic_id()
         if validate_only:
             await self._check_new(name)
-            return Topic(name, topic_id, count, overrides, 0, self._defaults)
+            return Topic(name, topic_id, count, overrides, created_ms=0, defaults=self._defaults)
         if self._tiered:
             await self.reload()  # raises an error if Redis was emptied
-        if lost := await self._find_logs(name):
-            topic_id = lost[0]
-            count = max(count, lost[1]) if partitions in (None, -1) else count
+        if surviving_logs := await self._find_surviving_logs(name):
+            topic_id, former_count = surviving_logs
+            if partitions in (None, -1):
+                count = max(count, former_count)
         keys = self._keys
-        changed = keys.topics, keys.versions, keys.changes, keys.journal
+        script_keys = keys.topics, keys.versions, keys.changes, keys.journal
         args = (name, topic_id.hex, count, orjson.dumps(overrides))
         note = self._changes.note("create topic", topic=name, partitions=count)
-        version, created = await self._creators.create(
-            name, lambda most: self._write("create_topic", changed, (*args, most), note)
+        version, created_ms = await self._creators.create(
+            name, lambda limit: self._write("create_topic", script_keys, (*args, limit), note)
         )
-        topic = self._wrote(int(version), name, pack_topic(topic_id, count, overrides, int(created)))
-        await self._open(topic, 0)
+        stored = pack_topic(topic_id, count, overrides, int(created_ms))
+        topic = self._cache_written(int(version), name, stored)
+        await self._open_logs(topic, first_partition=0)
         return topic
 
-    async def _find_logs(self, name: str) -> tuple[UUID, int] | None:
-        """The id of a lost topic whose logs exist, and how many partitions it has had. None if it was deleted.
+    async def _find_surviving_logs(self, name: str) -> tuple[UUID, int] | None:
+        """Look for logs of a topic that Redis has lost from the list. Return its id and its number of partitions.
 
-        If one master of a cluster comes back empty, others still have records. A new id would delete them.
+        Return None if there are no logs, or if the topic is still listed or was deleted. If one master of a cluster
+        comes back empty, others still have records. A new id would delete them.
         """
 
-        def stored_id(number: int) -> Awaitable[bytes | None]:
-            state = PartitionKeys(self._settings.key_prefix, TopicPartition(name, number)).state
+        def load_topic_id(partition: int) -> Awaitable[bytes | None]:
+            state = PartitionKeys(self._settings.key_prefix, TopicPartition(name, partition)).state
             return self._storage.call(state, "HGET", state, "id", fail_fast=True)
 
-        ids: dict[int, bytes] = {}
+        ids_by_partition: dict[int, bytes] = {}
         for first in range(0, self._settings.partitions_max, LOGS_ASKED):
-            numbers = range(first, first + LOGS_ASKED)
-            found = await asyncio.gather(*map(stored_id, numbers), return_exceptions=True)
-            ids |= {each: id for each, id in zip(numbers, found, strict=True) if isinstance(id, bytes)}
-            if max(ids, default=-1) < first:
+            partitions = range(first, first + LOGS_ASKED)
+            replies = await asyncio.gather(*map(load_topic_id, partitions), return_exceptions=True)
+            ids_by_partition |= {
+                partition: reply
+                for partition, reply in zip(partitions, replies, strict=True)
+                if isinstance(reply, bytes)
+            }
+            if max(ids_by_partition, default=-1) < first:  # none of these partitions has a log
                 break
-        if not ids:
+        if not ids_by_partition:
             return None
-        last = max(ids)
-        for key, field in ((self._keys.topics, name), (self._keys.deleted, ids[last])):
+        last_partition = max(ids_by_partition)
+        for key, field in ((self._keys.topics, name), (self._keys.deleted, ids_by_partition[last_partition])):
             if await self._storage.call(key, "HEXISTS", key, field):
                 return None
-        if await stored_id(last) != ids[last]:  # a deletion has just ended
+        if await load_topic_id(last_partition) != ids_by_partition[last_partition]:  # a deletion has just ended
             return None
         log.warning("Topic %s was lost, but not all of its records. It is created with them.", name)
-        return UUID(ids[last].decode()), last + 1
+        return UUID(ids_by_partition[last_partition].decode()), last_partition + 1
 
     async def ensure(
         self,
@@ -245,13 +262,14 @@ class Topics(TopicCache, NotifiedFollower):
         *,
         creating: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> Topic:
-        """The topic with this name. If there is none, create it. Several processes can call this at the same time.
+        """Return the topic with this name, and create it if there is none. Several processes can do so at the same
+        time.
 
         If it is lost later, for example with the data of Redis, calls with only its name create it in the same way.
         """
         if partitions is not None or configs is not None:
-            self._wanted[name] = partitions, configs
-        partitions, configs = self._wanted.get(name, (None, None))
+            self._ensured[name] = partitions, configs
+        partitions, configs = self._ensured.get(name, (None, None))
         topic = self._topics.get(name)
         if topic is not None:
             return topic
@@ -275,7 +293,7 @@ class Topics(TopicCache, NotifiedFollower):
 
         If a Redis master is unreachable, a worker deletes its logs later.
         """
-        _, topic = await self._read(name)
+        _, topic = await self._read_topic(name)
         keys = self._keys
         version = await self._write(
             "delete_topic",
@@ -283,7 +301,7 @@ class Topics(TopicCache, NotifiedFollower):
             (name, topic.hex),
             self._changes.note("delete topic", topic=name),
         )
-        self._unread[name] = int(version)
+        self._local_changes[name] = int(version)
         self._remove(topic)
         self._creators.forget(name)
         try:
@@ -294,20 +312,20 @@ class Topics(TopicCache, NotifiedFollower):
     async def grow(self, name: str, count: int, *, validate_only: bool = False) -> Topic:
         """Add partitions to a topic, up to `count`. Raises INVALID_PARTITIONS if it has as many already."""
 
-        def larger(topic: Topic) -> tuple[int, Mapping[str, str | None]]:
+        def add_partitions(topic: Topic) -> tuple[int, Mapping[str, str | None]]:
             if count <= topic.partitions:
                 raise KafkaError(
                     ErrorCode.INVALID_PARTITIONS,
                     f"Topic {name} already has {topic.partitions} partitions. They can only be increased, not set to"
                     f" {count}.",
                 )
-            self._check_count(count)
+            self._check_partition_count(count)
             return count, {}
 
         note = self._changes.note("add partitions", topic=name, partitions=count)
-        before, after = await self._swap(name, larger, validate_only, note)
+        before, after = await self._swap(name, add_partitions, note, validate_only=validate_only)
         if not validate_only:
-            await self._open(after, before.partitions)
+            await self._open_logs(after, before.partitions)
         return after
 
     async def configure(
@@ -319,16 +337,16 @@ class Topics(TopicCache, NotifiedFollower):
         validate_only: bool = False,
     ) -> Topic:
         """Change the configs of a topic: remove those in `unset`, then add those in `set`. Raises INVALID_CONFIG."""
-        gone = frozenset(unset)
+        removed = frozenset(unset)
 
-        def changed(topic: Topic) -> tuple[int, Mapping[str, str | None]]:
-            kept = {key: value for key, value in topic.configs.items() if key not in gone}
+        def change_configs(topic: Topic) -> tuple[int, Mapping[str, str | None]]:
+            kept = {key: value for key, value in topic.configs.items() if key not in removed}
             overrides = parse_configs({**kept, **set})
             self._check_configs(overrides, topic)
-            return topic.partitions, dict.fromkeys(gone) | {key: overrides[key] for key in set}
+            return topic.partitions, dict.fromkeys(removed) | {key: overrides[key] for key in set}
 
-        note = self._changes.note("change configs", topic=name, **assignments(dict.fromkeys(gone) | dict(set)))
-        _, after = await self._swap(name, changed, validate_only, note)
+        note = self._changes.note("change configs", topic=name, **assignments(dict.fromkeys(removed) | dict(set)))
+        _, after = await self._swap(name, change_configs, note, validate_only=validate_only)
         return after
 
     # --- reload --------------------------------------------------------------------------------------------
@@ -349,80 +367,111 @@ class Topics(TopicCache, NotifiedFollower):
         await self._catch_up(partial(self._reload, check), shared=not check)
 
     async def _reload(self, check: bool) -> None:
+        """Read the changes, and also the topics that this process has cached without a reload.
+
+        If that fails, those are read with the next reload.
+        """
         # A failover may have lost what this process has written or found. Then the journal does not name it.
-        unread = self._unread
-        self._unread = {}
+        local_changes = self._local_changes
+        self._local_changes = {}
         try:
-            await self._load(check, unread)
+            await self._load(check, local_changes)
         except BaseException:
-            self._unread = unread | self._unread
+            self._local_changes = local_changes | self._local_changes
             raise
 
     async def _load(self, check: bool, names: Iterable[str]) -> None:
-        keys = self._keys
-        position, *reply = await self._ask(int(check), LEVEL, *names)
+        """Read the journal and the topics in `names`, notice if Redis was emptied, and update the cache."""
+        position, *reply = await self._read_journal(int(check), LEVEL, *names)
         version = int(position.partition(b" ")[0])
-        emptied = bool(self._read_version and self._topics) and (version == 0 or await self._began_again(reply))
-        self.losses += emptied and not self._lost
+        had_topics = bool(self._read_version and self._topics)
+        was_emptied = had_topics and (version == 0 or await self._has_journal_restarted(reply))
+        if was_emptied and not self._lost:
+            self.losses += 1
         self._lost = version == 0 and bool(self._tiered)  # also if the position is known: the data can be back
-        if not reply:
+        if not reply:  # nothing has changed
             return
         if self._lost:
-            call = partial(self._storage.call, keys.lost)
-            lost_ms = LOST_REFRESHES * self._settings.metadata_refresh_ms
-            _, (now_s, now_us) = await asyncio.gather(call("SET", keys.lost, "1", "PX", lost_ms), call("TIME"))
-            await call("HSET", keys.versions, "lost_until", int(now_s) * 1000 + int(now_us) // 1000 + lost_ms)
+            await self._record_loss()
         self.check_lost()
-        if emptied:
+        if was_emptied:
             log.error(
                 "Redis was emptied, by FLUSHALL, FLUSHDB (as in a cache.clear()) or a lost disk. All topics (%d) and"
                 " groups are lost, with their jobs. fix: stop workers and apps, and restore a backup. Until then, new"
                 " records go to new topics.",
                 len(self._topics),
             )
-        complete, changes, *others = reply
         with self._moving_to(position):
-            topics = parse_changes(changes)
-            deleted, *configs = map(parse_hash, others)
-            if complete:
-                topics = dict.fromkeys(self._topics.keys() - topics.keys()) | topics
-            for name, written in self._unread.items():
-                if written > version:  # this process has changed it after Redis has replied
-                    topics.pop(name, None)
-            if configs and self.configs.read(*configs):
-                self._notify()  # groups read their configs when the topics have changed
-            self._deletions.note(deleted)
-            self._update(topics, self.configs.broker)
+            self._apply_reply(reply, version)
         self._read_version = version
 
-    async def _began_again(self, reply: list[Any]) -> bool:
-        """Whether the very first change in Redis is newer than the last read: a topic was created after the loss."""
-        key = self._keys.journal
+    async def _record_loss(self) -> None:
+        """Note in Redis that it has lost tiered topics, so that no new process begins there for a few reloads."""
+        keys = self._keys
+        call = partial(self._storage.call, keys.lost)
+        duration_ms = LOST_REFRESHES * self._settings.metadata_refresh_ms
+        _, (seconds, microseconds) = await asyncio.gather(call("SET", keys.lost, "1", "PX", duration_ms), call("TIME"))
+        now_ms = int(seconds) * 1000 + int(microseconds) // 1000
+        await call("HSET", keys.versions, "lost_until", now_ms + duration_ms)
+
+    def _apply_reply(self, reply: list[Any], version: int) -> None:
+        """Update the cached topics, configs and unfinished deletions from a reply of load_topics.lua at `version`."""
+        is_complete, changes, *hashes = reply
+        topics = parse_changes(changes)
+        deleted, *configs = map(parse_hash, hashes)
+        if is_complete:  # the reply has all topics, so the others were removed
+            removed_names = self._topics.keys() - topics.keys()
+            topics = dict.fromkeys(removed_names) | topics
+        for name, written_version in self._local_changes.items():
+            if written_version > version:  # this process has changed it after Redis has replied
+                topics.pop(name, None)
+        if configs and self.configs.read(*configs):
+            self._notify()  # groups read their configs when the topics have changed
+        self._deletions.track_unfinished(deleted)
+        self._update(topics, self.configs.broker)
+
+    async def _has_journal_restarted(self, reply: list[Any]) -> bool:
+        """Return whether Redis was emptied since the last read, and a topic was created after that.
+
+        Then the journal begins with the very first change, and that is newer than the last read.
+        """
         is_complete = reply and reply[0]
-        first = await self._storage.call(key, "ZRANGE", key, 0, 0) if is_complete else ()
-        return any(before == b"0" and int(at) > self._read_version for at, before, *_ in map(bytes.split, first))
+        if not is_complete:
+            return False
+        key = self._keys.journal
+        oldest_entries = await self._storage.call(key, "ZRANGE", key, 0, 0)
+        if not oldest_entries:
+            return False
+        version, previous_version, *_ = oldest_entries[0].split()
+        return previous_version == b"0" and int(version) > self._read_version
 
     async def _poll(self) -> bool:
+        """Reload, and finish abandoned deletions. Return whether that has succeeded. Log a serious error only once."""
         try:
             await self.reload(check=True)
-            self._reported = False
+            self._error_reported = False
             await self._deletions.finish_abandoned()
         except KafkaError as error:  # the connection logs an unreachable server
-            level = logging.ERROR if error.code in SERIOUS and not self._reported else logging.DEBUG
+            level = logging.DEBUG
+            if error.code in SERIOUS_ERRORS and not self._error_reported:
+                level = logging.ERROR
+                self._error_reported = True
             log.log(level, "The topics could not be reloaded: %s", error.message)
-            self._reported |= level == logging.ERROR
             return False
         return True
 
     # --- private -------------------------------------------------------------------------------------------
 
-    async def _store_configs(self, key: bytes, values: Mapping[str, str | None], noted: bool) -> None:
+    async def _store_configs(self, key: bytes, values: Mapping[str, str | None], *, noted: bool) -> None:
+        """Change fields of a hash of configs, and reload. None removes one. With `noted`, the audit log gets the
+        change.
+        """
         if not values:
             return
         keys = self._keys
         note = self._changes.note("change configs", **assignments(values)) if noted else ((), ())
-        changed = key, keys.versions, keys.changes, keys.journal
-        await self._write("set_configs", changed, (orjson.dumps(values),), note)
+        script_keys = key, keys.versions, keys.changes, keys.journal
+        await self._write("set_configs", script_keys, (orjson.dumps(values),), note)
         await self.reload()
 
     def _check_configs(self, configs: Mapping[str, str], before: Topic | None) -> None:
@@ -436,7 +485,7 @@ class Topics(TopicCache, NotifiedFollower):
 
     def _check_defaults(self, broker_configs: Mapping[str, str]) -> None:
         """Raise INVALID_REQUEST if these broker configs contradict each other, or would compact a tiered topic."""
-        defaults = topic_defaults(broker_configs, self._static)
+        defaults = topic_defaults(broker_configs, self._static_configs)
         check_tiering_defaults(defaults)
         if "compact" not in defaults["cleanup.policy"]:
             return
@@ -448,7 +497,8 @@ class Topics(TopicCache, NotifiedFollower):
                     " Set cleanup.policy=delete on the topic first.",
                 )
 
-    def _check_count(self, count: int) -> None:
+    def _check_partition_count(self, count: int) -> None:
+        """Raise INVALID_PARTITIONS or POLICY_VIOLATION if a topic cannot have this many partitions."""
         if count < 1:
             raise KafkaError(ErrorCode.INVALID_PARTITIONS, f"A topic needs at least 1 partition, not {count}.")
         if count > self._settings.partitions_max:
@@ -466,53 +516,65 @@ class Topics(TopicCache, NotifiedFollower):
             raise KafkaError(
                 ErrorCode.POLICY_VIOLATION, f"topics_max ({self._settings.topics_max}) topics exist already."
             )
-        if other := self._colliding(name):
+        if other := self._find_colliding(name):
             raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, f"Topic {name} collides with existing topic {other}.")
 
-    async def _read(self, name: str) -> tuple[bytes, Topic]:
+    async def _read_topic(self, name: str) -> tuple[bytes, Topic]:
+        """Read a topic from Redis, and return it as stored and decoded. Raise UNKNOWN_TOPIC_OR_PARTITION."""
         stored = await self._storage.call(self._keys.topics, "HGET", self._keys.topics, name)
         if stored is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"There is no topic {name[:NAME_LENGTH_MAX]!r}.")
         return stored, self._unpack(name, stored)
 
-    async def _write(self, name: str, keys: tuple[bytes, ...], args: tuple[Any, ...], note: Note) -> Any:
-        # Kafka's clients do not repeat a change that timed out. If the user does, it fails: the topic exists.
-        return await self._durability.write(self._storage, name, (*keys, *note[0]), (*args, *note[1]), repeatable=False)
+    async def _write(self, operation: str, keys: tuple[bytes, ...], args: tuple[Any, ...], note: Note) -> Any:
+        """Run a script that changes metadata, with the `note` for the audit log, and wait for the copies."""
+        note_keys, note_args = note
+        # Too few copies are only a warning. Kafka's clients do not repeat a change that timed out. If the user does, it
+        # fails: the topic exists.
+        return await self._durability.write(
+            self._storage, operation, (*keys, *note_keys), (*args, *note_args), repeatable=False
+        )
 
     async def _swap(
         self,
         name: str,
         change: Callable[[Topic], tuple[int, Mapping[str, str | None]]],
-        validate_only: bool,
         note: Note,
+        *,
+        validate_only: bool,
     ) -> tuple[Topic, Topic]:
-        """Read a topic, change it, and store it unless it was changed meanwhile. Returns it before and after."""
+        """Read a topic, change it, and store it by compare and set. Return the topic before and after.
+
+        `change` returns the new number of partitions and the changed configs. It is called again if another process was
+        faster. With `validate_only`, nothing is stored.
+        """
         keys = self._keys
         for _ in range(SWAP_ATTEMPTS):
-            stored, before = await self._read(name)
+            stored, before = await self._read_topic(name)
             packed = repack_topic(stored, *change(before))
             if validate_only:
                 return before, self._unpack(name, packed)
-            version = int(
-                await self._write(
-                    "swap_topic", (keys.topics, keys.versions, keys.changes, keys.journal), (name, stored, packed), note
-                )
-            )
-            if version:
-                return before, self._wrote(version, name, packed)
+            script_keys = (keys.topics, keys.versions, keys.changes, keys.journal)
+            version = int(await self._write("swap_topic", script_keys, (name, stored, packed), note))
+            if version:  # 0: another process was faster
+                return before, self._cache_written(version, name, packed)
         raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Topic {name} is changed too often at the moment. Retry later.")
 
-    async def _open(self, topic: Topic, first: int) -> None:
-        """Open the logs from partition `first` on. If this fails, the first append opens them."""
+    async def _open_logs(self, topic: Topic, first_partition: int) -> None:
+        """Open the logs from `first_partition` on. If this fails, log a warning: the first append opens them."""
         try:
-            await self._open_partitions(topic, first)
+            await self._open_partitions(topic, first_partition)
         except KafkaError as error:
             log.warning("Topic %s is created. Some of its partitions will be opened later: %s", topic.name, error)
 
-    def _wrote(self, version: int, name: str, stored: bytes) -> Topic:
-        """Cache a topic that this process has written, unless a newer version was read while it waited for replicas."""
+    def _cache_written(self, version: int, name: str, stored: bytes) -> Topic:
+        """Cache a topic that this process has written at `version`, and return it.
+
+        A reload may have read a newer version while this process waited for replicas. Then the cache stays as it is,
+        and its topic is returned if that has the same id.
+        """
         if version > self._read_version:
-            self._unread[name] = version
+            self._local_changes[name] = version
             return self._put(name, stored)
         written = self._unpack(name, stored)
         newer = self._topics.get(name)

@@ -29,10 +29,10 @@ from redbroker.base.errors import ErrorCode, KafkaError, known_later
 from redbroker.engine.metadata.features import (
     ANNOUNCED,
     CERTIFICATE,
+    LEVELS_OF_OLD_WORKERS,
     LOSSES,
     RANK,
     TIER,
-    UNANNOUNCED,
     Levels,
     common_levels,
 )
@@ -90,17 +90,19 @@ class Workers:
         """How often this process has seen Redis lose all topics. The others read it."""
         self.on_removed: Callable[[], None] = lambda: None
         """Called when Redis does not have this worker any more."""
-        self._own: Worker | None = None
-        self._replaced = False
-        self._rank = 0
+        self._own_worker: Worker | None = None  # this process, while it is registered
+        self._replaced = False  # another worker has registered with the same address
+        self._rank = 0  # above those of all workers that were live when this one joined
         self._heartbeat_s = 0.0  # when Redis last replied to a heartbeat
         self._hindered_until_s = 0.0
         self._live = Rendezvous(())
-        self._live_at: dict[str, tuple[Sequence[Worker], Rendezvous]] = {}  # by listener, with all live workers then
-        self._led: dict[tuple[int, str, int], list[int]] = {}  # by node id, topic and its number of partitions
-        self._levels: tuple[Sequence[Worker] | None, Levels] = (None, ())  # with the live workers then
+        self._live_by_listener: dict[
+            str, tuple[Sequence[Worker], Rendezvous]
+        ] = {}  # by listener, with all live workers then
+        self._led_cache: dict[tuple[int, str, int], list[int]] = {}  # by node id, topic and its number of partitions
+        self._levels_cache: tuple[Sequence[Worker] | None, Levels] = (None, ())  # with the live workers then
         self._listed: dict[int, Worker] = {}  # what Redis has at `_version`
-        self._gone: dict[Worker, float] = {}  # when each worker has left
+        self._gone_since_s: dict[Worker, float] = {}  # when each worker has left
         self._version = b""
         self._changed = anyio.Event()
         self._refreshing = anyio.Lock()
@@ -108,122 +110,137 @@ class Workers:
     @property
     def node_id(self) -> int:
         """This worker's node id; -1 while it is not registered."""
-        return -1 if self._own is None else self._own.node_id
+        return -1 if self._own_worker is None else self._own_worker.node_id
 
     # --- read from the cache -------------------------------------------------------------------------------
 
     def live(self, listener: str | None = None) -> Sequence[Worker]:
-        """The live workers, sorted by node id."""
-        return self._at(listener).workers
+        """Return the live workers, sorted by node id."""
+        return self._live_for(listener).workers
 
     def stretch(self) -> float:
-        """The factor for the pauses between polls: above 1 with hundreds of workers."""
+        """Return the multiplier for the intervals between polls: above 1 with hundreds of workers."""
         return stretch_for(len(self._live.workers))
 
     def reported(self, listener: str) -> Sequence[Worker]:
-        """The workers to report to clients: the live ones, and those that left less than `GONE_S` ago."""
-        live = self._at(listener).workers
-        if not self._gone:
+        """Return the workers to report to clients: the live ones, and those that left less than `GONE_S` ago."""
+        live = self._live_for(listener).workers
+        if not self._gone_since_s:
             return live
         self._forget_gone()
-        ids = {worker.node_id for worker in live}
-        gone = (worker.at(listener) for worker in self._gone if worker.node_id not in ids)
+        live_ids = {worker.node_id for worker in live}
+        gone = (worker.at(listener) for worker in self._gone_since_s if worker.node_id not in live_ids)
         return sorted((*live, *filter(None, gone)))
 
     def leader(self, topic: str, partition: int, listener: str | None = None) -> Worker:
-        """The worker that clients use for a partition. Raises LEADER_NOT_AVAILABLE without live workers."""
-        live = self._at(listener)
+        """Return the worker that clients use for a partition. Raises LEADER_NOT_AVAILABLE without live workers."""
+        live = self._live_for(listener)
         if not live.workers:
             raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "There is no live worker.")
         return live.owner(f"{topic}:{partition}")
 
     async def led(self, topics: Iterable[Topic]) -> list[tuple[Topic, int]]:
-        """The partitions of these topics that this process leads. They are remembered until the workers change."""
-        own = self._own
+        """Return the partitions of these topics that this process leads. They are cached until the workers change."""
+        own_worker = self._own_worker
         live = self._live
-        known = self._led
-        if own is None:
+        cache = self._led_cache
+        if own_worker is None:
             return []
-        if len(known) >= LED_TOPICS_MAX:
-            known.clear()
-        led: list[tuple[Topic, int]] = []
-        checked = 0
-        for topic in [*topics]:
-            key = own.node_id, topic.name, topic.partitions
-            if (numbers := known.get(key)) is None:
-                numbers = []
-                for number in range(topic.partitions):
-                    if live.owns(own.node_id, f"{topic.name}:{number}"):
-                        numbers.append(number)
-                    if (checked := checked + 1) % KEYS_AT_ONCE == 0:
+        if len(cache) >= LED_TOPICS_MAX:
+            cache.clear()
+        led_partitions: list[tuple[Topic, int]] = []
+        checked_count = 0
+        for topic in list(topics):  # a copy, because topics can change while other tasks run
+            key = own_worker.node_id, topic.name, topic.partitions
+            partitions = cache.get(key)
+            if partitions is None:
+                partitions = []
+                for partition in range(topic.partitions):
+                    if live.owns(own_worker.node_id, f"{topic.name}:{partition}"):
+                        partitions.append(partition)
+                    checked_count += 1
+                    if checked_count % KEYS_AT_ONCE == 0:
                         await anyio.lowlevel.checkpoint()
-                known[key] = numbers
-            led += ((topic, number) for number in numbers)
-        return led
+                cache[key] = partitions
+            led_partitions += ((topic, partition) for partition in partitions)
+        return led_partitions
 
     def owns(self, key: str) -> bool:
-        """Whether this process is the `coordinator` of a key."""
-        return self._own is not None and self._live.owns(self._own.node_id, key)
+        """Return whether this process is the `coordinator` of a key."""
+        return self._own_worker is not None and self._live.owns(self._own_worker.node_id, key)
 
     def coordinator(self, key: str, listener: str | None = None) -> Worker:
-        """The worker for a group or transactional id. Raises COORDINATOR_NOT_AVAILABLE without live workers."""
-        live = self._at(listener)
+        """Return the worker for a group or transactional id. Raises COORDINATOR_NOT_AVAILABLE without live workers."""
+        live = self._live_for(listener)
         if not live.workers:
             raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, "There is no live worker.")
         return live.owner(key)
 
     def controller(self, listener: str | None = None) -> Worker:
-        """The worker with the lowest node id. Clients send admin requests to it, but any worker can serve them."""
-        live = self._at(listener).workers
+        """Return the worker with the lowest node id. Clients send admin requests to it, but any can serve them."""
+        live = self._live_for(listener).workers
         if not live:
             raise KafkaError(ErrorCode.BROKER_NOT_AVAILABLE, "There is no live worker.")
         return live[0]
 
     def is_controller(self) -> bool:
-        """Whether this process is the controller."""
+        """Return whether this process is the controller."""
         return bool(self.live()) and self.controller().node_id == self.node_id
 
     def is_oldest(self, listener: str) -> bool:
-        """Whether no live worker has joined before this one."""
-        return all((self._rank, self.node_id) <= (_rank(each), each.node_id) for each in self.live(listener))
+        """Return whether no live worker with this listener has joined before this one."""
+        return all((self._rank, self.node_id) <= (_rank(worker), worker.node_id) for worker in self.live(listener))
 
     def levels(self) -> Levels:
-        """The levels of Kafka's features that all live workers support."""
-        if (live := self.live()) is not self._levels[0]:
-            self._levels = live, common_levels(worker.features for worker in live)
-        return self._levels[1]
+        """Return the levels of Kafka's features that all live workers support."""
+        live = self.live()
+        cached_for, levels = self._levels_cache
+        if live is not cached_for:
+            levels = common_levels(worker.features for worker in live)
+            self._levels_cache = live, levels
+        return levels
 
     def any_tiered(self) -> bool:
-        """Whether a live worker can use the bucket."""
+        """Return whether a live worker can use the bucket."""
         return any(TIER in dict(worker.features) for worker in self.live())
 
     def tier_problem(self) -> str | None:
-        """Why topics cannot become tiered now, and the fix. None if all workers can use the bucket."""
-        missing = [str(worker) for worker in self.live() if not dict(worker.features).get(TIER)]
-        if self.live() and not missing:
-            if len({dict(worker.features)[TIER] for worker in self.live()}) == 1:
-                return None
+        """Return why topics cannot become tiered now, and the fix. Return None if all workers can use the bucket."""
+        live = self.live()
+        if not live:
+            return "There is no worker with a bucket. Set tier_url for all workers."
+        bucket_checksums = set()
+        for worker in live:
+            checksum = dict(worker.features).get(TIER)
+            if not checksum:
+                return f"The worker {worker} has no bucket. Set tier_url for all workers."
+            bucket_checksums.add(checksum)
+        if len(bucket_checksums) > 1:
             return "The workers use different buckets. Set the same tier_url for all, and restart them."
-        who = f"The worker {missing[0]} has no bucket" if missing else "There is no worker with a bucket"
-        return f"{who}. Set tier_url for all workers."
+        return None
 
-    def _at(self, listener: str | None) -> Rendezvous:
-        """The live workers for clients of this listener; None means all."""
+    def _live_for(self, listener: str | None) -> Rendezvous:
+        """Return the live workers that have this listener, with its addresses. None means all workers."""
         if listener is None:
             return self._live
-        source, live = self._live_at.get(listener, (None, None))
-        if live is None or source is not self._live.workers:
-            live = Rendezvous(filter(None, (worker.at(listener) for worker in self._live.workers)))
-            self._live_at[listener] = self._live.workers, live
+        cached_for, live = self._live_by_listener.get(listener, (None, None))
+        if live is None or cached_for is not self._live.workers:
+            at_listener = [worker.at(listener) for worker in self._live.workers]
+            live = Rendezvous(worker for worker in at_listener if worker is not None)
+            self._live_by_listener[listener] = self._live.workers, live
         return live
 
     def certificates(self) -> dict[str, int]:
-        """When the TLS certificates of the live workers end, in Unix time, by the address of the worker."""
-        features = ((f"{worker.host}:{worker.port}", dict(worker.features)) for worker in self.live())
-        return {address: found[CERTIFICATE] for address, found in features if CERTIFICATE in found}
+        """Return when the TLS certificates of the live workers end, in Unix time, by the address of the worker."""
+        ends_s = {}
+        for worker in self.live():
+            features = dict(worker.features)
+            if CERTIFICATE in features:
+                ends_s[f"{worker.host}:{worker.port}"] = features[CERTIFICATE]
+        return ends_s
 
     def saw_loss(self) -> bool:
-        """Whether this process or a live worker has seen Redis lose all topics."""
+        """Return whether this process or a live worker has seen Redis lose all topics."""
         return bool(self.losses()) or any(LOSSES in dict(worker.features) for worker in self.live())
 
     @property
@@ -232,33 +249,33 @@ class Workers:
         return self._version == b"silent"
 
     async def hindered(self) -> bool:
-        """Whether Redis cannot store heartbeats, or could not within `worker_timeout_ms`, as this process saw."""
+        """Return whether Redis cannot store heartbeats, or could not within `worker_timeout_ms`, as seen from here."""
         if await self._storage.rejections():
             self._note_hindrance()
         return anyio.current_time() < self._hindered_until_s
 
     async def missing(self) -> dict[str, int]:
-        """The workers that were killed or cannot reach Redis: their address, and the time of their last heartbeat.
+        """Return the workers that were killed or cannot reach Redis: the time of their last heartbeat, by address.
 
         A worker that is stopped is not missing. Neither is one that was replaced or forgotten.
         """
         keys = self._keys
-        live = {f"{worker.host}:{worker.port}" for worker in self.live()}
+        live_addresses = {f"{worker.host}:{worker.port}" for worker in self.live()}
         stored = parse_hash(await self._storage.call(keys.missing, "HGETALL", keys.missing))
-        found = {address: int(seen_ms) for address, seen_ms in stored.items()}
-        if not live and not await self.hindered():  # no worker has removed the last ones
+        last_seen_ms = {address: int(seen_ms) for address, seen_ms in stored.items()}
+        if not live_addresses and not await self.hindered():  # no worker has removed the last ones
             registered = await self._storage.call(keys.workers, "HGETALL", keys.workers)
-            for worker in _readable(registered[1::2]):
+            for worker in _unpack_readable(registered[1::2]):
                 if seen_ms := await self._storage.call(keys.beats, "ZSCORE", keys.beats, worker.node_id):
-                    found[f"{worker.host}:{worker.port}"] = int(float(seen_ms))
-        return {address: found[address] for address in sorted(found.keys() - live)}
+                    last_seen_ms[f"{worker.host}:{worker.port}"] = int(float(seen_ms))
+        return {address: last_seen_ms[address] for address in sorted(last_seen_ms.keys() - live_addresses)}
 
     async def forget(self, address: str) -> bool:
-        """Expect the worker at this address no longer. Returns False if it is not missing."""
+        """Stop reporting the worker at this address as missing. Return False if it is not missing."""
         keys = self._keys
-        names = (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
+        script_keys = (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
         arguments = (address, self._settings.worker_timeout_ms)
-        return bool(await self._storage.run(script("forget_worker"), names, arguments))
+        return bool(await self._storage.run(script("forget_worker"), script_keys, arguments))
 
     # --- register ------------------------------------------------------------------------------------------
 
@@ -295,7 +312,9 @@ class Workers:
                 orjson.dumps(dict(features)),
             ),
         )
-        self._own = Worker(int(node_id), host, port, rack, listeners, settings, features)
+        self._own_worker = Worker(
+            int(node_id), host, port, rack=rack, listeners=listeners, settings=settings, features=features
+        )
         self._replaced = False
         if replaced:
             log.info(  # no warning: usually the other one was killed just now, and if not, it logs an error
@@ -313,15 +332,15 @@ class Workers:
 
     async def deregister(self) -> None:
         """Leave the live workers, and notify the others."""
-        own = self._own
-        self._own = None
-        if own is None or self._replaced:
+        own_worker = self._own_worker
+        self._own_worker = None
+        if own_worker is None or self._replaced:
             return
         keys = self._keys
         await self._storage.run(
             script("deregister_worker"),
             (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
-            (own.node_id, self._instance, f"{own.host}:{own.port}"),
+            (own_worker.node_id, self._instance, f"{own_worker.host}:{own_worker.port}"),
         )
 
     async def raise_level(self, durability: Durability, level: int = LEVEL, version: str = VERSIONS[-1]) -> None:
@@ -331,13 +350,13 @@ class Workers:
         failover could lose the new level.
         """
         await self.refresh()
-        if older := [str(worker) for worker in self.live() if dict(worker.features).get(FEATURE, 0) < level]:
+        if older_workers := [str(worker) for worker in self.live() if dict(worker.features).get(FEATURE, 0) < level]:
             raise KafkaError(
                 ErrorCode.UNSUPPORTED_VERSION,
-                f"This needs RedBroker {version} or later in all workers. fix: update {', '.join(older)}",
+                f"This needs RedBroker {version} or later in all workers. fix: update {', '.join(older_workers)}",
             )
-        names = (self._keys.needs, self._keys.versions, self._keys.changes)
-        await durability.write(self._storage, "raise_level", names, (level, version), required=True)
+        script_keys = (self._keys.needs, self._keys.versions, self._keys.changes)
+        await durability.write(self._storage, "raise_level", script_keys, (level, version), required=True)
 
     # --- refresh -------------------------------------------------------------------------------------------
 
@@ -348,35 +367,40 @@ class Workers:
     async def refresh(self) -> None:
         """Read the live workers. If this process is one of them, send a heartbeat, or join again if it was removed."""
         async with self._refreshing:
-            own = self._own
-            if own is None:
+            own_worker = self._own_worker
+            if own_worker is None:
                 await self._read()
                 return
             if self._replaced:
                 await self._read()
-                removed = all(worker.node_id != own.node_id for worker in self._live.workers)
+                removed = all(worker.node_id != own_worker.node_id for worker in self._live.workers)
                 reason = "The worker that had replaced node %d is gone. This one joins again."
             else:
-                removed = await self._send_heartbeat(own) == b"expired"
+                removed = await self._send_heartbeat(own_worker) == b"expired"
                 reason = "Node %d sent no heartbeat for worker_timeout_ms, or Redis was emptied. It joins again."
-        if self._own is own and (removed or (own.features != self._features() and not self._replaced)):
-            if removed:
-                log.warning(reason, own.node_id)
-                self.on_removed()
-                self._rank = 0
-            await self.register(own.host, own.port, own.rack, own.listeners, own.settings)
+        if self._own_worker is not own_worker:  # it has left, or registered again, meanwhile
+            return
+        if removed:
+            log.warning(reason, own_worker.node_id)
+            self.on_removed()
+            self._rank = 0
+        if removed or (own_worker.features != self._features() and not self._replaced):
+            await self.register(
+                own_worker.host, own_worker.port, own_worker.rack, own_worker.listeners, own_worker.settings
+            )
 
     @property
     def heartbeat_ms(self) -> float:
         """The time between two heartbeats. Hundreds of workers send fewer, as far as `worker_timeout_ms` allows."""
-        wanted_ms = max(self._settings.worker_heartbeat_ms, HEARTBEAT_GAP_MS * len(self.live()))
-        return min(wanted_ms, self._settings.worker_timeout_ms // 3)
+        interval_ms = max(self._settings.worker_heartbeat_ms, HEARTBEAT_GAP_MS * len(self.live()))
+        return min(interval_ms, self._settings.worker_timeout_ms // 3)
 
     async def run(self) -> None:
         """Refresh every `heartbeat_ms` and after each notification. Never returns."""
         settings = self._settings
         while True:
-            with anyio.move_on_after((self.heartbeat_ms if self._own else settings.metadata_refresh_ms) / 1000):
+            interval_ms = self.heartbeat_ms if self._own_worker else settings.metadata_refresh_ms
+            with anyio.move_on_after(interval_ms / 1000):
                 await self._changed.wait()
             self._changed = anyio.Event()
             try:
@@ -385,102 +409,132 @@ class Workers:
             except (KafkaError, TimeoutError) as error:
                 log.debug("The heartbeat has failed. The last known workers stay in use: %s", error)
                 self._note_hindrance()
-                self._yield_clients()
+                self._redirect_clients_if_cut_off()
 
     # --- private -------------------------------------------------------------------------------------------
 
     def _note_hindrance(self) -> None:
+        """Remember for `worker_timeout_ms` that Redis could not store heartbeats."""
         self._hindered_until_s = anyio.current_time() + self._settings.worker_timeout_ms / 1000
 
     def _features(self) -> Levels:
-        more = ((TIER, self.tiered), (CERTIFICATE, int(self.certificate_ends_s())), (LOSSES, self.losses()))
-        return tuple(sorted((*ANNOUNCED, *(each for each in (*more, (RANK, self._rank)) if each[1]))))
+        """Return what this worker publishes: the levels of its version, and those of its state that are not 0."""
+        state = {
+            TIER: self.tiered,
+            CERTIFICATE: int(self.certificate_ends_s()),
+            LOSSES: self.losses(),
+            RANK: self._rank,
+        }
+        state_levels = [(name, level) for name, level in state.items() if level]
+        return tuple(sorted((*ANNOUNCED, *state_levels)))
 
-    def _yield_clients(self) -> None:
+    def _redirect_clients_if_cut_off(self) -> None:
         """Send clients to the other workers if no Redis master has replied for `worker_timeout_ms`."""
-        own = self._own
+        own_worker = self._own_worker
         last_reply_s = max(self._heartbeat_s, self._storage.last_reply_s)
         silent_s = anyio.current_time() - last_reply_s
-        if own is None or self._replaced or silent_s < self._settings.worker_timeout_ms / 1000:
+        if own_worker is None or self._replaced or silent_s < self._settings.worker_timeout_ms / 1000:
             return
-        others = [worker for worker in self._live.workers if worker.node_id != own.node_id]
+        others = [worker for worker in self._live.workers if worker.node_id != own_worker.node_id]
         if others and len(others) < len(self._live.workers):
-            log.warning("Redis has not replied for worker_timeout_ms. Clients of node %d use the others.", own.node_id)
+            log.warning(
+                "Redis has not replied for worker_timeout_ms. Clients of node %d use the others.", own_worker.node_id
+            )
             self._version = b""  # so that the next reply contains the workers
             self._set_live(others)
 
-    async def _send_heartbeat(self, own: Worker) -> bytes:
+    async def _send_heartbeat(self, own_worker: Worker) -> bytes:
+        """Send a heartbeat, update the live workers from the reply, and return its status, such as b"expired".
+
+        If another worker has taken this address, remember that and log an error.
+        """
         keys = self._keys
-        address = f"{own.host}:{own.port}"
-        status, *listed = await self._storage.run(
+        address = f"{own_worker.host}:{own_worker.port}"
+        status, *worker_list = await self._storage.run(
             script("worker_heartbeat"),
             (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
-            (own.node_id, self._instance, self._settings.worker_timeout_ms, self._version, address, NODES_MAX),
+            (own_worker.node_id, self._instance, self._settings.worker_timeout_ms, self._version, address, NODES_MAX),
         )
         self._heartbeat_s = anyio.current_time()
-        if status == b"replaced" and self._own is own:
+        if status == b"replaced" and self._own_worker is own_worker:
             self._replaced = True
             log.error(
                 "Another worker has replaced this one at %s:%d (node %d), and clients use the other one. Stop one of"
                 " them, or give each its own --advertise address.",
-                own.host,
-                own.port,
-                own.node_id,
+                own_worker.host,
+                own_worker.port,
+                own_worker.node_id,
             )
-        self._update(*listed)
+        self._update(*worker_list)
         return bytes(status)
 
     def _forget_gone(self) -> None:
+        """Stop reporting the workers that left more than `GONE_S` ago."""
         # This worker stays, because clients may reach no other one.
         now = anyio.current_time()
-        self._gone = {
-            worker: since for worker, since in self._gone.items() if now - since < GONE_S or worker == self._own
+        self._gone_since_s = {
+            worker: since
+            for worker, since in self._gone_since_s.items()
+            if now - since < GONE_S or worker == self._own_worker
         }
 
     async def _read(self) -> None:
+        """Update the live workers from Redis, without sending a heartbeat."""
         keys = self._keys
-        listed = await self._storage.run(
+        worker_list = await self._storage.run(
             script("live_workers"),
             (keys.workers, keys.beats, keys.versions),
             (self._version, self._settings.worker_timeout_ms),
         )
-        self._update(*listed)
+        self._update(*worker_list)
 
-    def _update(self, version: bytes, workers: Sequence[bytes], changed: Sequence[bytes] = ()) -> None:
-        """Use the reply of list_workers.lua."""
+    def _update(self, version: bytes, workers: Sequence[bytes], changed_ids: Sequence[bytes] = ()) -> None:
+        """Update the live workers from a reply of list_workers.lua, unless its version is known.
+
+        Without `changed_ids`, `workers` has all workers. Otherwise it has only those with these node ids that still
+        exist.
+        """
         if version == self._version:
             return
         self._version = bytes(version)
-        if not changed:
+        if not changed_ids:
             self._listed.clear()
-        for node_id in changed:
+        for node_id in changed_ids:
             self._listed.pop(int(node_id), None)
-        self._listed.update((worker.node_id, worker) for worker in _readable(workers))
-        found = dict(self._listed)
-        if self._own is not None and not self._replaced:
-            found[self._own.node_id] = self._own  # this worker is alive, even if another one has removed it
-        if tuple(sorted(found.values())) != self._live.workers:
-            self._set_live(found.values())
+        self._listed.update((worker.node_id, worker) for worker in _unpack_readable(workers))
+        live_by_id = dict(self._listed)
+        if self._own_worker is not None and not self._replaced:
+            live_by_id[self._own_worker.node_id] = (
+                self._own_worker
+            )  # this worker is alive, even if another one has removed it
+        if tuple(sorted(live_by_id.values())) != self._live.workers:
+            self._set_live(live_by_id.values())
 
     def _set_live(self, workers: Iterable[Worker]) -> None:
+        """Replace the live workers, and remember which have left. In a worker, call `gone` if one may have left."""
         before = self._live
         self._live = Rendezvous(workers)
-        self._led = {}
+        self._led_cache = {}
         self._forget_gone()
         live = {worker.node_id: worker for worker in self._live.workers}
         gone = [worker for worker in before.workers if live.get(worker.node_id) != worker]
-        self._gone |= dict.fromkeys(gone, anyio.current_time())
-        self._gone = {worker: since for worker, since in self._gone.items() if live.get(worker.node_id) != worker}
-        if self._own and (gone or (not before.workers and set(self._live.workers) - {self._own})):
-            self._on_gone()  # one may have left before this worker joined
+        self._gone_since_s |= dict.fromkeys(gone, anyio.current_time())
+        self._gone_since_s = {
+            worker: since for worker, since in self._gone_since_s.items() if live.get(worker.node_id) != worker
+        }
+        # If this worker finds others when it joins, one may have left just before.
+        joined_others = not before.workers and any(worker != self._own_worker for worker in self._live.workers)
+        if self._own_worker and (gone or joined_others):
+            self._on_gone()
 
 
 def _rank(worker: Worker) -> int:
+    """Return a number that is higher for a worker that has joined later; 0 if it has published none."""
     return dict(worker.features).get(RANK, 0)
 
 
-def _readable(workers: Iterable[bytes]) -> Iterator[Worker]:
-    """The workers that this version can read. An unknown one must not stop the others."""
+def _unpack_readable(workers: Iterable[bytes]) -> Iterator[Worker]:
+    """Decode the stored workers. Log and skip one in an unknown form, because it must not stop the others."""
     for stored in workers:
         try:
             yield _unpack(stored)
@@ -492,10 +546,19 @@ def _unpack(stored: bytes) -> Worker:
     """Read what a worker of any version has registered."""
     value = orjson.loads(stored)
     listeners = tuple((name, host, port) for name, host, port, *_ in value.get("listeners", ()))
-    settings = _known(value.get("settings", {}), str)
-    features = _known(value.get("features", dict(UNANNOUNCED)), int)
-    return Worker(value["id"], value["host"], value["port"], value.get("rack"), listeners, settings, features)
+    settings = _items_of_type(value.get("settings", {}), str)
+    features = _items_of_type(value.get("features", dict(LEVELS_OF_OLD_WORKERS)), int)
+    return Worker(
+        node_id=value["id"],
+        host=value["host"],
+        port=value["port"],
+        rack=value.get("rack"),
+        listeners=listeners,
+        settings=settings,
+        features=features,
+    )
 
 
-def _known(values: Mapping[str, Any], kind: type[T]) -> tuple[tuple[str, T], ...]:
-    return tuple(sorted((name, value) for name, value in values.items() if isinstance(value, kind)))
+def _items_of_type(values: Mapping[str, Any], value_type: type[T]) -> tuple[tuple[str, T], ...]:
+    """Return the sorted items whose value has this type. A later version may have added others."""
+    return tuple(sorted((name, value) for name, value in values.items() if isinstance(value, value_type)))

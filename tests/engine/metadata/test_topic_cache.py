@@ -60,7 +60,7 @@ async def assert_equals_redis(topics, storage):
     assert dict(topics.all()) == wanted
     assert topics._by_id == {topic.id: topic for topic in wanted.values()}
     assert {n: t.retention_ms for n, t in topics.all().items()} == {n: t.retention_ms for n, t in wanted.items()}
-    assert topics._colliding("d.e") == next((name for name in ("d.e", "d_e") if name in wanted), None)
+    assert topics._find_colliding("d.e") == next((name for name in ("d.e", "d_e") if name in wanted), None)
     assert topics.configs.broker == broker
     assert {f"{n}:g": v.encode() for n, v in topics.configs.of_group("g").items()} == of_groups
 
