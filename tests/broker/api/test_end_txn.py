@@ -103,7 +103,7 @@ async def read(worker: DirectWorker, wait_ms: int = 0) -> list[bytes | None]:
 async def test_a_commit_of_many_partitions_does_not_wait_for_the_markers_but_consumers_do(
     worker: DirectWorker, versions: tuple[int, int | None, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbroker.engine.transactions.transactions.ANSWER_S", 30.0)
+    monkeypatch.setattr("redbroker.engine.transactions.transactions.MARKERS_WAIT_S", 30.0)
     markers: Any = worker.engine.transactions._markers
     write = markers.write
     may_write = asyncio.Event()

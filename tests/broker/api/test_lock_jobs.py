@@ -71,7 +71,7 @@ async def test_a_worker_forgets_what_it_has_read_ahead_and_loses_no_job(
     await worker.engine.log.append([Append.of(bank.topic, 0, a_batch(bytes(9_000), b"b"))], acks=1, timeout_ms=1_000)
     for team, offset in ((shop, 0), (bank, 0), (shop, 1), (bank, 1)):
         assert only(await team.lock(), "partitions", "ranges").first_offset == offset
-        assert sum(bool(each.new.batches) for each in worker.engine.shares.sources.values()) <= 1
+        assert sum(bool(each.new_span.batches) for each in worker.engine.shares.sources.values()) <= 1
 
 
 async def test_an_acknowledgement_of_very_many_ranges_ends_early(worker: DirectWorker, shop: Team) -> None:

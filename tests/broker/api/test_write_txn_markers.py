@@ -34,7 +34,7 @@ async def test_a_transaction_is_ended_only_in_the_named_partitions(worker: Direc
     id_, epoch = writer.producer
     assert await ask(worker, id_, epoch - 1, 0, 7) == [ErrorCode.INVALID_PRODUCER_EPOCH, UNKNOWN, UNKNOWN]
     assert await ask(worker, id_, epoch, 0) == [UNKNOWN]
-    found = [await worker.engine.abandoned_transactions.open_in(topic, partition, id_) for partition in range(2)]
+    found = [await worker.engine.abandoned_transactions.find_open(topic, partition, id_) for partition in range(2)]
     assert [each is None for each in found] == [True, False]
 
 
