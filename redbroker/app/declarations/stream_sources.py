@@ -191,6 +191,7 @@ class StreamSources(ABC):
         timestamp   a function that returns the time of a value. Default: the time of the record
         on_failure  what happens to a record that fails: `raise`, `skip` or `dead-letter`, the default with a `dlq`
         dlq         the dead-letter topic for such records
+
         countries = app.global_table("countries")
         orders.join(countries, lambda order, country: {**order, **country}, on=lambda order: order["country"])
         """
