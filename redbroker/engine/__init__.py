@@ -73,7 +73,7 @@ class Engine:
     """All parts of the engine in one process, built by `assembly.py`."""
 
     settings: Settings
-    """Those of the process, with the present rules of the cluster."""
+    """The settings of the process, with the present rules of the cluster."""
     storage: Storage
     notifications: Notifications
     topics: Topics
@@ -117,12 +117,16 @@ class Engine:
         return self.producer_ids.new()
 
     async def is_reachable(self) -> bool:
-        """Whether all masters respond."""
+        """Send PING to all masters, and return whether each of them responds."""
         pings = self.storage.each_master("PING", fail_fast=True).values()
-        return not any(isinstance(each, BaseException) for each in await asyncio.gather(*pings, return_exceptions=True))
+        replies = await asyncio.gather(*pings, return_exceptions=True)
+        return not any(isinstance(reply, BaseException) for reply in replies)
 
     async def hidden_retries(self, topic: str, group: str) -> list[str]:
-        """A sentence for each retry topic with waiting records that this process may not read: on Redis, none."""
+        """Return a message for each retry topic that has waiting records, but that this process may not read.
+
+        On Redis there is never one. Only an engine that uses the Kafka port can lack the permission.
+        """
         return []
 
     # The parts are imported when an engine opens: importing its name stays cheap.
@@ -139,7 +143,10 @@ class Engine:
     @classmethod
     @contextlib.asynccontextmanager
     async def connect(cls, settings: Settings) -> AsyncIterator[RedisStorage]:
-        """Only connect to the masters. This also works if their data is unusable or they reject writes."""
+        """Connect to the masters for the time of the `async with` block, without building an engine.
+
+        This also works if their data is unusable or they reject writes.
+        """
         from redbroker.engine.startup import connect
 
         async with Lifetime() as lifetime:

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-UNCHECKED = (
+UNCHECKED_CONFIG_WARNING = (
     "strict: the Redis user may not run CONFIG GET, so appendfsync and other settings of Redis are not checked."
     " Run `redbroker doctor` once as an administrator of Redis, or check them in the provider's console."
 )
@@ -74,7 +74,11 @@ NEVER_MS = 10**10
 
 
 async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifetime) -> Engine:
-    """Check the permissions, count the replicas, check the servers' settings, and build the engine: two round trips."""
+    """Check the permissions, count the replicas, check the servers' settings, and build the engine.
+
+    The checks run while the metadata is read, so all of this takes two round trips. Raises `StorageError` if Redis
+    cannot be used.
+    """
     durability = Durability(settings, storage.replicas, storage.source)
     embedded = is_embedded(settings.storage_url)
     logger = logging.getLogger(check_permissions.__module__)
@@ -83,31 +87,46 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         replica_counts = ReplicaCounts(storage, MetaKeys(settings.key_prefix), settings, durability)
     if storage.keeps_in_sync:
         lifetime.run(InSyncCopies(storage, settings, durability).run())
-    findings: list[Finding] = []
+    server_findings: list[Finding] = []
 
     async def check_commands() -> None:
-        for finding in () if embedded else await check_permissions(storage, settings):
+        if embedded:
+            return
+        for finding in await check_permissions(storage, settings):
             logger.warning("%s", finding)
 
     async def check_settings() -> None:
-        shared, found = await asyncio.gather(check_shared(storage), inspect(storage, settings, durability))
-        findings.extend([*shared, *found])
+        sharing_findings, settings_findings = await asyncio.gather(
+            check_shared(storage), inspect(storage, settings, durability)
+        )
+        server_findings.extend([*sharing_findings, *settings_findings])
         if settings.strict:
-            if not storage.reads_config:
-                logger.warning(UNCHECKED)
-            reject_risks(found)  # it accepts a shared database
+            if not storage.config_access.can_read:
+                logger.warning(UNCHECKED_CONFIG_WARNING)
+            reject_risks(settings_findings)  # `strict` accepts a shared database
 
     notifications = RedisNotifications(storage, settings)
     lifetime.at_end(notifications.close)
-    first = [check_commands, *([replica_counts.start] if replica_counts else [])]
-    engine = await assemble(settings, storage, notifications, durability, lifetime, first=first, then=[check_settings])
+    first_checks: list[Callable[[], Awaitable[None]]] = [check_commands]
+    if replica_counts:
+        first_checks.append(replica_counts.start)
+    engine = await assemble(
+        settings,
+        storage,
+        notifications,
+        durability,
+        lifetime,
+        first_checks=first_checks,
+        second_checks=[check_settings],
+    )
     notifications.stretch = engine.workers.stretch
     if replica_counts:
         replica_counts.stretch = engine.workers.stretch
         lifetime.run(replica_counts.run())
         if storage.target.sentinel:
             lifetime.run(replica_counts.watch())
-    engine.findings = [*check_topics(engine.topics.all().values(), durability, engine.topics.configs.broker), *findings]
+    topic_findings = check_topics(engine.topics.all().values(), durability, engine.topics.configs.broker)
+    engine.findings = [*topic_findings, *server_findings]
     return engine
 
 
@@ -135,9 +154,8 @@ async def open_in_memory(settings: Settings, now_ms: Callable[[], int], lifetime
     storage = MemoryStorage(now_ms)
     notifications = MemoryNotifications(storage)
     lifetime.at_end(notifications.close)
-    return await assemble(
-        settings, storage, notifications, MemoryDurability(settings, 0), lifetime, tier_problem=lambda: None
-    )
+    durability = MemoryDurability(settings, 0)  # no replicas
+    return await assemble(settings, storage, notifications, durability, lifetime, tier_problem=lambda: None)
 
 
 async def assemble(
@@ -147,19 +165,22 @@ async def assemble(
     durability: Durability,
     lifetime: Lifetime,
     tier_problem: Callable[[], str | None] | None = None,
-    first: Sequence[Callable[[], Awaitable[None]]] = (),
-    then: Sequence[Callable[[], Awaitable[None]]] = (),
+    first_checks: Sequence[Callable[[], Awaitable[None]]] = (),
+    second_checks: Sequence[Callable[[], Awaitable[None]]] = (),
 ) -> Engine:
     """Build all parts over an open storage, read the metadata, and start the background tasks.
 
-    `tier_problem`: why topics cannot become tiered. By default, the workers decide. `first` and `then` run beside
-    the two steps that read the metadata, and their errors have priority.
+    `tier_problem` returns why topics cannot become tiered. By default, the workers decide.
+
+    The metadata is read in two steps. `first_checks` run concurrently with the first step, and `second_checks` with the
+    second. If both a check and its step fail, the error of the check is raised.
     """
     keys = MetaKeys(settings.key_prefix)
     settings = settings.model_copy(update={})  # `Configs` writes the rules of the cluster into them
 
-    async def open_partitions(topic: Topic, first: int) -> None:
-        await log.open_partitions(topic, first)
+    # The topics and the log need each other. These two functions look up `log` only when they are called.
+    async def open_partitions(topic: Topic, first_partition: int) -> None:
+        await log.open_partitions(topic, first_partition)
 
     async def drop_partitions(topic: Topic) -> None:
         await log.drop_partitions(topic)
@@ -192,7 +213,9 @@ async def assemble(
     workers = Workers(storage, keys, settings, gone=log.worker_gone)
     workers.losses = lambda: topics.losses
     workers.on_removed = topics.maybe_lost
-    topics.stretch = changes.stretch = security.stretch = workers.stretch
+    topics.stretch = workers.stretch
+    changes.stretch = workers.stretch
+    security.stretch = workers.stretch
     pressure.workers = lambda: len(workers.live())
     shares = Shares(storage, log, notifications, settings, durability.copies)
     shares.is_paused = topics.configs.is_paused
@@ -210,25 +233,40 @@ async def assemble(
     transaction_maintenance = TransactionMaintenance(transactions, workers, Outages(storage, workers.stretch))
     held_up = HeldUp(log.partitions, offsets, transaction_maintenance, abandoned)
     status = ClusterStatus(storage, settings)
-    pressure.measure = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix).bytes_of
+    evictable = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix)
+    pressure.measure = evictable.estimate_bytes
     janitor = Janitor(storage, log, shares, topics, workers, settings, pressure)
-    log.partitions.tier = relayed = RelayedTier(storage, settings, workers, notifications)
-    lifetime.at_end(relayed.close)
+    relayed_tier = RelayedTier(storage, settings, workers, notifications)
+    log.partitions.tier = relayed_tier
+    lifetime.at_end(relayed_tier.close)
     dead_letters = DeadLetters(log, topics)
     shares.on_dead = dead_letters.copy
     lifetime.at_end(dead_letters.close)
 
-    def changed(message: bytes) -> None:
-        """Another process has changed one of them; an empty message can mean each."""
-        parts = ((b"topics", topics), (b"workers", workers), (b"security", security), (b"security", changes))
-        for name, part in (*parts, (b"unlogged", changes)):
+    def pass_on_change(message: bytes) -> None:
+        """Notify the parts whose data another process has changed. After an empty message, that can be any part."""
+        parts_by_message = (
+            (b"topics", topics),
+            (b"workers", workers),
+            (b"security", security),
+            (b"security", changes),
+            (b"unlogged", changes),
+        )
+        for name, part in parts_by_message:
             if message in (name, b""):
                 part.changed()
 
     # First the topics: the others need the rules of the cluster, and a Redis that has lost its data gets no new id.
-    await all_of(*(each() for each in first), notifications.listen(keys.changes, changed), topics.reload())
+    await all_of(
+        *(check() for check in first_checks),
+        notifications.listen(keys.changes, pass_on_change),
+        topics.reload(),
+    )
     *_, cluster_id = await all_of(
-        *(each() for each in then), workers.refresh(), pressure.check(), _cluster_id(storage, keys, settings)
+        *(check() for check in second_checks),
+        workers.refresh(),
+        pressure.check(),
+        _load_or_create_cluster_id(storage, keys, settings),
     )
     tier = WorkerTier(
         storage,
@@ -280,19 +318,20 @@ async def assemble(
     )
 
 
-async def _cluster_id(storage: Storage, keys: MetaKeys, settings: Settings) -> str:
+async def _load_or_create_cluster_id(storage: Storage, keys: MetaKeys, settings: Settings) -> str:
     """Return the id that all workers with this key prefix report to clients. The first worker creates it."""
     if settings.cluster_id:
         return settings.cluster_id
-    created = new_cluster_id()
-    stored = await storage.call(keys.cluster, "GET", keys.cluster)  # a server without free memory rejects SET
-    if stored is None:
-        stored = await storage.call(keys.cluster, "SET", keys.cluster, created, "NX", "GET")
-    return created if stored is None else str(stored.decode())
+    new_id = new_cluster_id()
+    stored_id = await storage.call(keys.cluster, "GET", keys.cluster)  # a server without free memory rejects SET
+    if stored_id is None:
+        stored_id = await storage.call(keys.cluster, "SET", keys.cluster, new_id, "NX", "GET")
+    return new_id if stored_id is None else str(stored_id.decode())
 
 
 def new_cluster_id() -> str:
     """Return a new id like Kafka's: 22 characters of URL-safe base64. It does not begin with `-`, like an option."""
-    while (created := base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")).startswith("-"):
-        pass
-    return created
+    while True:
+        cluster_id = base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")
+        if not cluster_id.startswith("-"):
+            return cluster_id

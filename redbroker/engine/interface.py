@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     Configs = Mapping[str, ConfigValue | None]
     Wants = Sequence[tuple[Topic, int, int]]
+    """A topic, a partition, and what to look up there: a timestamp, a leader epoch or an offset."""
 
 
 class ClientTopics(Protocol):
@@ -52,7 +53,7 @@ class ClientTopics(Protocol):
 
     @property
     def forbids_creation(self) -> str:
-        """The setting that forbids to create a topic at its first use. Empty if none is known."""
+        """The name of the setting that forbids creating a topic at its first use. Empty if none is known."""
 
 
 class Fetches(Protocol):
@@ -66,7 +67,7 @@ class ClientLog(Protocol):
     """Appends and reads."""
 
     def fetches(self) -> Fetches: ...
-    def master_of(self, topic: Topic, number: int, /) -> object: ...
+    def master_of(self, topic: Topic, partition: int, /) -> object: ...
     def throttle_ms(self, topic: Topic, partition: int) -> int: ...
     def submit(
         self, entries: Sequence[Append], *, acks: int, timeout_ms: int
@@ -86,7 +87,7 @@ class ClientProducerIds(Protocol):
     """Ids of idempotent producers."""
 
     def take(self, topic: Topic, partition: int) -> int | None:
-        """An id that no other producer uses in this partition. After None, await `renew`."""
+        """Return an id that no other producer uses in this partition. After None, await `renew`."""
 
     async def renew(self, topic: Topic, partition: int) -> None: ...
 
@@ -154,7 +155,10 @@ class ClientWrites(Protocol):
 
 
 class ClientEngine(Protocol):
-    """`is_remote`: it uses Kafka's protocol. `server`: how messages name what it is connected to."""
+    """The parts of an engine that the SDK uses.
+
+    `is_remote` is True if it uses Kafka's protocol. `server` is how messages name what it is connected to.
+    """
 
     settings: Settings
     cluster_id: str
@@ -180,7 +184,7 @@ class ClientEngine(Protocol):
 
 
 def on_redis(engine: ClientEngine) -> Engine:
-    """The whole engine. Raises UNSUPPORTED_VERSION if it uses Kafka's protocol."""
+    """Return the engine with all parts that need Redis. Raises UNSUPPORTED_VERSION if it uses Kafka's protocol."""
     if not isinstance(engine, Engine):
         message = "This needs Redis, but the URL begins with kafka://. Fix: use the URL of Redis."
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, message)

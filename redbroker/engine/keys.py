@@ -150,10 +150,10 @@ State and result of a job with `result=`: rb:{r:ID}:result
                             progress  JSON that this attempt has reported
                             error     why the last attempt has failed
                             cancel    1 if it should not run, or not continue
-                            It expires. `result` is also the channel that announces `value` and `cancel`
+                            It expires. `result` is also the channel that publishes `value` and `cancel`
 
 
-Answers to an app: rb:{answers:PROCESS}:records
+Responses to an app: rb:{answers:PROCESS}:records
 
     records        channel  records from the bucket, see engine/tier/relay.py
 
@@ -197,7 +197,7 @@ Cluster: rb:{meta}:…
                             failure:<node id>  JSON [time in ms, what, reason], the worker's last one with the bucket
     waste          zset     "<topic id> <name>" of deleted topics, until the bucket has no object of them; scored by the
                             time when a worker must look there
-    reads          channel  questions of processes that need records from the bucket, see engine/tier/relay.py
+    reads          channel  requests of processes that need records from the bucket, see engine/tier/relay.py
     demands        hash     node id -> "<time, ms> <JSON: what the worker needs of each quota>", while quotas are in use
     demand_totals  hash     quota -> the totals of `demands`, if many workers have some; see exchange_demands.lua
     own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see metadata/own_rules.py
@@ -295,7 +295,7 @@ class PartitionKeys:
 
     @staticmethod
     def states(prefix: str, topic: str) -> bytes:
-        """The key `state` of any partition of a topic, with %d in place of the partition."""
+        """Return a template of the key `state` for a topic: `template % 3` is the key of partition 3."""
         return f"{prefix}:{{{topic}:%d}}:state".encode()
 
     @property
@@ -349,7 +349,8 @@ class GroupKeys:
 
     def __init__(self, prefix: str, name: str) -> None:
         stem = f"{prefix}:{{g:{name}}}:"
-        self.state = f"{stem}{'group' if name.isdecimal() else 'state'}".encode()
+        state_name = "group" if name.isdecimal() else "state"  # `{g:0}:state` is a key of the topic `g`
+        self.state = f"{stem}{state_name}".encode()
         self.head = f"{stem}head".encode()
         self.sessions = f"{stem}sessions".encode()
         self.beats = f"{stem}beats".encode()
@@ -360,13 +361,17 @@ class GroupKeys:
         self.pending_offsets = f"{stem}pending_offsets".encode()
 
     def activity(self, *parts: str) -> tuple[bytes, ...]:
-        """The texts and the times of parts of a queue's activity."""
+        """Return two keys for each part of a queue's activity: that of its entries, and that of their times."""
         stem = self.head.removesuffix(b"head")
-        return tuple(stem + f"activity_{part}{end}".encode() for part in parts for end in ("", "_times"))
+        keys = []
+        for part in parts:
+            keys.append(stem + f"activity_{part}".encode())
+            keys.append(stem + f"activity_{part}_times".encode())
+        return tuple(keys)
 
     @property
     def earlier_state(self) -> tuple[bytes, ...]:
-        """Where earlier versions stored the value of a group that is named by a number."""
+        """The key under which earlier versions stored the state, if the group's name is a number. Otherwise empty."""
         stem, _, name = self.state.rpartition(b":")
         return () if name == b"state" else (stem + b":state",)
 
@@ -390,11 +395,16 @@ class ResultKeys:
 
 
 class _StoreNames:
-    __slots__ = ("_named",)  # the slots of the other classes are keys
+    """Holds the one attribute of `TaskKeys` that is no key, because the slots of the other classes here are keys."""
+
+    __slots__ = ("_stored_name_of",)
 
 
 class TaskKeys(_StoreNames):
-    """The keys of one task of a stream application. `stored_as` has the stores that Redis knows by another name."""
+    """The keys of one task of a stream application.
+
+    `stored_as` maps the name of a store to its name in Redis, if the two differ.
+    """
 
     __slots__ = ("outbox", "stem", "task")
 
@@ -406,34 +416,34 @@ class TaskKeys(_StoreNames):
         partition: int,
         stored_as: dict[str, str] | None = None,
     ) -> None:
-        self._named = (stored_as or {}).get
+        self._stored_name_of = (stored_as or {}).get  # called with the name twice: it is also the default
         self.stem = f"{prefix}:{{s:{application_id}:{subtopology}:{partition}}}:".encode()
         self.task = self.stem + b"task"
         self.outbox = self.stem + b"outbox"
 
     def store(self, name: str) -> bytes:
-        """The hash of a store."""
-        return self.stem + f"store:{self._named(name, name)}".encode()
+        """Return the key of the hash with the entries of a store."""
+        return self.stem + f"store:{self._stored_name_of(name, name)}".encode()
 
     def window(self, name: str, start_ms: int) -> bytes:
-        """The hash of one window of a store."""
-        return self.stem + f"store:{self._named(name, name)}:{start_ms}".encode()
+        """Return the key of the hash with the entries of one window of a store."""
+        return self.stem + f"store:{self._stored_name_of(name, name)}:{start_ms}".encode()
 
     def references(self, name: str, foreign_key: bytes) -> bytes:
-        """The sorted set of the rows that refer to a foreign key."""
-        return self.stem + f"references:{self._named(name, name)}:".encode() + foreign_key
+        """Return the key of the sorted set of the rows that refer to a foreign key."""
+        return self.stem + f"references:{self._stored_name_of(name, name)}:".encode() + foreign_key
 
     def timers(self, name: str) -> bytes:
-        """The sorted set of the timers of a store."""
-        return self.stem + f"timers:{self._named(name, name)}".encode()
+        """Return the key of the sorted set with a store's timers by stream time."""
+        return self.stem + f"timers:{self._stored_name_of(name, name)}".encode()
 
     def clock_timers(self, name: str) -> bytes:
-        """The sorted set of its timers by the clock."""
-        return self.stem + f"clock:{self._named(name, name)}".encode()
+        """Return the key of the sorted set with a store's timers by the clock."""
+        return self.stem + f"clock:{self._stored_name_of(name, name)}".encode()
 
 
 def answers_channel(prefix: str, process: str) -> bytes:
-    """Where a process gets records from the bucket."""
+    """Return the channel on which a process receives records from the bucket."""
     return f"{prefix}:{{answers:{process}}}:records".encode()
 
 
@@ -559,10 +569,13 @@ class SecurityKeys:
 
 @lru_cache(SLOTS)
 def copies_key(slot: int | None = None) -> bytes:
-    """The key of a master's copy list (`name_copies.lua`). In a Redis Cluster it must be in one of the master's slots.
+    """Return the key of a master's copy list, which names the copies that must have a write (`name_copies.lua`).
+
+    In a Redis Cluster the key must be in one of the master's slots: pass it as `slot`.
 
     It does not depend on `key_prefix`, because the list applies to the whole server.
     """
     if slot is None:
         return b"rb-copies"
-    return next(key for number in count() if key_slot(key := b"rb-copies:{%d}" % number) == slot)
+    candidates = (b"rb-copies:{%d}" % tag for tag in count())
+    return next(key for key in candidates if key_slot(key) == slot)

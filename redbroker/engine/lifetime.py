@@ -23,21 +23,21 @@ class Lifetime(contextlib.AsyncExitStack):
     """
 
     def at_end(self, close: Callable[[], Awaitable[object]]) -> None:
-        """Await `close()` at the end."""
+        """Await `close()` at the end of the `async with` block, shielded from cancellation."""
 
-        async def shielded() -> None:
+        async def close_shielded() -> None:
             with anyio.CancelScope(shield=True):
                 await close()
 
-        self.push_async_callback(shielded)
+        self.push_async_callback(close_shielded)
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the end. An unexpected error is logged; only this work stops."""
         task = asyncio.create_task(work)
 
-        def ended(task: asyncio.Task[None]) -> None:
+        def log_failure(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and (error := task.exception()):
                 log.error("%s has stopped unexpectedly.", task.get_coro(), exc_info=error)
 
-        task.add_done_callback(ended)
+        task.add_done_callback(log_failure)
         self.at_end(lambda: stop(task))

@@ -24,8 +24,12 @@ LOADS: ContextVar[Loads | None] = ContextVar("redbroker_loads", default=None)
 
 @contextmanager
 def counting_loads(check: Callable[[], None] | None = None) -> Iterator[Loads]:
-    """Count what the block loads. An outer block counts it, too. `check`: see `check_loads`."""
-    token = LOADS.set(loads := Loads(check))
+    """Count the bytes that the block loads from Redis. An outer block counts them, too.
+
+    `check_loads` calls `check`, which raises KafkaError if the request must not load more.
+    """
+    loads = Loads(check)
+    token = LOADS.set(loads)
     try:
         yield loads
     finally:
@@ -35,18 +39,20 @@ def counting_loads(check: Callable[[], None] | None = None) -> Iterator[Loads]:
 
 def check_loads() -> None:
     """Raise KafkaError if the request must not load more. Long loops call it where they can stop."""
-    if (loads := LOADS.get()) and loads.check:
+    loads = LOADS.get()
+    if loads and loads.check:
         loads.check()
 
 
 def count_load(nbytes: int) -> None:
-    """So many bytes were loaded."""
+    """Add bytes to what the current request has loaded. Does nothing outside of `counting_loads`."""
     if loads := LOADS.get():
         loads.nbytes += nbytes
 
 
 def loaded(reply: T) -> T:
-    """Count a reply of Redis, and return it."""
+    """Add the bytes of a Redis reply to what the current request has loaded, and return the reply unchanged."""
     if LOADS.get():
-        count_load(sum(len(each) for each in (reply if isinstance(reply, list) else [reply]) if type(each) is bytes))
+        values = reply if isinstance(reply, list) else [reply]
+        count_load(sum(len(value) for value in values if type(value) is bytes))
     return reply

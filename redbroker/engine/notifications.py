@@ -28,6 +28,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 
+NO_END = -1
+"""In place of a log end offset: no notification has arrived yet, or the channel is that of a group."""
 RETAINED_S = 1.0
 """A new waiter counts the last notification if it is at most this old: the notification may have arrived during the
 caller's last read. An older one is part of that read, or void because a failover has truncated the log.
@@ -35,7 +37,11 @@ caller's last read. An older one is part of that read, or void because a failove
 
 
 class Waiter:
-    """One call of `wait`, and how much the counters of its channels must grow together."""
+    """One call of `wait`.
+
+    `known` has the counter that the caller has last seen on each channel. The wait ends when the counters together have
+    grown by `missing`. `gained` is how much each has grown so far.
+    """
 
     __slots__ = ("gained", "known", "missing")
 
@@ -45,14 +51,20 @@ class Waiter:
         self.gained: dict[bytes, int] = {}
 
     def announced(self, channel: bytes, counter: int) -> None:
-        """A channel has a new counter. If the counter went back, the log is another one, which also ends the wait."""
+        """Note the new counter of a channel, and end the wait if the counters have grown enough.
+
+        A counter that went back ends the wait, too: the log is another one then.
+        """
         gain = counter - self.known[channel]
         self.gained[channel] = gain
         if gain < 0 or sum(self.gained.values()) >= self.missing:
             self.wake(True)
 
     def wake(self, result: bool) -> None:
-        """End the wait. Further calls have no effect."""
+        """End the wait: with True if the caller should read again, with False after a timeout or a close.
+
+        Further calls have no effect.
+        """
         raise NotImplementedError
 
 
@@ -75,13 +87,13 @@ class Channel:
     """One channel: its waiters and listeners, and the last notification with its time."""
 
     __slots__ = (
-        "announced_s",
         "confirmed",
         "counter",
         "end",
         "idle_since_s",
         "listeners",
         "name",
+        "notified_s",
         "readers",
         "waiters",
     )
@@ -93,13 +105,13 @@ class Channel:
         self.readers: tuple[Callable[[bytes], None], ...] = ()
         self.confirmed = 0  # the number of the active subscription; 0: there is none
         self.counter = 0
-        self.end = -1  # the log end offset as last announced; groups have none
-        self.announced_s = float("-inf")
+        self.end = NO_END  # the log end offset of the last notification
+        self.notified_s = float("-inf")
         self.idle_since_s = 0.0
 
     def wake_all(self) -> None:
         """End every wait, because notifications may have been missed: the callers read again."""
-        self.announced_s = float("-inf")
+        self.notified_s = float("-inf")
         for waiter in list(self.waiters):
             waiter.wake(True)
 
@@ -110,7 +122,7 @@ class Notifications:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._channels: dict[bytes, Channel] = {}
-        self._subscriptions = 0  # how many have begun: the number of the newest one
+        self._subscription_count = 0  # how many have begun: the number of the newest one
         self.gate: Callable[[bytes, int, int], bool] = lambda channel, end, counter: False
         """Whether a notification (channel, log end offset, counter) must wait for the high watermark."""
         self.database = 0
@@ -119,9 +131,12 @@ class Notifications:
     # --- for readers ---------------------------------------------------------------------------------------------
 
     async def wait(self, known: Mapping[bytes, int], missing: int, timeout_s: float) -> bool:
-        """Wait until the counters exceed `known` (by channel) by `missing` together; False at the timeout.
+        """Wait until the counters together exceed those in `known` (by channel) by `missing`.
 
-        True may come too early (see above): the caller reads and, if necessary, waits again.
+        Return False at the timeout.
+
+        True may come too early: when a subscription begins or breaks, notifications can be lost. So the caller reads
+        and, if necessary, waits again.
         """
         waiter = WaitingTask(known, missing)
         timer = self._loop.call_later(timeout_s, waiter.wake, False)
@@ -133,72 +148,77 @@ class Notifications:
             self.leave(waiter)
 
     def enter(self, waiter: Waiter) -> None:
-        """Wake this waiter as soon as its counters have grown enough, perhaps at once."""
-        fresh_s = self._loop.time() - RETAINED_S
+        """Register a waiter on its channels. It is woken when its counters have grown enough, perhaps at once."""
+        oldest_valid_s = self._loop.time() - RETAINED_S
         for name in waiter.known:
-            channel = self._channel(name)
+            channel = self._ensure_channel(name)
             channel.waiters.add(waiter)
-            if channel.announced_s >= fresh_s and channel.counter > waiter.known[name]:
+            if channel.notified_s >= oldest_valid_s and channel.counter > waiter.known[name]:
                 waiter.announced(name, channel.counter)
 
     def leave(self, waiter: Waiter) -> None:
-        """Forget a waiter."""
+        """Remove a waiter from its channels."""
         for name in waiter.known:
-            channel = self._channel(name)
+            channel = self._ensure_channel(name)
             channel.waiters.discard(waiter)
             channel.idle_since_s = self._loop.time()
 
     def watch(self, channel: bytes) -> None:
         """Subscribe to a channel, so that `counter` notices notifications before the first `wait`."""
-        self._channel(channel)
+        self._ensure_channel(channel)
 
     @contextlib.contextmanager
     def reading(self, channel: bytes, reader: Callable[[bytes], None]) -> Iterator[None]:
-        """Watch a channel. In this block, `reader` gets the text before each counter; some may be missing."""
-        known = self._channel(channel)
-        known.readers += (reader,)
+        """Subscribe to a channel, and call `reader` for each notification that arrives during the block.
+
+        `reader` gets the part of the message before the counter. Some notifications may be missing.
+        """
+        state = self._ensure_channel(channel)
+        state.readers += (reader,)
         try:
             yield
         finally:
-            known.readers = tuple(each for each in known.readers if each is not reader)
+            state.readers = tuple(other for other in state.readers if other is not reader)
 
     def awaited(self, channel: bytes) -> bool:
-        """Whether any call waits on this channel now."""
-        known = self._channels.get(channel)
-        return known is not None and bool(known.waiters)
+        """Return whether any call waits on this channel now."""
+        state = self._channels.get(channel)
+        return state is not None and bool(state.waiters)
 
     def end(self, channel: bytes) -> int:
-        """The log end offset as last announced; -1 before the first notification."""
-        known = self._channels.get(channel)
-        return -1 if known is None else known.end
+        """Return the log end offset of the channel's last notification, or `NO_END` before the first one."""
+        state = self._channels.get(channel)
+        return NO_END if state is None else state.end
 
     def counter(self, channel: bytes) -> int:
-        """The counter as last announced; 0 before the first notification."""
-        known = self._channels.get(channel)
-        return 0 if known is None else known.counter
+        """Return the counter of the channel's last notification, or 0 before the first one."""
+        state = self._channels.get(channel)
+        return 0 if state is None else state.counter
 
     def moved(self, channel: bytes, counter: int) -> bool:
-        """Whether the channel has announced a greater counter."""
-        known = self._channels.get(channel)
-        return known is not None and known.counter > counter
+        """Return whether the channel's last notification had a greater counter than `counter`."""
+        state = self._channels.get(channel)
+        return state is not None and state.counter > counter
 
     def subscription(self, channel: bytes) -> int:
-        """The number of the channel's active subscription, which receives every append; 0 without one.
+        """Return the number of the channel's active subscription, which receives every append; 0 without one.
 
-        If the number is the same before a read and now, every append since that read was announced, or its notification
-        is on the way and will end the wait.
+        If the number is the same before a read and now, the notification of every append since that read has arrived,
+        or it is on the way and will end the wait.
         """
-        known = self._channels.get(channel)
-        return 0 if known is None else known.confirmed
+        state = self._channels.get(channel)
+        return 0 if state is None else state.confirmed
 
     def unchanged(self, channel: bytes, end: int, subscription: int) -> bool:
-        """Whether this `subscription` is still active, and has announced no greater log end offset."""
-        known = self._channels.get(channel)
-        return known is not None and 0 < subscription == known.confirmed and known.end <= end
+        """Return whether `subscription` is still active, and has reported no log end offset greater than `end`."""
+        state = self._channels.get(channel)
+        if state is None or subscription <= 0:
+            return False
+        return subscription == state.confirmed and state.end <= end
 
     async def listen(self, channel: bytes, callback: Callable[[bytes], None]) -> None:
         """Call `callback` with every message of `channel` until this is closed; b"" means that some may be missing."""
-        self._channel(channel).listeners.append(callback)
+        self._ensure_channel(channel).listeners.append(callback)
 
     async def close(self) -> None:
         """End every wait with False."""
@@ -209,64 +229,77 @@ class Notifications:
     # --- for writers ---------------------------------------------------------------------------------------------
 
     def announce(self, channel: bytes, end: int, counter: int) -> None:
-        """This process has made a change: wake its own waiters at once, without Redis.
+        """Wake the waiters of this process at once, without Redis, after it has made a change itself.
 
         The reply of an append may arrive after the notification of a later one. While a subscription is active, an
         older counter is therefore ignored.
         """
-        known = self._channels.get(channel)
-        if known is not None and (counter > known.counter or not known.confirmed):
-            self._announced(known, end, counter)
+        state = self._channels.get(channel)
+        if state is not None and (counter > state.counter or not state.confirmed):
+            self._record_and_wake(state, end, counter)
 
     def advance(self, channel: bytes, end: int, counter: int) -> None:
-        """The high watermark has reached an end whose notification `gate` held back."""
-        known = self._channels.get(channel)
-        if known is not None:
-            self._announced(known, end, counter)
+        """Wake the waiters for a notification that `gate` held back: the high watermark has reached its `end`."""
+        state = self._channels.get(channel)
+        if state is not None:
+            self._record_and_wake(state, end, counter)
 
     # --- for subclasses ------------------------------------------------------------------------------------------
 
     def received(self, channel: bytes, message: bytes) -> None:
-        """A message has arrived. If it is a notification, it wakes waiters."""
-        known = self._channels.get(channel)
-        if known is None:
+        """Handle a message: pass it to the channel's listeners, and wake its waiters if it is a notification."""
+        state = self._channels.get(channel)
+        if state is None:
             return
-        if known.waiters or not known.listeners:
-            text, _, counter = message.partition(b" ")
-            if counter.isdigit() and self._is_own(counter):
-                end = int(text) if text.isdigit() else -1  # of a partition, or -1 for a group
-                if not int(counter) and known.confirmed:  # it is deleted; if it was empty, no counter shows that
-                    self._begin(known)  # readers must not use the state that they have read before
-                    known.wake_all()
-                for reader in known.readers:
-                    reader(text)
-                if not self.gate(channel, end, int(counter)):
-                    self._announced(known, end, int(counter))
-        for callback in known.listeners:
+        # This runs for each append, so it stays in one function.
+        if state.waiters or not state.listeners:
+            prefix, _, digits = message.partition(b" ")
+            if digits.isdigit() and self._is_from_own_database(digits):
+                end = int(prefix) if prefix.isdigit() else NO_END
+                counter = int(digits)
+                if counter == 0 and state.confirmed:
+                    # The partition or group was deleted. If it was empty, no counter shows that. A new subscription
+                    # number keeps readers from using the state that they have read before.
+                    self._mark_subscribed(state)
+                    state.wake_all()
+                for reader in state.readers:
+                    reader(prefix)
+                if not self.gate(channel, end, counter):
+                    self._record_and_wake(state, end, counter)
+        for callback in state.listeners:
             callback(message)
 
-    def _is_own(self, counter: bytes) -> bool:
-        """Whether a notification is from this database (lib/announce.lua). Older versions do not say it."""
+    def _is_from_own_database(self, counter: bytes) -> bool:
+        """Return whether the counter of a notification belongs to this database.
+
+        Its leading zeros are one more than the number of its database (lib/announce.lua). Older versions write none,
+        and their notifications are accepted.
+        """
         zeros = len(counter) - len(b"%d" % int(counter))
         return not zeros or zeros == self.database + 1
 
-    def _channel(self, name: bytes) -> Channel:
+    def _ensure_channel(self, name: bytes) -> Channel:
+        """Return the state of a channel. At its first use, create the state and subscribe to the channel."""
         channel = self._channels.get(name)
         if channel is None:
-            channel = self._channels[name] = Channel(name)
+            channel = Channel(name)
+            self._channels[name] = channel
             self._subscribe(channel)
         return channel
 
     def _subscribe(self, channel: Channel) -> None:
-        """Subscribe to a new channel, and call `_begin` when its messages arrive."""
+        """Subscribe to a new channel, and call `_mark_subscribed` when its messages arrive."""
         raise NotImplementedError
 
-    def _begin(self, channel: Channel) -> None:
-        """A subscription is active from now on."""
-        self._subscriptions += 1
-        channel.confirmed = self._subscriptions
+    def _mark_subscribed(self, channel: Channel) -> None:
+        """Give a channel a new subscription number: its subscription is active from now on."""
+        self._subscription_count += 1
+        channel.confirmed = self._subscription_count
 
-    def _announced(self, channel: Channel, end: int, counter: int) -> None:
-        channel.end, channel.counter, channel.announced_s = end, counter, self._loop.time()
+    def _record_and_wake(self, channel: Channel, end: int, counter: int) -> None:
+        """Store a notification as the channel's last one, and pass its counter to all waiters."""
+        channel.end = end
+        channel.counter = counter
+        channel.notified_s = self._loop.time()
         for waiter in list(channel.waiters):
             waiter.announced(channel.name, counter)

@@ -39,54 +39,61 @@ class Script:
 
 
 @cache
-def _text(path: Path) -> str:
+def _read_file(path: Path) -> str:
     return path.read_text("utf-8")
 
 
 @cache
 def contract(path: Path) -> dict[str, list[str]]:
-    """The words in the header of a Lua file, by label."""
+    """Return the words in the header of a Lua file by their label, such as `{"KEYS": ["log", "state"]}`."""
     words: dict[str, list[str]] = {}
-    for label, line in HEADER.findall(_text(path)):
+    for label, line in HEADER.findall(_read_file(path)):
         words.setdefault(label, []).extend(line.split())
     return words
 
 
 @cache
 def libraries(path: Path) -> tuple[Path, ...]:
-    """The files in lua/lib/ that a Lua file needs. Each comes after the files that it uses itself."""
-    found: dict[Path, None] = {}
+    """Return the files in lua/lib/ that a Lua file needs. Each comes after the files that it uses itself."""
+    ordered: dict[Path, None] = {}  # a set that keeps its order
     for name in contract(path).get("USES", []):
         library = LUA / "lib" / f"{name}.lua"
-        found |= dict.fromkeys([*libraries(library), library])
-    return tuple(found)
+        ordered |= dict.fromkeys([*libraries(library), library])
+    return tuple(ordered)
 
 
 @cache
 def script(name: str) -> Script:
-    """The script in `lua/<name>.lua`."""
+    """Return the script in `lua/<name>.lua`, preceded by its libraries and by the variables of its header."""
     path = LUA / f"{name}.lua"
-    words = contract(path)
-    keys = (*words.get("KEYS", ()), *words.get("OPTIONAL", ()))
-    typed = [argument.partition(":")[::2] for argument in words.get("ARGV", [])]
-    lines = list(map(_text, libraries(path)))
-    lines += [f"local {key} = KEYS[{i}]" for i, key in enumerate(keys, 1)]
-    lines += [
-        f"local {argument} = tonumber(ARGV[{i}])" if kind == "int" else f"local {argument} = ARGV[{i}]"
-        for i, (argument, kind) in enumerate(typed, 1)
-    ]
-    if "REST" in words:
-        lines.append(f"local REST = {len(typed) + 1}")
-    source = "\n".join([*lines, _text(path)]).encode()
+    library_sources = [_read_file(library) for library in libraries(path)]
+    source = "\n".join([*library_sources, *_declare_variables(contract(path)), _read_file(path)]).encode()
     return Script(name, source, hashlib.sha1(source).hexdigest().encode())
 
 
+def _declare_variables(header: dict[str, list[str]]) -> list[str]:
+    """Return lines of Lua that declare a local variable for each key and argument that a script's header names."""
+    keys = (*header.get("KEYS", ()), *header.get("OPTIONAL", ()))
+    lines = [f"local {key} = KEYS[{position}]" for position, key in enumerate(keys, start=1)]
+    arguments = header.get("ARGV", [])
+    for position, argument in enumerate(arguments, start=1):
+        name, _, type_name = argument.partition(":")
+        if type_name == "int":
+            lines.append(f"local {name} = tonumber(ARGV[{position}])")
+        else:
+            lines.append(f"local {name} = ARGV[{position}]")
+    if "REST" in header:
+        lines.append(f"local REST = {len(arguments) + 1}")
+    return lines
+
+
 def for_database(script: Script, database: int) -> Script:
-    """The same script for another database of the server. It names the database in notifications (lib/announce.lua)."""
-    source = script.source.replace(b"local ZEROS = '0'", b"local ZEROS = '%b'" % (b"0" * (database + 1)))
+    """Return a copy of a script whose notifications name this database, by leading zeros (lib/announce.lua)."""
+    zeros = b"0" * (database + 1)
+    source = script.source.replace(b"local ZEROS = '0'", b"local ZEROS = '%b'" % zeros)
     return replace(script, source=source, sha=hashlib.sha1(source).hexdigest().encode())
 
 
 def all_scripts() -> list[Script]:
-    """Every script, so that Redis can load them before their first use."""
+    """Return every script in lua/."""
     return [script(path.stem) for path in sorted(LUA.glob("*.lua"))]

@@ -13,10 +13,10 @@ SLOTS = 16_384
 
 
 def key_slot(key: bytes) -> int:
-    """The hash slot of a key."""
-    start = key.find(b"{") + 1
-    if start:
-        end = key.find(b"}", start)
-        if end > start:
-            key = key[start:end]
+    """Return the hash slot of a key, as Redis Cluster computes it."""
+    tag_start = key.find(b"{") + 1
+    if tag_start:
+        tag_end = key.find(b"}", tag_start)
+        if tag_end > tag_start:
+            key = key[tag_start:tag_end]
     return crc_hqx(key, 0) & (SLOTS - 1)

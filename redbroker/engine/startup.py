@@ -30,9 +30,12 @@ T = TypeVar("T")
 
 def preload(settings: Settings) -> None:
     """Import what an engine needs. Later, a slow disk would use up a timeout, and the server would get the blame."""
-    for name in ("assembly", "redis.storage", *["redis.embedded"] * is_embedded(settings.storage_url)):
-        import_module(f"redbroker.engine.{name}")
-    import_module("encodings.idna")  # for host names, as the next one
+    import_module("redbroker.engine.assembly")
+    import_module("redbroker.engine.redis.storage")
+    if is_embedded(settings.storage_url):
+        import_module("redbroker.engine.redis.embedded")
+    # These two are needed to resolve host names.
+    import_module("encodings.idna")
     with contextlib.suppress(RuntimeError):  # the main thread has ended
         import_module("concurrent.futures.thread")
 
@@ -71,13 +74,14 @@ async def wait_for_storage(settings: Settings, attempt: Callable[[], Awaitable[T
     Containers start in any order, and a failover may be under way. An embedded server is not waited for: this process
     starts it and knows why it does not run.
     """
-    ends = None  # the first attempt also imports most modules, which is not counted
+    deadline_s = None  # the first attempt also imports most modules, which is not counted
     while True:
         try:
             return await attempt()
         except KafkaError as error:
-            ends = ends or time.monotonic() + settings.storage_start_ms / 1000
-            left_s = ends - time.monotonic()
+            if deadline_s is None:
+                deadline_s = time.monotonic() + settings.storage_start_ms / 1000
+            left_s = deadline_s - time.monotonic()
             embedded = is_embedded(settings.storage_url)
             temporary = error.retriable or error.code is ErrorCode.BROKER_NOT_AVAILABLE
             if embedded or not temporary or left_s <= 0:

@@ -41,9 +41,9 @@ class Address(NamedTuple):
         return f"{self.host}:{self.port}" if self.port else self.host
 
 
-def read_address(text: str) -> Address:
-    """Read `host:port` or `[v6]:port`."""
-    host, _, port = text.rpartition(":")
+def read_address(address: str) -> Address:
+    """Parse `host:port` or `[v6]:port`."""
+    host, _, port = address.rpartition(":")
     return Address(host.strip("[]"), int(port))
 
 
@@ -120,29 +120,29 @@ class Storage(Protocol):
         """Send one command to every master. Returns the calls by address; each ends, or fails, on its own."""
 
     def slots(self) -> dict[str, int]:
-        """One hash slot of each master, by the master's address."""
+        """Return one hash slot of each master, by the master's address."""
 
     def master_of(self, key: bytes) -> Address:
-        """The master that serves a key now."""
+        """Return the address of the master that serves a key now."""
 
     def non_replicas(self, slot: int) -> bytes:
-        """The clients that replicate from the master of a slot and are none of its replicas, such as migration tools.
+        """Return the clients that replicate from the master of a slot but are no replicas, such as migration tools.
 
         They are written as in INFO, for scripts that count replicas. Usually empty.
         """
 
     def replication_clients(self, server: str, info: bytes) -> tuple[list[Address], list[Address]]:
-        """The clients that replicate from a master, by its INFO reply: its replicas, and the others."""
+        """Split the replication clients in a master's INFO reply into its replicas and the others."""
 
     @property
     def quorum(self) -> QuorumState | None:
         """What the voters had stored at the last refresh of the masters; None if there are no voters."""
 
     async def ask_voters(self, timeout_s: float) -> QuorumReport | None:
-        """What all voters report now; None if there are no voters. Never fails: the report has the errors."""
+        """Return what all voters report now, or None without voters. Never fails: the report has the errors."""
 
     async def rejections(self, timeout_s: float | None = None) -> dict[str, str]:
-        """Why masters reject all writes, by address: a key of `REJECTIONS`. It lacks the others."""
+        """Return why masters reject all writes, by address: a key of `REJECTIONS`. Healthy masters are omitted."""
 
     @property
     def last_reply_s(self) -> float:
@@ -150,11 +150,15 @@ class Storage(Protocol):
 
 
 def parse_hash(reply: Sequence[bytes]) -> dict[str, bytes]:
-    """The fields and values of an HGETALL reply."""
+    """Return the fields and values of an HGETALL reply."""
     return {name.decode(): value for name, value in zip(reply[::2], reply[1::2], strict=True)}
 
 
 def parse_info(reply: bytes) -> dict[str, str]:
-    """The fields of an INFO reply."""
-    lines = (line.partition(":") for line in reply.decode(errors="replace").splitlines() if ":" in line)
-    return {name: value.strip() for name, _, value in lines}
+    """Return the fields of an INFO reply, whose lines are `name:value`."""
+    fields = {}
+    for line in reply.decode(errors="replace").splitlines():
+        name, colon, value = line.partition(":")
+        if colon:
+            fields[name] = value.strip()
+    return fields

@@ -16,90 +16,134 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 EMBEDDED = "embedded:"
-SAME_SCHEMES = {"valkey": "redis", "valkeys": "rediss", "redis+socket": "unix", "socket": "unix"}
-PARTS = re.compile(r"(?:([^?]*)@)?([^/?]*)([^?]*)\??(.*)", re.DOTALL)
-"""Login, hosts, path and options."""
+SCHEME_ALIASES = {"valkey": "redis", "valkeys": "rediss", "redis+socket": "unix", "socket": "unix"}
+URL_PARTS = re.compile(r"(?:([^?]*)@)?([^/?]*)([^?]*)\??(.*)", re.DOTALL)
+"""Splits a URL without its scheme into login, hosts, path and options."""
+OPTIONS_WITHOUT_QUESTION_MARK = re.compile(r"(?!/).*[=&#]")
+CUT_OFF_PASSWORD = re.compile(r"[^\[/:;]*:(?!\d+([,;/ ]|$))")
+"""Matches `user:passw`, where no port follows the colon: the URL was cut off in its password."""
+TLS_OR_LOGIN_OPTION = re.compile("ssl_|username|password|credential")
 
 
 def is_embedded(url: str) -> bool:
-    """Whether a process of this machine starts the server."""
+    """Return whether the URL asks for the embedded server, which a process of this machine starts."""
     return url.startswith(EMBEDDED)
 
 
 def is_kafka(url: str) -> bool:
-    """Whether the URL names Kafka ports, which only the SDK can use as its storage."""
+    """Return whether the URL names Kafka ports, which only the SDK can use as its storage."""
     return re.match(r"kafka[\w+]*://", url) is not None
 
 
 def embedded_directory(url: str) -> Path:
-    """The folder of `embedded:[DIR]`. systemd leaves `$HOME` in it, and YAML a space or quotes."""
-    named = url.removeprefix(EMBEDDED).removeprefix("//")
-    if named:
-        folder = Path(named).expanduser().absolute()
-        if not folder.exists():
-            folder = Path(os.path.expandvars(without_quotes(named.strip()))).expanduser().absolute()
+    """Return the data folder that `embedded:[DIR]` names, or the default one.
+
+    If DIR does not exist as it is written, it is cleaned up: systemd leaves `$HOME` in it, and YAML a space or quotes.
+    """
+    path = url.removeprefix(EMBEDDED).removeprefix("//")
+    if not path:
+        data_home = os.environ.get("XDG_DATA_HOME")
+        parent = Path(data_home) if data_home else Path("~/.local/share").expanduser()
+        return parent / "redbroker"
+    folder = Path(path).expanduser().absolute()
+    if folder.exists():
         return folder
-    home = os.environ.get("XDG_DATA_HOME")
-    return (Path(home) if home else Path("~/.local/share").expanduser()) / "redbroker"
+    cleaned_path = os.path.expandvars(without_quotes(path.strip()))
+    return Path(cleaned_path).expanduser().absolute()
 
 
 async def free_disk_bytes(url: str) -> int | None:
-    """Free space on the disk of the embedded server. None: the server is not embedded, or its folder is gone."""
+    """Return the free space on the disk of the embedded server; None for other servers, or if its folder is gone."""
     with suppress(OSError):
         if is_embedded(url):
-            return (await asyncio.to_thread(shutil.disk_usage, embedded_directory(url))).free
+            usage = await asyncio.to_thread(shutil.disk_usage, embedded_directory(url))
+            return usage.free
     return None
 
 
 def storage_name(url: str) -> str:
-    """The URL for messages: without passwords, or with the folder of the embedded server."""
-    return f"{EMBEDDED}{embedded_directory(url)}" if is_embedded(url) else redacted(url)
+    """Return the URL for messages: without passwords, or with the folder of the embedded server."""
+    return f"{EMBEDDED}{embedded_directory(url)}" if is_embedded(url) else redact_url(url)
 
 
-def plain_url(url: str) -> str:
-    """Our form of a URL of valkey-py or Celery. A list `sentinel://a;sentinel://b` stays one if its parts disagree."""
-    scheme, separator, rest = re.sub(r"^unix:/(?!/)", "unix:///", url).partition("://")
-    parts = [PARTS.findall(each)[0] for each in rest.split(f";{scheme}://")]
+def normalize_url(url: str) -> str:
+    """Convert a URL of valkey-py or Celery to our form: replace its scheme, and merge a list of URLs into one."""
+    url = re.sub(r"^unix:/(?!/)", "unix:///", url)
+    scheme, separator, rest = url.partition("://")
+    listed_urls = rest.split(f";{scheme}://")
+    if len(listed_urls) > 1:
+        merged = _merge_urls(listed_urls)
+        if merged is not None:
+            rest = merged
+    return SCHEME_ALIASES.get(scheme, scheme) + separator + rest
+
+
+def _merge_urls(urls: list[str]) -> str | None:
+    """Merge the URLs of Celery's `sentinel://a;sentinel://b`, without their schemes, into one with several hosts.
+
+    Returns None if a later URL has another login or database than the first one. It may omit them.
+    """
+    parts = [URL_PARTS.findall(url)[0] for url in urls]
     logins, hosts, paths, options = zip(*parts, strict=True)
-    if len(parts) > 1 and set(logins) <= {logins[0], ""} and {each.strip("/") for each in paths} <= {paths[0][1:], ""}:
-        rest = f"{logins[0]}@{','.join(hosts)}{paths[0]}?{'&'.join(filter(None, options))}".lstrip("@").rstrip("?")
-    return SAME_SCHEMES.get(scheme, scheme) + separator + rest
+    databases = {path.strip("/") for path in paths}
+    logins_agree = set(logins) <= {logins[0], ""}
+    databases_agree = databases <= {paths[0][1:], ""}
+    if not (logins_agree and databases_agree):
+        return None
+    all_hosts = ",".join(hosts)
+    all_options = "&".join(filter(None, options))
+    return f"{logins[0]}@{all_hosts}{paths[0]}?{all_options}".lstrip("@").rstrip("?")
 
 
 def uses_tls(url: str) -> bool:
-    """Whether a plain URL asks for TLS. For Sentinel, Celery has no scheme with TLS, only options."""
+    """Return whether a result of `normalize_url` asks for TLS: by its scheme, or by Celery's options for Sentinel."""
     return re.match(r"rediss|sentinel://[^?]*\?(.*&)?ssl_", url) is not None
 
 
-def redacted(url: str) -> str:
-    """The URL without its passwords, even if it cannot be parsed. It keeps no option except `db`."""
-    head, separator, rest = url.partition("://")
-    if not separator or re.search("[:@,]", head):
+def redact_url(url: str) -> str:
+    """Return the URL without its passwords, even if it cannot be parsed. It keeps no option except `db`."""
+    scheme, separator, rest = url.partition("://")
+    if not separator or re.search("[:@,]", scheme):
         return "…"
-    credentials, at, place = rest.rpartition("@")
+    only_scheme = f"{scheme}{separator}…"
+    credentials, at_sign, location = rest.rpartition("@")
     if "?" in credentials:  # in a password, or an option contains "@"
-        return f"{head}{separator}…"
-    place, mark, options = place.partition("?")
-    if re.match(r"(?!/).*[=&#]" if at else r"(?!/).*[=&#]|[^\[/:;]*:(?!\d+([,;/ ]|$))", place):
-        return f"{head}{separator}…"  # options without "?", or a URL that was cut off in its password
+        return only_scheme
+    location, question_mark, options = location.partition("?")
+    if OPTIONS_WITHOUT_QUESTION_MARK.match(location):
+        return only_scheme
+    if not at_sign and CUT_OFF_PASSWORD.match(location):
+        return only_scheme
     if not re.fullmatch(r"(db=\d+)?", options):
         options = "…"
     user, colon, _ = credentials.partition(":")
-    login = f"{user}:…@" if colon and "@" not in user else f"{at and '…@'}"  # it may be a password by mistake
-    return f"{head}{separator}{login}{place}{mark}{options}"
+    if colon and "@" not in user:
+        login = f"{user}:…@"
+    elif at_sign:
+        login = "…@"  # what looks like a user may be a password by mistake
+    else:
+        login = ""
+    return f"{scheme}{separator}{login}{location}{question_mark}{options}"
 
 
-def url_with_voters(known: Settings, voters: str) -> str:
-    """Return the storage URL for `--voters`: a URL, or HOST:PORT,… with the TLS, user and passwords that are known."""
+def url_with_voters(settings: Settings, voters: str) -> str:
+    """Return the storage URL for the flag `--voters`.
+
+    `voters` is a URL, which is returned as it is, or HOST:PORT,…, which gets the TLS, user and passwords of `settings`.
+    """
     if "://" in voters:
         return voters
-    scheme, _, rest = (url := plain_url(known.storage_url)).partition("://")
+    url = normalize_url(settings.storage_url)
+    scheme, _, rest = url.partition("://")
     tls = uses_tls(url)
-    if is_embedded(known.storage_url):
+    if is_embedded(settings.storage_url):
         rest = ""
-        tls = bool(known.storage_tls_ca_file or known.storage_tls_cert_file)
-    place, _, options = rest.partition("?")
-    credentials, at, _ = place.rpartition("@")
+        tls = bool(settings.storage_tls_ca_file or settings.storage_tls_cert_file)
+    location, _, options = rest.partition("?")
+    credentials, at_sign, _ = location.rpartition("@")
     if not scheme.endswith("+voters"):
-        options = "&".join(each for each in options.split("&") if re.match("ssl_|username|password|credential", each))
-    return f"redis{'s' * tls}+voters://{credentials}{at}{voters}{options and '?'}{options}"
+        kept_options = [option for option in options.split("&") if TLS_OR_LOGIN_OPTION.match(option)]
+        options = "&".join(kept_options)
+    new_scheme = "rediss+voters" if tls else "redis+voters"
+    query = f"?{options}" if options else ""
+    return f"{new_scheme}://{credentials}{at_sign}{voters}{query}"

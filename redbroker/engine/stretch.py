@@ -1,4 +1,4 @@
-"""How much longer the pauses between polls are in a large cluster.
+"""The multiplier for the intervals between polls in a large cluster.
 
 Each process polls the master with the metadata, so its load would grow with the number of workers.
 """
@@ -7,18 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-WORKERS_FEW = 250
-STRETCH_MAX = 4.0
+SMALL_CLUSTER_WORKERS = 250
+MULTIPLIER_MAX = 4.0
 
 Stretch = Callable[[], float]
-"""Returns the current result of `stretch_for`."""
+"""A function that returns the present multiplier for poll intervals."""
 
 
 def stretch_for(workers: int) -> float:
-    """The factor for pauses: 1 with up to `WORKERS_FEW` workers. Then it grows with them, up to `STRETCH_MAX`."""
-    return min(max(1.0, workers / WORKERS_FEW), STRETCH_MAX)
+    """Return the multiplier for poll intervals in a cluster with so many workers.
+
+    It is 1 with up to `SMALL_CLUSTER_WORKERS`. Then it grows with their number, up to `MULTIPLIER_MAX`.
+    """
+    return min(max(1.0, workers / SMALL_CLUSTER_WORKERS), MULTIPLIER_MAX)
 
 
 def unstretched() -> float:
-    """The `Stretch` of a part that does not know the workers."""
+    """Return 1: the multiplier for poll intervals of a part that does not know the number of workers."""
     return 1.0

@@ -79,8 +79,8 @@ async def test_the_masters_are_read_less_often_only_in_a_redis_cluster(settings:
     ]
     counts[0].stretch = counts[1].stretch = lambda: 10_000
     async with running(counts[0].run), running(counts[1].run):
-        await until(lambda: single.refresh_soon.call_count >= 2)
-    assert not cluster.refresh_soon.called
+        await until(lambda: single.masters.refresh_soon.call_count >= 2)
+    assert not cluster.masters.refresh_soon.called
 
 
 async def test_a_worker_notices_with_its_heartbeat_that_redis_was_emptied(settings: Settings, valkey: Server) -> None:

@@ -31,7 +31,7 @@ FAULTS = {
     "acks=all does not wait for a slow replica": Planted(
         "groups",
         "engine/redis/acked_pipeline.py",
-        "acked = count_acked(clients, self._count, names)\n        if names",
+        "acked = count_acked(clients, self._wait_count, names)\n        if names",
         "acked = len(clients)\n        if names",
     ),
     "consumers read beyond the high watermark": Planted(

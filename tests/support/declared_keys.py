@@ -39,7 +39,7 @@ def watch(patch: pytest.MonkeyPatch) -> None:
     """Add to `violations` from now on."""
     run = MemoryServer.run
     call = MemoryServer._call
-    prefix = RedisStorage._prefix
+    prefix = RedisStorage._create_prefix
 
     def watched_run(server: Any, script: Script, keys: Sequence[bytes], args: Any) -> Any:
         check_slots(script, keys)
@@ -63,4 +63,4 @@ def watch(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(MemoryServer, "run", watched_run)
     patch.setattr(MemoryServer, "_call", watched_call)
-    patch.setattr(RedisStorage, "_prefix", watched_prefix)
+    patch.setattr(RedisStorage, "_create_prefix", watched_prefix)

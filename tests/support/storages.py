@@ -130,7 +130,7 @@ class Load:
 def impatient(storage: Any, timeout_ms: int) -> Iterator[None]:
     """Calls time out early, but only in this block. A short `storage_timeout_ms` would hit the setup, too."""
     with pytest.MonkeyPatch.context() as patch:
-        for node in storage._nodes.values():
+        for node in storage.masters.nodes.values():
             for pipeline in (node.pipeline, node.acked):
                 patch.setattr(pipeline, "_timeout_s", timeout_ms / 1000)
         yield

@@ -22,8 +22,8 @@ settings = Settings(storage_url=sys.argv[1])
 
 async def after_a_failover():
     storage = await RedisStorage.open(settings)
-    last = list(storage._nodes)[-1]  # it can still reply while the others are closed
-    key = next(key for key in storage.probe_keys().values() if storage.master_of(key) == last)
+    last = list(storage.masters.nodes)[-1]  # it can still reply while the others are closed
+    key = next(key for key in storage.find_probe_keys().values() if storage.master_of(key) == last)
     print(key_slot(key), flush=True)
     input()
     return storage, key
@@ -31,16 +31,16 @@ async def after_a_failover():
 async def a_former_master_owes_a_reply():
     storage, key = await after_a_failover()
     changed = asyncio.Event()
-    storage.on_refresh(lambda _: storage.call(key, "PING").cancel())
-    storage.on_topology_change(changed.set)
-    storage.refresh_soon()
+    storage.masters.on_refresh(lambda _: storage.call(key, "PING").cancel())
+    storage.masters.on_topology_change(changed.set)
+    storage.masters.refresh_soon()
     await changed.wait()
     await storage.close()
 
 async def a_redirect_arrives_during_the_close():
     storage, key = await after_a_failover()
     call = storage.call(key, "GET", key)
-    for _, connection in storage.connections():
+    for _, connection in storage.masters.list_connections():
         connection.flush()
     asyncio.get_running_loop().call_soon(asyncio.get_running_loop().call_soon, time.sleep, 0.1)
     await storage.close()

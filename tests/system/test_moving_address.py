@@ -54,7 +54,7 @@ async def test_subscriptions_move_to_the_new_master(address: MovingAddress) -> N
         try:
             assert await notifications.wait({TAIL: 0}, 1_000_000, 5)  # subscribed
             await address.separate()
-            storage.refresh_soon()
+            storage.masters.refresh_soon()
 
             async def receives() -> bool:
                 address.master.command("SPUBLISH", TAIL.decode(), "1 7")

@@ -21,7 +21,7 @@ import re
 import struct
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import orjson
 
@@ -39,11 +39,11 @@ except ImportError as error:
     raise ImportError(f"app.test() needs further packages ({error}). Fix: {install_fix('test')}") from error
 
 INFO = b"role:master\r\nconnected_slaves:0\r\nmaster_replid:%b\r\n" % (b"0" * 40)
-INTEGERS = {b"h": "h", b"H": "H", b"i4": "i", b"I4": "I", b"i8": "q"}
+INTEGER_FORMATS = {b"h": "h", b"H": "H", b"i4": "i", b"I4": "I", b"i8": "q"}
 """The formats of Lua's `struct`, and those of Python's."""
-READS = {b"HGET", b"HMGET", b"HGETALL", b"HEXISTS", b"HLEN", b"ZCARD", b"ZSCORE", b"ZRANGE", b"LLEN", b"GET"}
+CACHED_COMMANDS = {b"HGET", b"HMGET", b"HGETALL", b"HEXISTS", b"HLEN", b"ZCARD", b"ZSCORE", b"ZRANGE", b"LLEN", b"GET"}
 """Frequent commands whose replies are flat, and depend only on the value of one key."""
-REPLIES_MAX = 256
+CACHED_REPLIES_MAX = 256
 """So many of their replies are kept for a key, and for so many keys."""
 
 LIBRARIES = """
@@ -56,6 +56,15 @@ local format = string.format -- on Windows, its %d has only 32 bits
 function string.format(text, ...) return format(string.gsub(text, '(%%%d*)d', '%1.0f'), ...) end
 """
 NULL = object()
+"""Stands for `cjson.null`, and for a reply that is not cached."""
+
+
+class CachedReplies(NamedTuple):
+    """The replies to reads of one key."""
+
+    item: object
+    """The entry of fakeredis for the key when they were read."""
+    by_command: dict[tuple[bytes, ...], Any]
 
 
 class ClockedDatabase(type(fakeredis.FakeServer().dbs[0])):  # type: ignore[misc]
@@ -77,14 +86,15 @@ class MemoryServer:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self.publish: Callable[[bytes, bytes], object] = lambda channel, message: None
-        """Receives the channel and the text of each message."""
+        """Receives the channel and the payload of each message."""
         self.appended = 0
         """How many entries all streams have received."""
         self.added: Callable[[bytes], object] = lambda key: None
         """Receives the key of each stream or sorted set that gets an entry, and each key that is restored."""
         server = fakeredis.FakeServer()
-        self._replies: dict[bytes, tuple[object, dict[tuple[bytes, ...], Any]]] = {}
-        self._database = server.dbs[0] = ClockedDatabase(server.lock, now_ms)
+        self._cached_replies: dict[bytes, CachedReplies] = {}
+        self._database = ClockedDatabase(server.lock, now_ms)
+        server.dbs[0] = self._database
         with real_redis_py():
             client: Any = fakeredis.FakeRedis(server=server, protocol=2)
             self._connection = client.connection_pool.make_connection()
@@ -95,25 +105,28 @@ class MemoryServer:
             if self._call_directly(b"SET", b"probe", b"") == b"OK" and self._call_directly(b"DEL", b"probe") == 1:
                 self._execute = self._call_directly
         self._lua = lua51.LuaRuntime(encoding=None, unpack_returned_tuples=True)
-        self._lua.execute(LIBRARIES, self._call, self._pcall, self._decode, _encode, NULL, _unpack)
+        self._lua.execute(LIBRARIES, self._call, self._pcall, self._decode_json, _encode_json, NULL, _unpack_integers)
         self._compiled: dict[bytes, Callable[..., Any]] = {}
 
     def command(self, *words: Argument) -> Any:
         """Run a command."""
-        return self._command(*map(_as_bytes, words))
+        return self._run_command_words(*map(_to_bytes, words))
 
     def run(self, script: Script, keys: Sequence[bytes], args: Sequence[Argument]) -> Any:
         """Run a script."""
         lua = self._lua
         if script.sha not in self._compiled:
-            self._compiled[script.sha] = lua.compile(_bytecode(script.source))
-        return _reply(self._compiled[script.sha](lua.table(*keys), lua.table(*map(_as_bytes, args))))
+            self._compiled[script.sha] = lua.compile(_compile_to_bytecode(script.source))
+        function = self._compiled[script.sha]
+        result = function(lua.table(*keys), lua.table(*map(_to_bytes, args)))
+        return _to_reply(result)
 
-    def _command(self, *words: bytes) -> Any:
-        if words[0] in READS:
-            return self._read(words)
-        for each in words:
-            self._replies.pop(each, None)
+    def _run_command_words(self, *words: bytes) -> Any:
+        """Run an encoded command: by a stand-in if fakeredis lacks what it needs, otherwise by fakeredis."""
+        if words[0] in CACHED_COMMANDS:
+            return self._read_cached(words)
+        for word in words:  # any word can be a key that the command changes
+            self._cached_replies.pop(word, None)
         match words:
             case [b"TIME"]:
                 seconds, ms = divmod(self._now_ms(), 1000)
@@ -124,25 +137,35 @@ class MemoryServer:
                 self.publish(channel, message)
                 return 0
             case [b"MEMORY", b"USAGE", key, *_]:
-                return sum(map(len, self.command("HGETALL", key))) if self.command("TYPE", key) == b"hash" else None
+                if self.command("TYPE", key) != b"hash":
+                    return None
+                return sum(map(len, self.command("HGETALL", key)))
             case [b"HRANDFIELD", key, count, b"WITHVALUES"]:
                 return self.command("HGETALL", key)[: 2 * int(count)]
             case [b"XADD" | b"ZADD" | b"RESTORE" as name, key, *_]:
-                self.appended += name == b"XADD"
+                if name == b"XADD":
+                    self.appended += 1
                 self.added(key)
         return self._execute(*words)
 
-    def _read(self, words: tuple[bytes, ...]) -> Any:
-        """Most reads repeat an earlier one. Its reply holds until another command names the key, or the key is gone."""
-        item = self._database.get(words[1])
-        known = self._replies.get(words[1])
-        if known is None or known[0] is not item or len(known[1]) >= REPLIES_MAX:
-            if len(self._replies) >= REPLIES_MAX:
-                self._replies.clear()
-            known = self._replies[words[1]] = item, {}
-        if (reply := known[1].get(words, NULL)) is NULL:
-            reply = known[1][words] = self._execute(*words)
-        return reply[:] if type(reply) is list else reply
+    def _read_cached(self, words: tuple[bytes, ...]) -> Any:
+        """Run one of `CACHED_COMMANDS`, or return the reply that the same command had before.
+
+        Most reads repeat an earlier one. Its reply holds until another command names the key, or the key is gone.
+        """
+        key = words[1]
+        item = self._database.get(key)
+        cached = self._cached_replies.get(key)
+        if cached is None or cached.item is not item or len(cached.by_command) >= CACHED_REPLIES_MAX:
+            if len(self._cached_replies) >= CACHED_REPLIES_MAX:
+                self._cached_replies.clear()
+            cached = CachedReplies(item, by_command={})
+            self._cached_replies[key] = cached
+        reply = cached.by_command.get(words, NULL)
+        if reply is NULL:
+            reply = self._execute(*words)
+            cached.by_command[words] = reply
+        return reply[:] if type(reply) is list else reply  # the caller may change its list
 
     def _send(self, *words: bytes) -> Any:
         """Run a command through the public interface of fakeredis."""
@@ -150,7 +173,7 @@ class MemoryServer:
         return self._connection.read_response()
 
     def _call_directly(self, name: bytes, *args: bytes) -> Any:
-        """The same in a third of the time, through private methods."""
+        """Run a command through private methods of fakeredis. That takes a third of the time of `_send`."""
         socket = self._connection._sock
         with self._lock:
             reply = socket._run_command(*socket._name_to_func(name.decode().lower()), args, False)
@@ -162,66 +185,88 @@ class MemoryServer:
     # --- for Lua -------------------------------------------------------------------------------------------------
 
     def _call(self, *words: Any) -> Any:
-        return self._to_lua(self._command(*[each if type(each) is bytes else b"%.17g" % each for each in words]))
+        """Run a command for a script, as `redis.call` does. Its numbers become strings."""
+        encoded_words = [word if type(word) is bytes else b"%.17g" % word for word in words]
+        return self._to_lua(self._run_command_words(*encoded_words))
 
     def _pcall(self, *words: bytes | float) -> Any:
+        """Run a command for a script, as `redis.pcall` does: an error is returned, as a table with `err`."""
         try:
             return self._call(*words)
         except Exception as error:
             return self._lua.table_from({b"err": str(error).encode()})
 
-    def _decode(self, text: bytes) -> Any:
-        return self._to_lua(orjson.loads(text), NULL)
+    def _decode_json(self, json: bytes) -> Any:
+        """Decode JSON to a Lua value, as `cjson.decode` does."""
+        return self._to_lua(orjson.loads(json), null=NULL)
 
     def _to_lua(self, value: Any, null: object = False) -> Any:
+        """Convert a reply, or decoded JSON, to a Lua value. None becomes `null`: in a reply, that is false."""
         if isinstance(value, list):
-            return self._lua.table(*[each if type(each) is bytes else self._to_lua(each, null) for each in value])
+            items = [item if type(item) is bytes else self._to_lua(item, null) for item in value]
+            return self._lua.table(*items)
         if isinstance(value, dict):
-            return self._lua.table_from({name.encode(): self._to_lua(each, null) for name, each in value.items()})
+            fields = {name.encode(): self._to_lua(item, null) for name, item in value.items()}
+            return self._lua.table_from(fields)
         if isinstance(value, str):
             return value.encode()
         return null if value is None else value
 
 
 @cache
-def _bytecode(source: bytes) -> Any:
-    """A script as a function of its keys and arguments. It is compiled once for all tests."""
+def _compile_to_bytecode(source: bytes) -> Any:
+    """Return the bytecode of a script, as a function of its keys and arguments. It is compiled once for all tests."""
     lua = lua51.LuaRuntime(encoding=None)
     return lua.eval("string.dump")(lua.compile(b"local KEYS, ARGV = ... " + source))
 
 
-def _as_bytes(word: Argument) -> bytes:
+def _to_bytes(word: Argument) -> bytes:
     if isinstance(word, str):
         return word.encode()
     return b"%d" % word if isinstance(word, int) else bytes(word)
 
 
-def _reply(value: Any) -> Any:
-    """The reply for what a script has returned. A list ends before its first nil, and a number loses its fraction."""
+def _to_reply(value: Any) -> Any:
+    """Convert what a script has returned to a reply, as Redis does. Raises RuntimeError for a table with `err`.
+
+    A list ends before its first nil, and a number loses its fraction.
+    """
     if type(value) is bytes or type(value) is int:
         return value
     if value is None or value is False:
         return None
     if lua51.lua_type(value) != "table":
         return int(value)
-    if (error := value[b"err"]) is not None:
+    error = value[b"err"]
+    if error is not None:
         raise RuntimeError(error.decode(errors="replace"))
     items: list[Any] = []
     while (item := value[len(items) + 1]) is not None:
-        items.append(_reply(item))
+        items.append(_to_reply(item))
     return items
 
 
-def _encode(value: Any) -> bytes:
-    def plain(value: Any) -> Any:
-        if lua51.lua_type(value) == "table":
-            return list(value.values()) if len(value) else {name.decode(): each for name, each in value.items()}
-        return None if value is NULL else value.decode()
+def _encode_json(value: Any) -> bytes:
+    """Encode a Lua value as `cjson.encode` does."""
 
-    return orjson.dumps(value, default=plain)
+    def to_python(value: Any) -> Any:
+        if value is NULL:
+            return None
+        if lua51.lua_type(value) != "table":
+            return value.decode()
+        if len(value):  # only a table that is an array has a length
+            return list(value.values())
+        return {name.decode(): item for name, item in value.items()}
+
+    return orjson.dumps(value, default=to_python)
 
 
-def _unpack(layout: bytes, data: bytes, position: int = 1) -> tuple[int, ...]:
-    """The big-endian integers from a position on, and the position after them."""
-    fields = struct.Struct(">" + "".join(INTEGERS[each] for each in re.findall(rb"\D\d*", layout.removeprefix(b">"))))
+def _unpack_integers(layout: bytes, data: bytes, position: int = 1) -> tuple[int, ...]:
+    """Read big-endian integers as Lua's `struct.unpack` does. Return them, followed by the position after them.
+
+    Positions begin with 1.
+    """
+    lua_formats = re.findall(rb"\D\d*", layout.removeprefix(b">"))
+    python_layout = "".join(INTEGER_FORMATS[lua_format] for lua_format in lua_formats)
+    fields = struct.Struct(">" + python_layout)
     return *fields.unpack_from(data, position - 1), position + fields.size

@@ -35,7 +35,7 @@ class MemoryStorage:
 
     def call(self, key: bytes, *command: Argument, fail_fast: bool = False) -> asyncio.Future[Any]:
         """Run one command."""
-        return _answer(lambda: self.server.command(*command))
+        return _run_and_reply_soon(lambda: self.server.command(*command))
 
     def run(
         self,
@@ -47,10 +47,10 @@ class MemoryStorage:
         fail_fast: bool = False,
     ) -> PendingReply:
         """Run a script."""
-        return _answer(lambda: self.server.run(script, keys, args))
+        return _run_and_reply_soon(lambda: self.server.run(script, keys, args))
 
     def flush(self, slot: int) -> None:
-        """Nothing waits."""
+        """Do nothing: calls run at once, so none waits to be sent."""
 
     def run_acked(
         self,
@@ -63,7 +63,7 @@ class MemoryStorage:
         once: bool = False,
     ) -> PendingReply:
         """Run a script; there are no replicas to wait for."""
-        return _answer(lambda: (self.server.run(script, keys, args), 0))
+        return _run_and_reply_soon(lambda: (self.server.run(script, keys, args), 0))
 
     cluster = False
     keeps_in_sync = False
@@ -73,52 +73,54 @@ class MemoryStorage:
     service = None
 
     def each_master(self, *command: Argument, fail_fast: bool = False) -> dict[str, asyncio.Future[Any]]:
-        """There is no master."""
+        """Return no calls: memory has no masters to send a command to."""
         return {}
 
     async def rejections(self, timeout_s: float | None = None) -> dict[str, str]:
-        """There is no master."""
+        """Return no rejections: memory accepts all writes."""
         return {}
 
     async def ask_voters(self, timeout_s: float) -> None:
-        """There are no voters."""
+        """Return None: there are no voters."""
 
     def slots(self) -> dict[str, int]:
-        """There is no master."""
+        """Return no slots: memory has no masters."""
         return {}
 
     def master_of(self, key: bytes) -> Address:
-        """The same for every key."""
+        """Return the placeholder address `MEMORY`, for every key."""
         return MEMORY
 
     def non_replicas(self, slot: int) -> bytes:
-        """There are no replication clients."""
+        """Return an empty list of clients: nothing replicates from memory."""
         return b""
 
     def replication_clients(self, server: str, info: bytes) -> tuple[list[Address], list[Address]]:
-        """There are no replication clients."""
+        """Return no replicas and no other clients: nothing replicates from memory."""
         return [], []
 
     @property
     def last_reply_s(self) -> float:
-        """Memory always answers."""
+        """The present time of the event loop, because memory always responds."""
         return asyncio.get_running_loop().time()
 
 
-def _answer(work: Callable[[], Any]) -> PendingReply:
+def _run_and_reply_soon(work: Callable[[], Any]) -> PendingReply:
     """Run `work` at once, which keeps calls in order. Its result arrives in the next iteration of the event loop."""
     loop = asyncio.get_running_loop()
     future = PendingReply(loop=loop)
     try:
         result = work()
     except Exception as error:  # also a fault in a script: a real server replies with an error
-        loop.call_soon(_settle, future, None, KafkaError(*translate(str(error))))
+        code, message = translate(str(error))
+        loop.call_soon(_settle, future, None, KafkaError(code, message))
     else:
         loop.call_soon(_settle, future, result, None)
     return future
 
 
 def _settle(future: asyncio.Future[Any], result: Any, error: KafkaError | None) -> None:
+    """End a future with `error` if there is one, otherwise with `result`. Do nothing if its caller has cancelled it."""
     if future.done():
         return
     if error is None:
@@ -133,7 +135,7 @@ class MemoryDurability(Durability):
     __slots__ = ()
 
     def copies(self, topic: Topic | None, slot: int) -> int:
-        """One."""
+        """Return 1: a write never needs more than the one copy in memory."""
         return 1
 
     def check(self, configs: Mapping[str, str], before: Mapping[str, str]) -> None:
@@ -146,18 +148,19 @@ class MemoryNotifications(Notifications):
     def __init__(self, storage: MemoryStorage) -> None:
         super().__init__()
         storage.server.publish = self._publish
-        self._freed = 0
+        self._free_counter = 0
 
-    def _publish(self, channel: bytes, text: bytes) -> None:
+    def _publish(self, channel: bytes, message: bytes) -> None:
+        """Deliver a message of a script in the next iteration of the event loop."""
         if channel.endswith(b":free"):  # its counter is the time, which does not move by itself here
-            self._freed += 1
-            text = b"0 %d" % self._freed
-        self._loop.call_soon(self.received, channel, text)
+            self._free_counter += 1
+            message = b"0 %d" % self._free_counter
+        self._loop.call_soon(self.received, channel, message)
 
     def moved_clock(self) -> None:
-        """The clock was moved: every waiter reads again."""
+        """Wake every waiter, so that it reads again. Call it after moving the clock."""
         for channel in list(self._channels.values()):
             channel.wake_all()
 
     def _subscribe(self, channel: Channel) -> None:
-        self._begin(channel)
+        self._mark_subscribed(channel)

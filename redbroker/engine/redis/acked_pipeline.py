@@ -47,8 +47,8 @@ LATE_S = 1.0
 """If a WAIT takes longer, time may have passed between a script and its WAIT."""
 NEW_CLIENT_S = 1.0
 """A replication client is new for so long, because a read of the topology that has begun can miss it."""
-FORBIDDEN = ("NOPERM", "ERR unknown command")
-MOVING = TRANSIENT | {"MOVED"}
+FORBIDDEN_ERRORS = ("NOPERM", "ERR unknown command")
+REDIRECTING_ERRORS = TRANSIENT | {"MOVED"}
 """Errors after which a command may be sent to another node."""
 
 
@@ -62,7 +62,7 @@ class AckedCommand(Command):
     """The replicas that can acknowledge it; None: every replication client."""
     pipeline: AckedPipeline
     replicas: int
-    """How many must acknowledge."""
+    """How many replicas must acknowledge."""
     reply: Any
     waits: bool
     """False: there is no replica to wait for."""
@@ -81,7 +81,7 @@ class AckedCommand(Command):
 
 
 @lru_cache(WAIT_SLICE_MS)
-def wait_command(replicas: int, timeout_ms: int) -> Payload:
+def encode_wait(replicas: int, timeout_ms: int) -> Payload:
     """Return an encoded WAIT. It is nearly always the same."""
     return encode(("WAIT", replicas, timeout_ms))
 
@@ -92,16 +92,16 @@ class Wait(ControlCommand):
     __slots__ = ("pipeline", "with_role")
 
     def __init__(self, pipeline: AckedPipeline, replicas: int, timeout_ms: int) -> None:
-        super().__init__(asyncio.get_running_loop(), payload=wait_command(replicas, timeout_ms))
+        super().__init__(asyncio.get_running_loop(), payload=encode_wait(replicas, timeout_ms))
         self.pipeline = pipeline
         self.with_role = pipeline.names is not None
 
     def receive(self, reply: Any) -> None:
         """Pass the count on at once, in order with other replies. A callback would run one iteration later."""
         super().receive(reply)
-        self.pipeline.wait_ended(reply, self._loop.time() - self.created_s)
+        self.pipeline.handle_wait_reply(reply, self._loop.time() - self.created_s)
         if not self.with_role:
-            self.pipeline.group_ended(None)
+            self.pipeline.end_group(role=None)
 
 
 class Role(ControlCommand):
@@ -115,7 +115,7 @@ class Role(ControlCommand):
 
     def receive(self, reply: Any) -> None:
         """Pass the list of replication clients on at once."""
-        self.pipeline.role_read(reply)
+        self.pipeline.handle_role_reply(reply)
 
 
 class ReplicationId(ControlCommand):
@@ -130,7 +130,7 @@ class ReplicationId(ControlCommand):
     def receive(self, reply: Any) -> None:
         """Pass the reply on at once."""
         super().receive(reply)
-        self.pipeline.replication_id_read(reply)
+        self.pipeline.handle_replication_id(reply)
 
 
 class AckedPipeline(Pipeline):
@@ -146,38 +146,42 @@ class AckedPipeline(Pipeline):
         """The node's replicas. None: their names are unknown, and every replication client counts."""
         self.non_replicas = b""
         """The other replication clients, in the form that scripts expect."""
-        self.in_sync = ReplicasInSync(router.target.access, router.refresh_soon)
+        self.in_sync = ReplicasInSync(router.target.access, router.masters.refresh_soon)
         self._unacked: list[AckedCommand] = []  # the next WAIT covers them too
         self._unverified: list[AckedCommand] = []  # acknowledged; the replication id is being read
         self.replication_id = ""
-        """That of the node when the connection was opened."""
+        """The replication id of the node when the connection was opened."""
         self._next_group: list[Command] = []
-        self._role = Role(self)
-        self._count: Any = 0  # the reply to the last WAIT
-        self._late = False
-        self._others = 0  # clients in that count that are no replicas
-        self._others_unknown = 0  # those of them that are not among the replicas in sync either
-        self._listed = 0  # clients in the last ROLE
-        self._new_until_s = 0.0
-        self._wanted = 0
-        self._groups = 0
-        self._scheduled = False
+        self._role_command = Role(self)
+        self._wait_count: Any = 0  # the reply to the last WAIT
+        self._wait_was_late = False
+        self._non_replica_count = 0  # clients in `_wait_count` that are no replicas
+        self._unknown_client_count = 0  # those of them that are not among the replicas in sync either
+        self._listed_client_count = 0  # replication clients in the last ROLE
+        self._new_client_until_s = 0.0
+        self._awaited_replicas = 0
+        self._pending_groups = 0  # groups whose WAIT has not returned
+        self._send_scheduled = False
 
     # --- sending ---------------------------------------------------------------------------------------------
 
     @property
     def _is_starting(self) -> bool:
-        """The first script opens the connection. With TLS and a distant node, that takes longer than its retries."""
+        """Whether no connection has failed yet. Then commands wait for it, also after their retries have ended.
+
+        The first script opens the connection. With TLS and a distant node, that takes longer than its retries.
+        """
         return self.error is None
 
-    def _sender(self, connection: Connection) -> Callable[[Command], None]:
-        self._groups = 0
+    def _start_sending(self, connection: Connection) -> Callable[[Command], None]:
+        """Read the node's replication id on a new connection, and return the function that submits commands."""
+        self._pending_groups = 0
         self.replication_id = ""
         connection.submit(ReplicationId(self))
-        return self._add
+        return self._add_to_next_group
 
-    def _add(self, command: Command) -> None:
-        """Add a command to the next group."""
+    def _add_to_next_group(self, command: Command) -> None:
+        """Add a command to the group that is sent at the end of this event loop iteration. Fail it if that is full."""
         if len(self._next_group) >= self._pending_max:
             command.fail_queue_full()
             return
@@ -188,167 +192,202 @@ class AckedPipeline(Pipeline):
         self._send_group_soon()
 
     def _send_group_soon(self) -> None:
-        if not self._scheduled:
-            self._scheduled = True
+        if not self._send_scheduled:
+            self._send_scheduled = True
             self._loop.call_soon(self._send_group)
 
     def _send_group(self) -> None:
-        """Send the next group, and a WAIT that covers it and earlier unacknowledged scripts."""
-        self._scheduled = False
+        """Send the next group of commands, and a WAIT that covers it and earlier unacknowledged scripts."""
+        self._send_scheduled = False
         connection = self.connection
-        if connection is None or self._groups >= GROUPS_MAX or not (self._next_group or self._unacked):
+        if connection is None or self._pending_groups >= GROUPS_MAX or not (self._next_group or self._unacked):
             return
         group = self._next_group
         self._next_group = []
-        waiting = [*self._unacked, *(each for each in group if isinstance(each, AckedCommand) and not each.done())]
+        new_scripts = [command for command in group if isinstance(command, AckedCommand) and not command.done()]
+        waiting = self._unacked + new_scripts
         for command in group:
             connection.submit(command)
         if waiting:
-            left_ms = int(1000 * (min(each.deadline_s for each in waiting) - self._loop.time()))
-            self._groups += 1
-            replicas, slice_ms = self._wait_for(waiting)
-            wait = Wait(self, replicas, max(1, min(slice_ms, left_ms)))
+            first_deadline_s = min(script.deadline_s for script in waiting)
+            left_ms = int(1000 * (first_deadline_s - self._loop.time()))
+            self._pending_groups += 1
+            client_count, timeout_ms_max = self._plan_wait(waiting)
+            timeout_ms = max(1, min(timeout_ms_max, left_ms))  # with 0, WAIT would block forever
+            wait = Wait(self, client_count, timeout_ms)
             connection.submit(wait)
             if wait.with_role:
-                self._end_group(connection)
+                self._send_after_wait(connection)
         connection.flush()
 
-    def _wait_for(self, waiting: Sequence[AckedCommand]) -> tuple[int, int]:
-        """How many replication clients the next WAIT asks for, and its longest timeout in ms."""
-        self._wanted = max(each.replicas for each in waiting)
-        clients = self._wanted + self._others
-        if self._needs_fewer(min(each.replicas for each in waiting)):
-            self._wanted = max(self._wanted, len(self.in_sync.members))
-            clients = max(clients, self._wanted + self._others_unknown)
-        return clients, WAIT_SLICE_MS
+    def _plan_wait(self, waiting: Sequence[AckedCommand]) -> tuple[int, int]:
+        """Return how many replication clients the next WAIT asks for, and its longest timeout in ms.
 
-    def _needs_fewer(self, replicas: int) -> bool:
-        """Whether a script needs fewer replicas than there are. Then it also waits for all that are in sync."""
+        WAIT also counts clients that are no replicas, so it must ask for that many more.
+        """
+        self._awaited_replicas = max(script.replicas for script in waiting)
+        client_count = self._awaited_replicas + self._non_replica_count
+        fewest_needed = min(script.replicas for script in waiting)
+        if self._needs_fewer_than_all(fewest_needed):
+            self._awaited_replicas = max(self._awaited_replicas, len(self.in_sync.members))
+            client_count = max(client_count, self._awaited_replicas + self._unknown_client_count)
+        return client_count, WAIT_SLICE_MS
+
+    def _needs_fewer_than_all(self, replicas: int) -> bool:
+        """Return whether `replicas` is less than the node has. Such a script also waits for all that are in sync."""
         return self.names is not None and replicas < max(len(self.names), len(self.in_sync.members))
 
-    def _end_group(self, connection: Connection) -> None:
-        """Send what follows WAIT."""
-        connection.submit(self._role)
+    def _send_after_wait(self, connection: Connection) -> None:
+        """Send ROLE, whose reply shows which of the clients that WAIT has counted are replicas."""
+        connection.submit(self._role_command)
 
-    def count_connections(self) -> None:
-        """From now on, count every replication client as a replica."""
+    def count_all_clients(self) -> None:
+        """Count every replication client as a replica from now on."""
         self.names = None
         self.non_replicas = b""
-        self._others = 0
+        self._non_replica_count = 0
 
     # --- acknowledgements ------------------------------------------------------------------------------------
 
-    def wait_ended(self, count: Any, took_s: float) -> None:
-        """WAIT has returned: `count` clients have the writes of all scripts before it."""
+    def handle_wait_reply(self, count: Any, took_s: float) -> None:
+        """Keep the reply to WAIT for `end_group`: so many clients have the writes of all scripts before it."""
         self._router.stats.waits.observe(took_s)
-        self._count = count
-        self._late = took_s > LATE_S
+        self._wait_count = count
+        self._wait_was_late = took_s > LATE_S
 
-    def role_read(self, role: Any) -> None:
-        """ROLE ends the group."""
-        self.group_ended(role)
+    def handle_role_reply(self, role: Any) -> None:
+        """End the oldest pending group, whose last command is ROLE."""
+        self.end_group(role)
 
-    def group_ended(self, role: Any) -> None:
-        """ROLE has returned, directly after WAIT: end the scripts that enough replicas have acknowledged."""
+    def end_group(self, role: Any) -> None:
+        """Decide about the scripts that the last WAIT has covered, and schedule the next group.
+
+        `role` is the reply to the ROLE that directly followed this WAIT, or None if none was sent.
+        """
         if self.connection is None:
             return  # `lost` handles the scripts
-        self._groups -= 1
+        self._pending_groups -= 1
         scripts = self.executed
         self.executed = []
         if self._unacked:
             scripts = [*self._unacked, *scripts]
             self._unacked = []
-        if not isinstance(self._count, int):
+        if not isinstance(self._wait_count, int):
             # An error: the node is no longer a master, and the next master may not have these writes.
             for script in scripts:
                 if not script.done():
                     self._run_again(script)
         else:
-            if isinstance(role, hiredis.ReplyError) and str(role).startswith(FORBIDDEN):
-                self._router.count_connections(f"{self.address} rejects ROLE ({role})")
-            clients = role[2] if isinstance(role, list) and role[0] == b"master" else []
-            if self.names is not None and len(clients) < self._listed:
-                self._count = 0  # WAIT may have counted a connection that has closed since; the next WAIT decides
-            self._listed = len(clients)
+            if isinstance(role, hiredis.ReplyError) and str(role).startswith(FORBIDDEN_ERRORS):
+                self._router.masters.count_all_clients(f"{self.address} rejects ROLE ({role})")
+            is_master = isinstance(role, list) and role[0] == b"master"
+            clients = role[2] if is_master else []
+            if self.names is not None and len(clients) < self._listed_client_count:
+                # WAIT may have counted a connection that has closed since. The next WAIT decides.
+                self._wait_count = 0
+            self._listed_client_count = len(clients)
             self._end_acked(scripts, clients)
         if self._unverified:
-            self._verify()
+            self._start_verification()
         if self._next_group or self._unacked:
             self._send_group_soon()
 
     def _end_acked(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> None:
-        """End the scripts that enough replicas have acknowledged, and those that have timed out."""
+        """End the scripts that enough replicas have acknowledged, and those that have timed out.
+
+        `clients` are the replication clients that ROLE has listed. The other scripts wait for the next WAIT. If time
+        may have passed between a script and its WAIT, it ends only after the replication id was verified.
+        """
         names = self.names
-        acked = count_acked(clients, self._count, names)
-        if names is not None and (self._others or self.non_replicas or not acked == len(clients) == self._count):
-            self._note_non_replicas(clients, names, acked)
+        acked = count_acked(clients, self._wait_count, names)
+        if names is not None:
+            all_are_acked_replicas = acked == len(clients) == self._wait_count
+            if self._non_replica_count or self.non_replicas or not all_are_acked_replicas:
+                self._note_non_replicas(clients, names, acked)
         self.in_sync.add_caught_up(clients)
-        self.in_sync.add_after_a_pause(clients)
+        self.in_sync.add_after_silence(clients)
         now = self._loop.time()
-        complete = None
+        all_in_sync_acked = None  # checked only when a script needs it: the check contacts missing replicas
         for script in scripts:
             if script.done():
                 continue
             if script.names is not names:
-                names = self._names_for(script)
-                acked = count_acked(clients, self._count, names)
-            counted = acked
-            if acked >= script.replicas and self._needs_fewer(script.replicas):
-                complete = self.in_sync.have_acked(clients, self._count) if complete is None else complete
-                counted = acked if complete else script.replicas - 1
-            if counted < script.replicas and now < script.deadline_s:
+                names = self._update_replica_names(script)
+                acked = count_acked(clients, self._wait_count, names)
+            script_acks = acked
+            if acked >= script.replicas and self._needs_fewer_than_all(script.replicas):
+                if all_in_sync_acked is None:
+                    all_in_sync_acked = self.in_sync.have_acked(clients, self._wait_count)
+                if not all_in_sync_acked:
+                    script_acks = script.replicas - 1  # it counts as not acknowledged
+            has_enough = script_acks >= script.replicas
+            if not has_enough and now < script.deadline_s:
                 self._wait_again(script)
-            elif counted >= script.replicas and (self._late or script.waited_again):
-                script.acked = counted
+            elif has_enough and (self._wait_was_late or script.waited_again):
+                script.acked = script_acks
                 self._unverified.append(script)
             else:
-                self._router.stats.waits_short += counted < script.replicas
-                script.set_result((script.reply, counted))
+                if not has_enough:
+                    self._router.stats.waits_short += 1
+                script.set_result((script.reply, script_acks))
 
     def _wait_again(self, script: AckedCommand) -> None:
-        """The next WAIT covers the script, too. If the node is no longer a master, it runs again at the next one."""
+        """Let the next WAIT cover a script, too. If the node is no longer a master, run it again at the next one."""
         if self.retired:
             self._run_again(script)
         else:
             script.waited_again = True
             self._unacked.append(script)
 
-    def _names_for(self, script: AckedCommand) -> tuple[Names, ...] | None:
-        """Return the replicas when it was sent, without any added since. If these are too few: the present ones."""
-        then = script.names
-        now = self.names
-        if then is None or now is None or len(then) < script.replicas or not set(then) <= set(now):
-            script.names = now
+    def _update_replica_names(self, script: AckedCommand) -> tuple[Names, ...] | None:
+        """Return the replicas that can acknowledge a script, after the node's replicas have changed.
+
+        Usually these are the replicas from when it was sent, without any added since. If these are unknown or too few,
+        or if one of them is gone, the script gets the present replicas.
+        """
+        names_when_sent = script.names
+        present_names = self.names
+        if (
+            names_when_sent is None
+            or present_names is None
+            or len(names_when_sent) < script.replicas
+            or not set(names_when_sent) <= set(present_names)
+        ):
+            script.names = present_names
         return script.names
 
     def _note_non_replicas(self, clients: Sequence[Sequence[bytes]], names: tuple[Names, ...], acked: int) -> None:
-        """Note the other clients. If they are new, or replicas are missing, one may be a replica: read the topology."""
-        self._others = max(0, self._count - acked)
-        known = count_acked(clients, self._count, {*names, *self.in_sync.members})
-        self._others_unknown = max(0, self._count - known)
-        now = self._loop.time()
-        found = non_replicas(clients, names)
-        if found != self.non_replicas:
-            self.non_replicas = found
-            self._new_until_s = now + NEW_CLIENT_S
-        if found and (acked < self._wanted or now < self._new_until_s):
-            self._router.refresh_soon()
+        """Note the replication clients that are no known replicas, so that the next WAIT asks for that many more.
 
-    def _verify(self) -> None:
-        """Read the replication id again."""
+        If they are new, or replicas are missing, one of them may be a replica after all. Then the topology is read
+        again.
+        """
+        self._non_replica_count = max(0, self._wait_count - acked)
+        acked_or_in_sync = count_acked(clients, self._wait_count, {*names, *self.in_sync.members})
+        self._unknown_client_count = max(0, self._wait_count - acked_or_in_sync)
+        now = self._loop.time()
+        other_clients = non_replicas(clients, names)
+        if other_clients != self.non_replicas:
+            self.non_replicas = other_clients
+            self._new_client_until_s = now + NEW_CLIENT_S
+        if other_clients and (acked < self._awaited_replicas or now < self._new_client_until_s):
+            self._router.masters.refresh_soon()
+
+    def _start_verification(self) -> None:
+        """Read the replication id again. If it is unchanged, the writes of the unverified scripts were not lost."""
         if self.connection is not None:
             self.connection.submit(ReplicationId(self))
 
-    def replication_id_read(self, reply: Any) -> None:
+    def handle_replication_id(self, reply: Any) -> None:
         """End the unverified scripts. If the id has changed, run all scripts again: their writes may be lost."""
         if self.connection is None:
             return
-        current = parse_info(reply).get("master_replid", "") if isinstance(reply, bytes) else ""
-        before = self.replication_id
-        self.replication_id = current
+        new_id = parse_info(reply).get("master_replid", "") if isinstance(reply, bytes) else ""
+        old_id = self.replication_id
+        self.replication_id = new_id
         unverified = self._unverified
         self._unverified = []
-        if current == before or not before:
+        if new_id == old_id or not old_id:
             for script in unverified:
                 if not script.done():
                     script.set_result((script.reply, script.acked))
@@ -357,6 +396,7 @@ class AckedPipeline(Pipeline):
         self._run_all_again()
 
     def _run_all_again(self) -> None:
+        """Run all scripts again that have run and not ended, because the node may have lost their writes."""
         executed = [*self._unverified, *self._unacked, *self.executed]
         self._unverified = []
         self._unacked.clear()
@@ -368,27 +408,34 @@ class AckedPipeline(Pipeline):
     # --- errors ----------------------------------------------------------------------------------------------
 
     def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
-        """The reply is an error. If the slot may move, first run its unacknowledged scripts again.
+        """Handle an error reply. If the command's slot may move, first run the slot's unacknowledged scripts again.
 
         The next master may not have them. It would reject a later batch of the same producer as out of order.
         """
-        if isinstance(command, AckedCommand) and code_of(str(error)) in MOVING:
-            for executed in (self._unverified, self._unacked, self.executed):
-                same_slot = [each for each in executed if each.slot == command.slot and not each.once]
-                for script in [each for each in same_slot if not each.done()]:
-                    executed.remove(script)
+        if isinstance(command, AckedCommand) and code_of(str(error)) in REDIRECTING_ERRORS:
+            for scripts in (self._unverified, self._unacked, self.executed):
+                same_slot = [script for script in scripts if script.slot == command.slot]
+                repeatable = [script for script in same_slot if not script.once and not script.done()]
+                for script in repeatable:
+                    scripts.remove(script)
                     self._run_again(script)
         super().rejected(command, error)
 
     def _run_again(self, script: AckedCommand) -> None:
+        """Send a script that has run again. If it must not run twice, end it with no acknowledgements instead."""
         if script.once:
             script.set_result((script.reply, 0))
         else:
             script.may_have_run = True
-            self._set_expiry(script)
-            self._router.retry(self, script)
+            self._set_retry_deadline(script)
+            self._router.routes.retry(self, script)
 
-    def _unanswered(self, connection: Connection) -> Iterable[Command]:
+    def _take_unanswered(self, connection: Connection) -> Iterable[Command]:
+        """Return all commands without a result, oldest first, and forget them: their connection has ended.
+
+        This includes scripts that have run and are not acknowledged. Those that must not run twice end here, with no
+        acknowledgements.
+        """
         executed = [*self._unverified, *self._unacked, *self.executed]
         commands = [*executed, *connection.pending, *self._next_group]
         self._unverified.clear()
@@ -404,12 +451,12 @@ class AckedPipeline(Pipeline):
         return super()._has_commands() or bool(self._next_group)
 
     def retire(self) -> None:
-        """See `Pipeline.retire`. Its former replicas no longer leave the set of those in sync."""
-        for task in self.in_sync.asking.values():
+        """Stop using a node that serves no slots. Its former replicas no longer leave the set of those in sync."""
+        for task in self.in_sync.check_tasks.values():
             task.cancel()
         super().retire()
 
     async def close(self) -> None:
-        """See `Pipeline.close`."""
+        """Close at once, fail all commands, and stop the checks of missing replicas."""
         await super().close()
-        await stop(*self.in_sync.asking.values())
+        await stop(*self.in_sync.check_tasks.values())

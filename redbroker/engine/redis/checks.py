@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 VERSION_MIN = (7, 0)
-UNSUITABLE = {
+UNSUITABLE_SERVERS = {
     "upstash_": "Upstash. It is only eventually consistent, so two records could get the same offset",
     "crdt_": "an Active-Active database. It merges the writes of regions, so two records could get the same offset",
 }
@@ -41,7 +41,7 @@ CONFIGS = (
     "save",
     "stop-writes-on-bgsave-error",
 )
-THEN_STOPS = " (then writes stop while a copy is missing)"
+WRITES_STOP_WARNING = " (then writes stop while a copy is missing)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,19 +55,33 @@ class Finding:
     fix: str = ""
 
     def __str__(self) -> str:
-        fix = f"{self.fix}, then CONFIG REWRITE to keep it" if self.fix.startswith("CONFIG SET") else self.fix
-        return f"{self.server}: {self.sentence}: {self.loses}.{f' Fix: {fix}' if fix else ''}"
+        description = f"{self.server}: {self.sentence}: {self.loses}."
+        if self.fix:
+            description += f" Fix: {self.fix}"
+        if self.fix.startswith("CONFIG SET"):
+            description += ", then CONFIG REWRITE to keep it"
+        return description
+
+
+def sort_risks_first(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the findings with the risks first, and otherwise in the same order."""
+    return sorted(findings, key=lambda finding: finding.level != "risk")
 
 
 def check_version(server: str, info: Mapping[str, str]) -> None:
-    """Reject a server older than 7.0, or an `UNSUITABLE` one. Valkey reports a compatible `redis_version`."""
-    for field, what in UNSUITABLE.items():
-        if any(name.startswith(field) for name in info):
-            message = f"storage_url leads to {server}, which is {what}; fix: use a Redis with one master for each key."
+    """Raise `StorageError` for a server older than 7.0, or one of `UNSUITABLE_SERVERS`.
+
+    Valkey reports a compatible `redis_version`.
+    """
+    for field_prefix, description in UNSUITABLE_SERVERS.items():
+        if any(name.startswith(field_prefix) for name in info):
+            message = (
+                f"storage_url leads to {server}, which is {description}; fix: use a Redis with one master for each key."
+            )
             raise StorageError(ErrorCode.UNSUPPORTED_VERSION, message)
     version = info.get("redis_version", "")
-    numbers = tuple(int(part) for part in re.findall(r"\d+", version)[:2])
-    if numbers < VERSION_MIN:
+    major_and_minor = tuple(int(part) for part in re.findall(r"\d+", version)[:2])
+    if major_and_minor < VERSION_MIN:
         name = f"{info.get('server_name', 'redis')} {version or 'of an unknown version'}"
         raise StorageError(
             ErrorCode.UNSUPPORTED_VERSION,
@@ -75,8 +89,10 @@ def check_version(server: str, info: Mapping[str, str]) -> None:
         )
 
 
-def without_config(finding: Finding, *, managed: bool, replicated: bool) -> Finding:
-    """The same finding for someone who may not run CONFIG SET. `managed`: no one may.
+def reword_without_config_set(finding: Finding, *, managed: bool, replicated: bool) -> Finding:
+    """Return a finding with a fix that does not need CONFIG SET, for a user who may not run it.
+
+    `managed` means that no user may run it, and `replicated` that the masters have replicas.
 
     Some services have no append-only file. They replace a failed master by a replica, and do not restart it.
     """
@@ -86,8 +102,10 @@ def without_config(finding: Finding, *, managed: bool, replicated: bool) -> Find
             loses = "records are lost if all copies fail at once, or if a master restarts without a failover"
             return replace(finding, level="note", loses=loses, fix=fix)
         return replace(finding, fix=fix)
+    if "CONFIG SET" not in finding.fix:
+        return finding
     fix = finding.fix.replace("CONFIG SET", "set")
-    return finding if fix == finding.fix else replace(finding, fix=f"{fix} ({IN_SETTINGS})")
+    return replace(finding, fix=f"{fix} ({IN_SETTINGS})")
 
 
 def check_server(
@@ -106,23 +124,20 @@ def check_server(
     `replicas`: how many it should have; None: as many as are connected. With `voters`, see also `quorum_checks.py`.
     `rejects`: why it rejects all writes, a key of `REJECTIONS`.
     """
-    known = _known_config(info, config)
-    found = [*_eviction(server, known), *_persistence(server, info, known, embedded, voters=voters)]
-    found += _cluster(server, info, known, voters=voters)
-    least = known.get("min-replicas-to-write", "")
-    connected = info.get("connected_slaves", "0")
-    lacks_replicas = least.isdigit() and int(least) > int(connected)
-    if lacks_replicas:
-        sentence = f"min-replicas-to-write is {least}, and {connected} replicas are connected"
-        found.append(Finding("risk", server, sentence, REJECTS_ALL, REJECTIONS["replicas"].fix))
-    elif rejects in REJECTIONS and rejects not in ("append-only-file", "cluster", "memory"):  # other checks report them
-        found.append(Finding("risk", server, REJECTIONS[rejects].cause, REJECTS_ALL, REJECTIONS[rejects].fix))
+    known_config = _merge_config(info, config)
+    findings = [
+        *_check_eviction(server, known_config),
+        *_check_persistence(server, info, known_config, embedded, voters=voters),
+        *_check_cluster(server, info, known_config, voters=voters),
+        *_check_rejected_writes(server, info, known_config, rejects),
+    ]
     if not voters:
-        found += _copies(server, info, settings, embedded, replicas, rejecting=lacks_replicas)
+        rejecting = _lacks_replicas_to_write(info, known_config)
+        findings += _check_copies(server, info, settings, embedded, expected_replicas=replicas, rejecting=rejecting)
     if info.get("connected_slaves", "0") != "0":
-        found += _timeouts(server, info, known)
+        findings += _check_timeouts(server, info, known_config)
     if config is None:
-        found.append(
+        findings.append(
             Finding(
                 "note",
                 server,
@@ -131,7 +146,25 @@ def check_server(
                 "run redbroker doctor as an administrator of Redis, or check them in the provider's console",
             )
         )
-    return sorted(found, key=lambda finding: finding.level != "risk")
+    return sort_risks_first(findings)
+
+
+def _check_rejected_writes(
+    server: str, info: Mapping[str, str], config: Mapping[str, str], rejects: str
+) -> Iterable[Finding]:
+    """Yield a risk if a master rejects all writes. `rejects` is its reason: a key of `REJECTIONS`, or empty."""
+    if _lacks_replicas_to_write(info, config):
+        connected = info.get("connected_slaves", "0")
+        sentence = f"min-replicas-to-write is {config['min-replicas-to-write']}, and {connected} replicas are connected"
+        yield Finding("risk", server, sentence, REJECTS_ALL, REJECTIONS["replicas"].fix)
+    elif rejects in REJECTIONS and rejects not in ("append-only-file", "cluster", "memory"):  # other checks report them
+        yield Finding("risk", server, REJECTIONS[rejects].cause, REJECTS_ALL, REJECTIONS[rejects].fix)
+
+
+def _lacks_replicas_to_write(info: Mapping[str, str], config: Mapping[str, str]) -> bool:
+    """Return whether fewer replicas are connected than `min-replicas-to-write` requires."""
+    required = config.get("min-replicas-to-write", "")
+    return required.isdigit() and int(required) > int(info.get("connected_slaves", "0"))
 
 
 def check_replica(
@@ -139,13 +172,17 @@ def check_replica(
 ) -> list[Finding]:
     """Check how a replica stores data, and its timeouts, because it can become a master."""
     info = {**info, "connected_slaves": "1"}  # as a master it will have replicas too
-    known = _known_config(info, config)
-    stored = _persistence(server, info, known, embedded=False, voters=voters)
-    return [*_eviction(server, known), *stored, *_snapshot(server, info, known), *_timeouts(server, info, known)]
+    known_config = _merge_config(info, config)
+    return [
+        *_check_eviction(server, known_config),
+        *_check_persistence(server, info, known_config, embedded=False, voters=voters),
+        *_check_snapshot(server, info, known_config),
+        *_check_timeouts(server, info, known_config),
+    ]
 
 
-def _known_config(info: Mapping[str, str], config: Mapping[str, str] | None) -> dict[str, str]:
-    """The configuration, as far as it is known. INFO contains two of the settings."""
+def _merge_config(info: Mapping[str, str], config: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the known configuration: two settings from INFO, and all from CONFIG GET if that is allowed."""
     return {
         "maxmemory-policy": info.get("maxmemory_policy", ""),
         "appendonly": {"0": "no", "1": "yes"}.get(info.get("aof_enabled", ""), ""),
@@ -153,8 +190,12 @@ def _known_config(info: Mapping[str, str], config: Mapping[str, str] | None) -> 
     }
 
 
-def _eviction(server: str, known: Mapping[str, str]) -> Iterable[Finding]:
-    policy = known["maxmemory-policy"]
+def _check_eviction(server: str, config: Mapping[str, str]) -> Iterable[Finding]:
+    """Yield a finding if `maxmemory-policy` lets Redis evict keys.
+
+    It is a risk if that includes keys without expiry.
+    """
+    policy = config["maxmemory-policy"]
     if policy and policy != "noeviction":
         sentence = f"maxmemory-policy is {policy}"
         fix = "CONFIG SET maxmemory-policy noeviction"
@@ -166,10 +207,11 @@ def _eviction(server: str, known: Mapping[str, str]) -> Iterable[Finding]:
             yield Finding("note", server, sentence, loses, "if no cache uses this server, choose noeviction")
 
 
-def _persistence(
-    server: str, info: Mapping[str, str], known: Mapping[str, str], embedded: bool, *, voters: bool
+def _check_persistence(
+    server: str, info: Mapping[str, str], config: Mapping[str, str], embedded: bool, *, voters: bool
 ) -> Iterable[Finding]:
-    if known["appendonly"] == "no":
+    """Yield findings about the append-only file: whether it is on, how often it is synced, and failed writes."""
+    if config["appendonly"] == "no":
         yield Finding(
             "risk",
             server,
@@ -178,7 +220,7 @@ def _persistence(
             "CONFIG SET appendonly yes",
         )
         return
-    fsync = known.get("appendfsync")
+    fsync = config.get("appendfsync")
     if fsync == "no":
         yield Finding(
             "risk",
@@ -195,7 +237,7 @@ def _persistence(
         elif info.get("connected_slaves", "0") != "0":
             loses = "a master that is killed and restarts before a failover may lack records acknowledged with acks=all"
         yield Finding("note", server, "appendfsync is everysec", loses, fix)
-    if known.get("no-appendfsync-on-rewrite") == "yes":
+    if config.get("no-appendfsync-on-rewrite") == "yes":
         yield Finding(
             "risk",
             server,
@@ -212,25 +254,31 @@ def _persistence(
             REJECTIONS["append-only-file"].fix,
         )
     elif info.get("aof_last_bgrewrite_status", "ok") != "ok":
-        end = "exits" if fsync == "always" else "rejects all writes"
+        consequence = "exits" if fsync == "always" else "rejects all writes"
         yield Finding(
             "note",
             server,
             "the last rewrite of the append-only file has failed",
-            f"the file grows until the disk is full, and Redis then {end}",
+            f"the file grows until the disk is full, and Redis then {consequence}",
             "free as much space on its disk as Redis uses memory, then BGREWRITEAOF",
         )
 
 
-def _snapshot(server: str, info: Mapping[str, str], known: Mapping[str, str]) -> Iterable[Finding]:
-    """Find a replica that would reject writes. A master is asked instead."""
-    stops = known.get("save") and known.get("stop-writes-on-bgsave-error") == "yes"
-    if stops and info.get("rdb_last_bgsave_status", "ok") != "ok":
+def _check_snapshot(server: str, info: Mapping[str, str], config: Mapping[str, str]) -> Iterable[Finding]:
+    """Yield a risk if a replica would reject writes as a master, because its last snapshot has failed.
+
+    A master needs no such check: it is asked directly whether it accepts writes.
+    """
+    stops_after_failure = config.get("save") and config.get("stop-writes-on-bgsave-error") == "yes"
+    if stops_after_failure and info.get("rdb_last_bgsave_status", "ok") != "ok":
         rejection = REJECTIONS["snapshot"]
         yield Finding("risk", server, rejection.cause, "after a failover to it, it rejects all writes", rejection.fix)
 
 
-def _cluster(server: str, info: Mapping[str, str], known: Mapping[str, str], *, voters: bool) -> Iterable[Finding]:
+def _check_cluster(
+    server: str, info: Mapping[str, str], config: Mapping[str, str], *, voters: bool
+) -> Iterable[Finding]:
+    """Yield findings about the state and the settings of a Redis Cluster. Other servers have none."""
     if info.get("cluster_enabled") != "1":
         return
     if info.get("cluster_state", "ok") != "ok":
@@ -241,7 +289,7 @@ def _cluster(server: str, info: Mapping[str, str], known: Mapping[str, str], *, 
             "partitions in uncovered slots can be neither read nor written",
             "redis-cli --cluster check",
         )
-    if known.get("cluster-allow-replica-migration") == "yes" and not voters:  # they set it on each replica
+    if config.get("cluster-allow-replica-migration") == "yes" and not voters:  # they set it on each replica
         yield Finding(
             "note",
             server,
@@ -249,7 +297,7 @@ def _cluster(server: str, info: Mapping[str, str], known: Mapping[str, str], *, 
             "if a replica moves to another master, acks=all still waits for it at the old one",
             "CONFIG SET cluster-allow-replica-migration no",
         )
-    if known.get("cluster-require-full-coverage") == "yes":
+    if config.get("cluster-require-full-coverage") == "yes":
         yield Finding(
             "note",
             server,
@@ -259,8 +307,9 @@ def _cluster(server: str, info: Mapping[str, str], known: Mapping[str, str], *, 
         )
 
 
-def _timeouts(server: str, info: Mapping[str, str], known: Mapping[str, str]) -> Iterable[Finding]:
-    timeout_s = known.get("repl-timeout", "")
+def _check_timeouts(server: str, info: Mapping[str, str], config: Mapping[str, str]) -> Iterable[Finding]:
+    """Yield notes about replication timeouts that delay acks=all, or let an outdated replica be promoted."""
+    timeout_s = config.get("repl-timeout", "")
     if timeout_s.isdigit() and int(timeout_s) > REPL_TIMEOUT_S:
         yield Finding(
             "note",
@@ -269,7 +318,7 @@ def _timeouts(server: str, info: Mapping[str, str], known: Mapping[str, str]) ->
             "a replica whose connection hangs reconnects only after as many seconds",
             "CONFIG SET repl-timeout 10 repl-ping-replica-period 2",
         )
-    period_s = known.get("repl-ping-replica-period", "")
+    period_s = config.get("repl-ping-replica-period", "")
     if timeout_s.isdigit() and period_s.isdigit() and 2 * int(period_s) > int(timeout_s):
         yield Finding(
             "note",
@@ -278,7 +327,7 @@ def _timeouts(server: str, info: Mapping[str, str], known: Mapping[str, str]) ->
             "the replicas of a master without writes disconnect again and again, and acks=all waits for them",
             "CONFIG SET repl-ping-replica-period 2",
         )
-    if info.get("cluster_enabled") == "1" and known.get("cluster-replica-validity-factor") == "0":
+    if info.get("cluster_enabled") == "1" and config.get("cluster-replica-validity-factor") == "0":
         yield Finding(
             "note",
             server,
@@ -288,25 +337,41 @@ def _timeouts(server: str, info: Mapping[str, str], known: Mapping[str, str]) ->
         )
 
 
-def _copies(
-    server: str, info: Mapping[str, str], settings: Settings, embedded: bool, known: int | None, *, rejecting: bool
+def _check_copies(
+    server: str,
+    info: Mapping[str, str],
+    settings: Settings,
+    embedded: bool,
+    expected_replicas: int | None,
+    *,
+    rejecting: bool,
 ) -> Iterable[Finding]:
+    """Yield findings if a master's replicas do not fit the settings `replicas` and `min_insync_replicas`.
+
+    `expected_replicas` is how many it should have; None means as many as are connected. The setting `replicas`
+    overrides it. `rejecting` means that `min-replicas-to-write` rejects all writes.
+    """
     connected = int(info.get("connected_slaves", "0"))
-    replicas = (connected if known is None else known) if settings.replicas is None else settings.replicas
-    required = settings.min_insync_replicas
+    if settings.replicas is not None:
+        replicas = settings.replicas
+    elif expected_replicas is not None:
+        replicas = expected_replicas
+    else:
+        replicas = connected
+    required_copies = settings.min_insync_replicas
     if connected < replicas:
         cluster = info.get("cluster_enabled") == "1"
-        yield missing_replicas(server, connected, replicas, settings, cluster=cluster, rejecting=rejecting)
-    if required is not None and required > 1 + replicas:
+        yield describe_missing_replicas(server, connected, replicas, settings, cluster=cluster, rejecting=rejecting)
+    if required_copies is not None and required_copies > 1 + replicas:
         yield Finding(
             "risk",
             server,
-            f"min_insync_replicas is {required}, but there are {1 + replicas} copies",
+            f"min_insync_replicas is {required_copies}, but there are {1 + replicas} copies",
             "acks=all is always rejected",
             "add replicas, or leave min_insync_replicas unset",
         )
-    most = max(connected, replicas)
-    if required is None and settings.replicas is not None and replicas < connected:
+    replicas_max = max(connected, replicas)
+    if required_copies is None and settings.replicas is not None and replicas < connected:
         yield Finding(
             "risk",
             server,
@@ -314,42 +379,47 @@ def _copies(
             "a failover may promote one that lacks records acknowledged with acks=all",
             "raise replicas",
         )
-    if required is not None and required < 1 + most:
+    if required_copies is not None and required_copies < 1 + replicas_max:
         yield Finding(
             "risk",
             server,
-            f"min_insync_replicas is {required} of {1 + most} copies",
+            f"min_insync_replicas is {required_copies} of {1 + replicas_max} copies",
             "a failover may promote a replica that lacks records acknowledged with acks=all",
-            f"leave min_insync_replicas unset{THEN_STOPS}",
+            f"leave min_insync_replicas unset{WRITES_STOP_WARNING}",
         )
     if replicas == 0 and not embedded:
         yield Finding("note", server, "there are no replicas", "a lost disk loses the log", "add a replica per master")
 
 
-def missing_replicas(
+def describe_missing_replicas(
     server: str, connected: int, replicas: int, settings: Settings, *, cluster: bool, rejecting: bool = False
 ) -> Finding:
-    """The finding that a master has too few replicas. `rejecting`: `min-replicas-to-write` rejects all writes."""
-    forget = _forget(settings, cluster=cluster)
-    if rejecting and "DEL " in forget:
-        forget = f"CONFIG SET min-replicas-to-write 0, {forget}"
+    """Return the finding that a master has too few replicas.
+
+    `rejecting` means that `min-replicas-to-write` rejects all writes.
+    """
+    how_to_forget = _explain_how_to_forget(settings, cluster=cluster)
+    if rejecting and "DEL " in how_to_forget:
+        how_to_forget = f"CONFIG SET min-replicas-to-write 0, {how_to_forget}"
     return Finding(
         "risk",
         server,
         f"{connected} of {replicas} replicas are connected",
         "acks=all is rejected while min.insync.replicas needs them",
-        f"start the missing replicas; if they were removed: {forget}, then restart the workers",
+        f"start the missing replicas; if they were removed: {how_to_forget}, then restart the workers",
     )
 
 
-def _forget(settings: Settings, *, cluster: bool) -> str:
-    """What to do so that acks=all no longer waits for removed replicas."""
+def _explain_how_to_forget(settings: Settings, *, cluster: bool) -> str:
+    """Return what an operator must do so that acks=all no longer waits for removed replicas."""
     if settings.replicas is not None:
         return "lower replicas"
     if cluster:
         return "CLUSTER FORGET on every node"
-    sentinel = settings.storage_url.startswith(("sentinel:", "redis+sentinel:", "rediss+sentinel:"))
-    return f"{'SENTINEL RESET on every Sentinel, ' if sentinel else ''}DEL {settings.key_prefix}:{{meta}}:replicas"
+    delete_count = f"DEL {settings.key_prefix}:{{meta}}:replicas"
+    if settings.storage_url.startswith(("sentinel:", "redis+sentinel:", "rediss+sentinel:")):
+        return f"SENTINEL RESET on every Sentinel, {delete_count}"
+    return delete_count
 
 
 def check_topics(
@@ -363,41 +433,44 @@ def check_topics(
     if durability.source == "voters":
         return []
     copies = durability.replication_factor
-    most = 1 + durability.replicas_max
-    kept = counted(copies, copies, "copy", "copies")
-    places = []
-    if names := sorted(topic.name for topic in topics if int(topic.configs.get(MIN_INSYNC, 0)) > copies):
-        more = f" and {len(names) - 1} more" if names[1:] else ""
-        places.append((f"topic {names[0]}{more}", f"redbroker topic config TOPIC --unset {MIN_INSYNC}"))
-    required = int((broker_configs or {}).get(MIN_INSYNC, 0))
-    unset = f"redbroker cluster config --unset {MIN_INSYNC}"
-    if required > copies:
-        places.append(("broker configs", unset))
-    found = [
-        Finding(
+    copies_max = 1 + durability.replicas_max
+    formatted_copies = counted(copies, copies, "copy", "copies")
+
+    def describe_too_high(where: str, unset_command: str) -> Finding:
+        return Finding(
             "risk",
-            place,
-            f"{MIN_INSYNC} is above the {kept} that storage keeps",
+            where,
+            f"{MIN_INSYNC} is above the {formatted_copies} that storage keeps",
             "acks=all is always rejected",
-            f"add replicas, or {unset}",
+            f"add replicas, or {unset_command}",
         )
-        for place, unset in places
-    ]
-    if 0 < required < most:
-        found.append(
+
+    findings = []
+    topic_names = sorted(topic.name for topic in topics if int(topic.configs.get(MIN_INSYNC, 0)) > copies)
+    if topic_names:
+        where = f"topic {topic_names[0]}"
+        if len(topic_names) > 1:
+            where += f" and {len(topic_names) - 1} more"
+        findings.append(describe_too_high(where, f"redbroker topic config TOPIC --unset {MIN_INSYNC}"))
+    required_copies = int((broker_configs or {}).get(MIN_INSYNC, 0))  # 0: it is not set
+    unset_command = f"redbroker cluster config --unset {MIN_INSYNC}"
+    if required_copies > copies:
+        findings.append(describe_too_high("broker configs", unset_command))
+    if 0 < required_copies < copies_max:
+        findings.append(
             Finding(
                 "risk",
                 "broker configs",
-                f"{MIN_INSYNC} is {required} of {most} copies",
+                f"{MIN_INSYNC} is {required_copies} of {copies_max} copies",
                 "a failover may promote a replica that lacks records acknowledged with acks=all",
-                unset + THEN_STOPS,
+                unset_command + WRITES_STOP_WARNING,
             )
         )
-    return found
+    return findings
 
 
 def reject_risks(findings: Iterable[Finding]) -> None:
-    """Raise `StorageError` if there is a risk: the setting `strict` is on."""
+    """Raise `StorageError` if one of the findings is a risk. Call it only if the setting `strict` is on."""
     risks = [finding for finding in findings if finding.level == "risk"]
     if risks:
         more = f" ({len(risks) - 1} more)" if len(risks) > 1 else ""

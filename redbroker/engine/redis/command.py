@@ -35,7 +35,7 @@ class Command(PendingReply):
     receive = asyncio.Future.set_result
 
     def fail(self, code: ErrorCode, message: str) -> None:
-        """End it with an error, unless its caller has cancelled it.
+        """End the command with an error, unless it has ended already or its caller has cancelled it.
 
         The exception counts as retrieved, so asyncio does not log it. Callers often await only the first of several
         commands that fail together, or leave after a timeout.
@@ -45,9 +45,9 @@ class Command(PendingReply):
             self.exception()
 
     def fail_queue_full(self) -> None:
-        """End it because too many commands wait for Redis.
+        """End the command with an error because too many commands wait for Redis.
 
-        After REQUEST_TIMED_OUT, clients pause and try again. After NOT_LEADER_OR_FOLLOWER they would all request
+        After REQUEST_TIMED_OUT, clients back off and try again. After NOT_LEADER_OR_FOLLOWER they would all request
         metadata at once.
         """
         self.fail(ErrorCode.REQUEST_TIMED_OUT, "Too many commands wait for Redis (storage_pending_max).")
@@ -68,7 +68,7 @@ class FailFastCommand(Command):
 
     @property
     def ordered_by(self) -> None:
-        """Reads are independent."""
+        """Always None: a read that fails does not make later commands fail."""
         return
 
 
@@ -89,13 +89,13 @@ class ControlCommand(Command):
         self.prefix = None
 
     def receive(self, reply: Any) -> None:
-        """End it with a reply or an exception as its result."""
+        """End the command with `reply` as its result, even if that is an exception."""
         if not self.done():
             self.set_result(reply)
 
 
 def end_control_commands(commands: Iterable[Command], error: Exception) -> None:
-    """End the control commands among `commands`: their connection is lost."""
+    """End the control commands among `commands` with `error` as their result: their connection is lost."""
     for command in commands:
         if isinstance(command, ControlCommand):
             command.receive(error)

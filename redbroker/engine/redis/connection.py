@@ -35,15 +35,15 @@ SEGMENTS_PER_WRITE = 512
 PROBES_AFTER_S = 30
 IDLE_S = 5.0
 """Gateways forget idle connections, some without a reset. Proxies count only commands, and no TCP keep-alives."""
-INFO = (("INFO", "replication"), ("INFO", "server"))
-"""What shows whether a server is a master, and which one."""
-DISCARD = struct.pack("ii", 1, 0)
+IDENTITY_COMMANDS = (("INFO", "replication"), ("INFO", "server"))
+"""The commands whose replies show whether a server is a master, and which one."""
+DISCARD_UNSENT = struct.pack("ii", 1, 0)
 """The value of SO_LINGER that discards unsent data, and resets the connection."""
-NO_HANDSHAKE = (
+NO_HANDSHAKE_MESSAGE = (
     "no reply. If this port has no TLS: a Redis Cluster needs tls-cluster yes, and another server redis:// in"
     " storage_url"
 )
-OTHER_NAME = (62, 64)
+NAME_MISMATCH_ERRORS = (62, 64)
 """OpenSSL's errors for a certificate that is valid, but for another host name or IP address."""
 
 
@@ -55,13 +55,16 @@ class Owner:
     """What a connection reports to. This class is enough for a connection that sends only control commands."""
 
     def sending(self) -> None:
-        """Commands are being written, so their timeouts begin to matter."""
+        """Handle that commands are being written: their timeouts begin to matter."""
 
     def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
-        """The reply to `command` is an error. For a control command, an error is its result instead."""
+        """Handle an error reply to `command`. It is not called for a control command, whose result is the error."""
 
     def lost(self, connection: Connection, error: Exception) -> None:
-        """The connection is closed. `connection.pending` contains the commands without a reply."""
+        """Handle a closed connection: end its control commands.
+
+        `connection.pending` has the commands without a reply.
+        """
         end_control_commands(connection.pending, error)
 
 
@@ -73,19 +76,19 @@ class Connection(asyncio.BufferedProtocol):
         self.pending: deque[Command] = deque()
         self.last_reply_s = 0.0
         self.server_ids: frozenset[str] = frozenset()
-        """Identifies a master, see `master_ids`. Empty: unknown."""
+        """Identifies a master, see `read_master_ids`. Empty: unknown."""
         self.login: Login = ("", b"")
         self.first_replies: list[Any] = []
         """The replies to the commands that were sent with the login."""
         self.closed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._pending_max = pending_max
-        self._out: list[Segment] = []
-        self._large = False
-        self._scheduled = False
-        self._paused = False
+        self._unsent: list[Segment] = []
+        self._has_large_segments = False
+        self._flush_scheduled = False
+        self._writing_paused = False
         self._idle_timer: asyncio.TimerHandle | None = None
-        self._reason: Exception | None = None
+        self._abort_reason: Exception | None = None
         self._reader = hiredis.Reader()
         self._reader.setmaxbuf(READER_KEPT_BYTES)
         self._buffer = bytearray(READ_BUFFER_BYTES)
@@ -105,50 +108,50 @@ class Connection(asyncio.BufferedProtocol):
         pending.append(command)
         payload = command.payload
         if payload.__class__ is bytes:
-            self._out.append(payload)
+            self._unsent.append(payload)
         else:
-            self._out += payload  # type: ignore[arg-type]
-            self._large = True
-        if not self._scheduled:
-            self._scheduled = True
+            self._unsent += payload  # type: ignore[arg-type]
+            self._has_large_segments = True
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
         """Write what was submitted, unless the transport's buffer is full."""
-        self._scheduled = False
-        if self._paused or not self._out or self.closed.is_set():
+        self._flush_scheduled = False
+        if self._writing_paused or not self._unsent or self.closed.is_set():
             return
-        out = self._out
-        self._out = []
+        segments = self._unsent
+        self._unsent = []
         self.owner.sending()
-        if not self._large and len(out) <= SEGMENTS_PER_WRITE:
-            self._transport.write(b"".join(out))
+        if not self._has_large_segments and len(segments) <= SEGMENTS_PER_WRITE:
+            self._transport.write(b"".join(segments))
             return
-        self._write_in_chunks(out)
+        self._write_in_chunks(segments)
 
-    def _write_in_chunks(self, out: list[Segment]) -> None:
+    def _write_in_chunks(self, segments: list[Segment]) -> None:
         """Write until the transport's buffer is full. `resume_writing` writes the rest."""
-        self._large = False
+        self._has_large_segments = False
         start = 0
-        size = 0
-        for end, segment in enumerate(out, 1):
-            size += len(segment)
-            if size >= WRITE_CHUNK_BYTES or end - start >= SEGMENTS_PER_WRITE or end == len(out):
-                self._transport.writelines(join_small(out[start:end]))
+        chunk_bytes = 0
+        for end, segment in enumerate(segments, 1):
+            chunk_bytes += len(segment)
+            if chunk_bytes >= WRITE_CHUNK_BYTES or end - start >= SEGMENTS_PER_WRITE or end == len(segments):
+                self._transport.writelines(join_small(segments[start:end]))
                 start = end
-                size = 0
-                if self._paused and end < len(out):
-                    self._out = out[end:]
-                    self._large = True
+                chunk_bytes = 0
+                if self._writing_paused and end < len(segments):
+                    self._unsent = segments[end:]
+                    self._has_large_segments = True
                     return
 
     def pause_writing(self) -> None:
-        """The transport's buffer is full."""
-        self._paused = True
+        """Stop writing. The transport calls this when its buffer is full."""
+        self._writing_paused = True
 
     def resume_writing(self) -> None:
-        """The transport's buffer has room again."""
-        self._paused = False
+        """Write what has waited. The transport calls this when its buffer has room again."""
+        self._writing_paused = False
         self.flush()
 
     async def ask(self, *commands: Sequence[Argument]) -> list[Any]:
@@ -157,8 +160,11 @@ class Connection(asyncio.BufferedProtocol):
         for command in sent:
             self.submit(command)
         if self.closed.is_set():
-            end_control_commands(sent, self._reason or ConnectionError("closed by the server"))
-        return [await command for command in sent]
+            end_control_commands(sent, self._abort_reason or ConnectionError("closed by the server"))
+        replies = []
+        for command in sent:
+            replies.append(await command)  # noqa: PERF401
+        return replies
 
     async def request(self, *commands: Sequence[Argument], timeout_s: float) -> list[Any]:
         """Send control commands, and return the replies. Raises `CommandRejected` or OSError for the first error."""
@@ -172,24 +178,31 @@ class Connection(asyncio.BufferedProtocol):
         return replies
 
     def keep_alive(self) -> None:
-        """From now on, send PING after `IDLE_S` of silence. The kernel's probes help while the event loop stands."""
+        """Keep the connection open from now on: send PING after `IDLE_S` of silence.
+
+        TCP keep-alives are turned on, too. They help while the event loop is blocked.
+        """
         with contextlib.suppress(OSError, AttributeError):  # it is closed already, or the system lacks the option
-            own = self._transport.get_extra_info("socket")
-            own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            own.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBES_AFTER_S)
+            tcp_socket = self._transport.get_extra_info("socket")
+            tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBES_AFTER_S)
         self._ping_if_idle()
 
     def _ping_if_idle(self) -> None:
-        left_s = self.last_reply_s + IDLE_S - self._loop.time()
-        if not self.closed.is_set():
-            if left_s <= 0 and not self.pending:
+        """Send PING if nothing is pending and the server has been silent for `IDLE_S`. Schedule the next check."""
+        if self.closed.is_set():
+            return
+        delay_s = self.last_reply_s + IDLE_S - self._loop.time()
+        if delay_s <= 0:
+            if not self.pending:
                 self.submit(ControlCommand(self._loop, "PING"))
-            self._idle_timer = self._loop.call_later(left_s if left_s > 0 else IDLE_S, self._ping_if_idle)
+            delay_s = IDLE_S
+        self._idle_timer = self._loop.call_later(delay_s, self._ping_if_idle)
 
     # --- receiving -------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The socket is open."""
+        """Keep the transport of the socket that was just opened."""
         self._transport: asyncio.Transport = transport  # type: ignore[assignment]
         self._transport.set_write_buffer_limits(high=WRITE_CHUNK_BYTES)
         self.last_reply_s = self._loop.time()
@@ -201,6 +214,7 @@ class Connection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Assign each complete reply to the oldest pending command."""
         self.last_reply_s = self._loop.time()
+        # This loop runs for each reply, so it looks these up only once.
         gets = self._reader.gets
         popleft = self.pending.popleft
         reply_error = hiredis.ReplyError
@@ -209,7 +223,7 @@ class Connection(asyncio.BufferedProtocol):
             while (reply := gets()) is not False:
                 command = popleft()
                 if reply.__class__ is reply_error:
-                    self._rejected(command, reply)
+                    self._handle_error_reply(command, reply)
                     continue
                 try:  # contextlib.suppress takes longer than the call inside
                     command.receive(reply)
@@ -218,7 +232,8 @@ class Connection(asyncio.BufferedProtocol):
         except (hiredis.ProtocolError, IndexError) as error:
             self.abort(ConnectionError(f"not a Redis reply: {error}"))
 
-    def _rejected(self, command: Command, error: hiredis.ReplyError) -> None:
+    def _handle_error_reply(self, command: Command, error: hiredis.ReplyError) -> None:
+        """End a control command with the error as its result. Pass any other command to the owner."""
         if isinstance(command, ControlCommand):
             command.receive(error)
         elif not command.done():
@@ -227,12 +242,12 @@ class Connection(asyncio.BufferedProtocol):
     # --- closing ---------------------------------------------------------------------------------------------
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The socket is closed."""
-        self._out.clear()
+        """Drop what is unsent, and report to the owner that the socket is closed."""
+        self._unsent.clear()
         self.closed.set()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self.owner.lost(self, self._reason or exc or ConnectionError("closed by the server"))
+        self.owner.lost(self, self._abort_reason or exc or ConnectionError("closed by the server"))
 
     def abort(self, reason: Exception) -> None:
         """Close at once, and report `reason` to the owner.
@@ -240,9 +255,9 @@ class Connection(asyncio.BufferedProtocol):
         After a timeout, discard what the server has not received. Otherwise the kernel would still send it. Old writes
         could then run after those of the next connection, and replace them.
         """
-        self._reason = self._reason or reason
+        self._abort_reason = self._abort_reason or reason
         if isinstance(reason, TimeoutError) and not self.closed.is_set():
-            self._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, DISCARD)
+            self._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, DISCARD_UNSENT)
         self._transport.abort()
 
     async def close(self) -> None:
@@ -268,39 +283,50 @@ async def open_connection(
     attempt can succeed. With `to_master`, this includes that the address leads to a replica.
     """
     if to_master:
-        commands = (*INFO, *commands)
+        commands = (*IDENTITY_COMMANDS, *commands)
     connection: Connection | None = None
     try:
         async with timeout(timeout_s):
             connection = await _open_socket(address, access, lambda: connection_class(owner or Owner(), pending_max))
-            connection.login = await access.login()
-            login = _login_commands(access, connection.login)
-            replies = await connection.ask(*login, *commands)
-            for arguments, reply in zip(login, replies, strict=False):
-                check_login(address, access, arguments[0], reply)
-            for reply in replies:
-                _check_loading(reply)
-            connection.first_replies = replies[len(login) :]
+            await _log_in(connection, address, access, commands)
             if to_master:
-                connection.server_ids = master_ids(*connection.first_replies[: len(INFO)])
+                replication, server = connection.first_replies[: len(IDENTITY_COMMANDS)]
+                connection.server_ids = read_master_ids(replication, server)
     except BaseException as error:
         if connection is not None:
             with contextlib.suppress(Exception):
                 connection.abort(ConnectionError("login failed"))
         if access.tls is not None and isinstance(error, TimeoutError | ConnectionResetError):
-            raise TimeoutError(NO_HANDSHAKE if connection is None else "") from None
+            raise TimeoutError(NO_HANDSHAKE_MESSAGE if connection is None else "") from None
         raise
     if address.port:
         connection.keep_alive()
     return connection
 
 
+async def _log_in(
+    connection: Connection, address: Address, access: Access, commands: Sequence[Sequence[Argument]]
+) -> None:
+    """Send the login and `commands` in one round trip. Store the replies to `commands` in `first_replies`.
+
+    Raises `StorageError` if the login is rejected, and ConnectionError if the server still loads its data.
+    """
+    connection.login = await access.login()
+    login_commands = _build_login_commands(access, connection.login)
+    replies = await connection.ask(*login_commands, *commands)
+    for arguments, reply in zip(login_commands, replies, strict=False):
+        check_login(address, access, arguments[0], reply)
+    for reply in replies:
+        _check_loading(reply)
+    connection.first_replies = replies[len(login_commands) :]
+
+
 @contextlib.asynccontextmanager
 async def connected(
-    address: Address, access: Access, timeout_s: float, first: Sequence[Sequence[Argument]] = ()
+    address: Address, access: Access, timeout_s: float, first_commands: Sequence[Sequence[Argument]] = ()
 ) -> AsyncIterator[Connection]:
-    """Open a connection for control commands, until the block ends."""
-    connection = await open_connection(address, access, timeout_s=timeout_s, commands=first)
+    """Open a connection for control commands, until the block ends. `first_commands` are sent with the login."""
+    connection = await open_connection(address, access, timeout_s=timeout_s, commands=first_commands)
     try:
         yield connection
     finally:
@@ -308,7 +334,7 @@ async def connected(
 
 
 async def _open_socket(address: Address, access: Access, factory: Any) -> Any:
-    """Connect by TCP, TLS or unix socket."""
+    """Connect by TCP, TLS or unix socket, and return the connection that `factory` has created."""
     loop = asyncio.get_running_loop()
     if not address.port:
         transport, protocol = await loop.create_unix_connection(factory, address.host)
@@ -317,7 +343,8 @@ async def _open_socket(address: Address, access: Access, factory: Any) -> Any:
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, WRITE_CHUNK_BYTES)
         return protocol
     if access.tls is None:
-        return (await loop.create_connection(factory, address.host, address.port))[1]
+        _, protocol = await loop.create_connection(factory, address.host, address.port)
+        return protocol
     return await _open_tls(address, access.tls, factory)
 
 
@@ -325,64 +352,74 @@ async def _open_tls(address: Address, tls: StorageTls, factory: Any) -> Any:
     """Connect, and check the certificate. Each name that it may be valid for needs a connection of its own."""
     loop = asyncio.get_running_loop()
     context = tls.context()
-    names = tls.names_of(address.host)
+    names = tls.list_valid_names(address.host)
     while True:
         name = names.pop(0)
         try:
             _, protocol = await loop.create_connection(factory, *address, ssl=context, server_hostname=name)
         except ssl.SSLCertVerificationError as error:
-            if not names or error.verify_code not in OTHER_NAME:
+            if not names or error.verify_code not in NAME_MISMATCH_ERRORS:
                 raise
         else:
-            tls.remember(address.host, name)
+            tls.remember_valid_name(address.host, name)
             return protocol
 
 
-def _login_commands(access: Access, login: Login) -> list[tuple[Argument, ...]]:
+def _build_login_commands(access: Access, login: Login) -> list[tuple[Argument, ...]]:
+    """Return the first commands of a connection: AUTH and SELECT if they are needed, and CLIENT SETNAME."""
     commands: list[tuple[Argument, ...]] = []
     if any(login):
-        commands.append(login_command(login))
+        commands.append(build_auth_command(login))
     if access.database:
         commands.append(("SELECT", access.database))
     commands.append(("CLIENT", "SETNAME", "redbroker"))
     return commands
 
 
-def login_command(login: Login) -> tuple[Argument, ...]:
-    """The command that logs a connection in, also again."""
+def build_auth_command(login: Login) -> tuple[Argument, ...]:
+    """Return the AUTH command for a login. An open connection can send it again."""
     username, password = login
-    return ("AUTH", *filter(None, (username,)), password)
+    if username:
+        return ("AUTH", username, password)
+    return ("AUTH", password)
 
 
 def check_login(address: Address, access: Access, command: Argument, reply: Any) -> None:
-    """Raise the error that a reply to a login command means."""
+    """Raise an error if the reply to a login command shows that the connection cannot be used.
+
+    That is `StorageError` for a wrong login or database, and OSError if the connection was lost or the server still
+    loads its data. A rejected CLIENT SETNAME does not matter.
+    """
     if not isinstance(reply, Exception):
         return
     if not isinstance(reply, hiredis.ReplyError):
         raise reply
     _check_loading(reply)
-    text = str(reply)
-    if command == "AUTH" and access.optional and "without any password configured" in text:
+    error_message = str(reply)
+    if command == "AUTH" and access.optional and "without any password configured" in error_message:
         return
-    if command == "AUTH" or text.startswith("NOAUTH"):
+    if command == "AUTH" or error_message.startswith("NOAUTH"):
         if access.credentials is not None:
             access.credentials.expire()
-        raise StorageError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, _login_error(address, access, text))
+        raise StorageError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, _explain_login_error(address, access, error_message))
     if command == "SELECT":
-        message = f"Redis at {address} rejected the database in storage_url: {text}."
+        message = f"Redis at {address} rejected the database in storage_url: {error_message}."
         raise StorageError(ErrorCode.INVALID_CONFIG, message)
 
 
-def _login_error(address: Address, access: Access, text: str) -> str:
-    """The sentence for a failed AUTH. It does not contain `text`: some servers repeat the password there."""
+def _explain_login_error(address: Address, access: Access, error_message: str) -> str:
+    """Return the message for a failed AUTH, with its fix.
+
+    It does not contain `error_message`, because some servers repeat the password there.
+    """
     for_voters = access.setting == "storage_voters_password_file"
-    if "password of the voters" in text:  # the reply of a voter
+    if "password of the voters" in error_message:  # the reply of a voter
         if for_voters:
             return f"The voter {address} has another password: check {access.source}."
         return f"{address} is a voter, but no Redis server. fix: name the ports of the Redis servers"
-    if text.startswith("NOAUTH"):
+    if error_message.startswith("NOAUTH"):
         return f"Redis at {address} needs a password: set {access.setting}, or write it in storage_url."
-    if "without any password configured" in text:
+    if "without any password configured" in error_message:
         if for_voters:  # a voter without a password accepts any
             return f"{address} is no voter, but a Redis server. fix: name the ports of the voters"
         return f"Redis at {address} has no password for the default user: set one there, or none in {access.source}."
@@ -390,22 +427,26 @@ def _login_error(address: Address, access: Access, text: str) -> str:
         return f"Redis at {address} rejected the login of the credential_provider: check its user, and its permissions."
     if access.username and not access.password and access.password_file is None:
         return f"Redis at {address} rejected a user without a password: set {access.setting}."
-    if text.startswith("WRONGPASS"):
+    if error_message.startswith("WRONGPASS"):
         user = f"user {access.username}" if access.username else "default user"
         return f"Redis at {address} rejected the password of the {user}, or the user is off: check {access.source}."
     return f"Redis at {address} does not accept AUTH: check the user, the password and the address in storage_url."
 
 
-def master_ids(replication: Any, server: Any) -> frozenset[str]:
-    """What identifies a master, from its replies to `INFO`; error replies are ignored.
+def read_master_ids(replication: Any, server: Any) -> frozenset[str]:
+    """Return the replication id and the run id of a master, from its replies to `IDENTITY_COMMANDS`.
+
+    Error replies are ignored.
 
     Two sets without a common id are from different servers: a server can change its replication id, but not its run id.
     Raises ConnectionError if the server is a replica.
     """
-    fields, more = (parse_info(reply) if isinstance(reply, bytes) else {} for reply in (replication, server))
-    if fields and fields.get("role") != "master":
+    replication_info = parse_info(replication) if isinstance(replication, bytes) else {}
+    server_info = parse_info(server) if isinstance(server, bytes) else {}
+    if replication_info and replication_info.get("role") != "master":
         raise ConnectionError("is a replica, its master is needed")
-    return frozenset({fields.get("master_replid", ""), more.get("run_id", "")} - {""})
+    ids = {replication_info.get("master_replid", ""), server_info.get("run_id", "")}
+    return frozenset(ids - {""})
 
 
 def _check_loading(reply: Any) -> None:

@@ -1,7 +1,7 @@
 """Reads the login for Redis from a `CredentialProvider` of redis-py, for example one for AWS IAM or Microsoft Entra.
 
 Such logins expire, so the provider is asked again and again. If it fails or blocks, the last login stays in use. The
-texts of its errors are not logged, because they can contain a token.
+messages of its errors are not logged, because they can contain a token.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FIRST_S = 4.0
 log = logging.getLogger(__name__)
 
 Login = tuple[str, bytes]
-"""A user, or an empty text for the default user, and a password."""
+"""A user, or an empty string for the default user, and a password."""
 
 
 class Credentials:
@@ -42,74 +42,80 @@ class Credentials:
     def __init__(self, provider: Any) -> None:
         self.changed = asyncio.Event()
         """Set when the provider has a new login, if it reports that."""
-        self._provider = _load(provider) if isinstance(provider, str) else provider
+        self._provider = _import_provider(provider) if isinstance(provider, str) else provider
         self._login: Login | None = None
-        self._due_s = 0.0
+        self._next_request_s = 0.0
         self._problem = ""
-        self._problems = FoldedLog(log)
-        self._asking: asyncio.Task[None] | None = None
-        self._threads = threading.Semaphore(THREADS_MAX)
+        self._problem_log = FoldedLog(log)
+        self._request_task: asyncio.Task[None] | None = None
+        self._free_threads = threading.Semaphore(THREADS_MAX)
 
     async def login(self) -> Login:
-        """Return the login. Raises `StorageError` if the provider has not returned any yet."""
+        """Return the present login, and ask the provider first if it is due. If that is slow, return the last one.
+
+        Raises `StorageError` if the provider has not returned any yet.
+        """
         loop = asyncio.get_running_loop()
-        if loop.time() >= self._due_s:
-            if self._asking is None or self._asking.done():
-                self._asking = loop.create_task(self._ask())
-            await asyncio.wait([self._asking], timeout=SLOW_S if self._login else FIRST_S)
+        if loop.time() >= self._next_request_s:
+            if self._request_task is None or self._request_task.done():
+                self._request_task = loop.create_task(self._request_login())
+            await asyncio.wait([self._request_task], timeout=SLOW_S if self._login else FIRST_S)
         if self._login is None:
             raise StorageError(ErrorCode.BROKER_NOT_AVAILABLE, f"The credential_provider {self._problem}.")
         return self._login
 
     def expire(self) -> None:
-        """Ask the provider before the next login: Redis has rejected this one."""
-        self._due_s = 0.0
+        """Make the next call of `login` ask the provider, for example because Redis has rejected the present login."""
+        self._next_request_s = 0.0
 
-    async def _ask(self) -> None:
+    async def _request_login(self) -> None:
+        """Ask the provider, and keep its login. If it fails or is slow, log that and keep the last login."""
         loop = asyncio.get_running_loop()
-        self._listen(loop)
-        slow = loop.call_later(SLOW_S, self._failed, f"has not returned a login for {SLOW_S:g} s")
+        self._listen_for_changes(loop)
+        slow_timer = loop.call_later(SLOW_S, self._note_problem, f"has not returned a login for {SLOW_S:g} s")
         try:
             async with timeout(HUNG_S):
-                found = await self._in_thread(self._provider.get_credentials)
-                if isinstance(found, NotImplementedError):
-                    found = await self._provider.get_credentials_async()
-            if isinstance(found, BaseException):
-                self._failed(f"failed with {type(found).__name__}")
-            elif (login := _read(found)) is None:
-                self._failed(f"returned {type(found).__name__}, but must return a tuple: (user, password)")
+                result = await self._call_in_thread(self._provider.get_credentials)
+                if isinstance(result, NotImplementedError):
+                    result = await self._provider.get_credentials_async()
+            if isinstance(result, BaseException):
+                self._note_problem(f"failed with {type(result).__name__}")
+            elif login := _parse_login(result):
+                self._login = login
+                self._next_request_s = loop.time() + KEPT_S
             else:
-                self._login, self._due_s = login, loop.time() + KEPT_S
+                self._note_problem(f"returned {type(result).__name__}, but must return a tuple: (user, password)")
         except Exception as error:
-            self._failed(f"failed with {type(error).__name__}")
+            self._note_problem(f"failed with {type(error).__name__}")
         finally:
-            slow.cancel()
+            slow_timer.cancel()
 
-    async def _in_thread(self, call: Callable[[], Any]) -> Any:
+    async def _call_in_thread(self, call: Callable[[], Any]) -> Any:
         """Return the result of a function that can block forever, or its exception, which may also be SystemExit.
 
         Its thread does not keep the process alive. If too many of them hang, raises TimeoutError.
         """
-        if not self._threads.acquire(blocking=False):
+        if not self._free_threads.acquire(blocking=False):
             raise TimeoutError
         future: Future[Any] = Future()
         future.set_running_or_notify_cancel()  # it can end after HUNG_S
 
         def run() -> None:
             try:
-                found = call()
+                result = call()
             except BaseException as error:
-                found = error
-            self._threads.release()
-            future.set_result(found)
+                result = error
+            self._free_threads.release()
+            future.set_result(result)
 
         threading.Thread(target=run, name="credential_provider", daemon=True).start()
         return await asyncio.wrap_future(future)
 
-    def _failed(self, problem: str) -> None:
+    def _note_problem(self, problem: str) -> None:
+        """Log and keep a problem of the provider, and schedule the next request after `RETRY_S`."""
         self._problem = problem
-        self._due_s = asyncio.get_running_loop().time() + RETRY_S
-        self._problems.add(
+        self._next_request_s = asyncio.get_running_loop().time() + RETRY_S
+        self._problem_log.add(
             problem,
             logging.WARNING,
             "The credential_provider %s. It is asked again%s.",
@@ -117,34 +123,47 @@ class Credentials:
             ", and the last login stays in use" if self._login else "",
         )
 
-    def _listen(self, loop: asyncio.AbstractEventLoop) -> None:
-        """A `StreamingCredentialProvider` reports new logins, and errors, from its own thread."""
+    def _listen_for_changes(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Register for the reports of a `StreamingCredentialProvider`. Other providers have none.
 
-        def changed() -> None:
+        It reports new logins, and errors, from its own thread. Each report expires the login, and sets `changed`.
+        """
+
+        def note_change() -> None:
             self.expire()
             self.changed.set()
 
         def report(_: object) -> None:
             with contextlib.suppress(RuntimeError):  # the event loop has ended
-                loop.call_soon_threadsafe(changed)
+                loop.call_soon_threadsafe(note_change)
 
         for name in ("on_next", "on_error"):
-            if (listen := getattr(self._provider, name, None)) is not None:
-                listen(report)
+            register = getattr(self._provider, name, None)
+            if register is not None:
+                register(report)
 
 
-def _read(found: Any) -> Login | None:
-    """The login that a provider has returned. redis-py accepts text and bytes. None: it is no login."""
-    if not isinstance(found, tuple | list) or len(found) not in (1, 2):
+def _parse_login(result: Any) -> Login | None:
+    """Convert what a provider has returned to a login, or return None if it is none.
+
+    As in redis-py, it is `(user, password)` or `(password,)`, with strings or bytes.
+    """
+    if not isinstance(result, tuple | list) or len(result) not in (1, 2):
         return None
-    user, password = (each.encode() if isinstance(each, str) else each for each in ("", *found)[-2:])
-    if not isinstance(password, bytes) or not isinstance(user or b"", bytes):
+    user = result[0] if len(result) == 2 else ""
+    password = result[-1]
+    if isinstance(user, str):
+        user = user.encode()
+    if isinstance(password, str):
+        password = password.encode()
+    user = user or b""
+    if not isinstance(user, bytes) or not isinstance(password, bytes):
         return None
-    return (user or b"").decode(), password
+    return user.decode(), password
 
 
-def _load(name: str) -> Any:
-    """Import a provider. Raises `StorageError`."""
+def _import_provider(name: str) -> Any:
+    """Import the function `module:function`, call it, and return the provider. Raises `StorageError`."""
     import pkgutil  # most processes have no provider
 
     try:
@@ -154,7 +173,7 @@ def _load(name: str) -> Any:
             if os.getcwd() not in sys.path:
                 sys.path.append(os.getcwd())
         provider = pkgutil.resolve_name(name)()
-        _ = provider.get_credentials
+        _ = provider.get_credentials  # raises AttributeError if it is no provider
         return provider
     except Exception as error:
         reason = str(error) if isinstance(error, ImportError | AttributeError) else type(error).__name__

@@ -1,4 +1,4 @@
-"""Finds out who else can use Redis: without a password, by listening, with more permissions than needed, or by a known hole.
+"""Finds out who else can use Redis: without a password, by listening, with unneeded permissions, or by a known hole.
 
 Only `redbroker doctor` runs these checks. None of them needs CONFIG or ACL, which managed services forbid.
 """
@@ -12,13 +12,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.redis.checks import Finding
-from redbroker.engine.redis.discovery import ask
-from redbroker.engine.redis.permissions import ARGUMENTS, CHECK, read_check
-from redbroker.engine.redis.probes import try_each
-from redbroker.engine.redis.url_options import IGNORED, read_options
+from redbroker.engine.redis.checks import Finding, sort_risks_first
+from redbroker.engine.redis.permissions import CHECK, format_check_request, read_check_reply
+from redbroker.engine.redis.probes import probe_masters
+from redbroker.engine.redis.queries import ask
+from redbroker.engine.redis.url_options import IGNORED_OPTIONS, read_options
 from redbroker.engine.storage import Address, parse_info, read_address
-from redbroker.engine.storage_url import is_embedded, plain_url
+from redbroker.engine.storage_url import is_embedded, normalize_url
 from redbroker.security.addresses import is_loopback
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-FIXED = {
+FIXED_VERSIONS = {
     "redis": ((7, 2, 16), (7, 4, 11), (8, 2, 9), (8, 4, 6), (8, 6, 6), (8, 8, 2), (8, 10, 1)),
     "valkey": ((7, 2, 14), (8, 0, 10), (8, 1, 9), (9, 0, 5), (9, 1, 2)),
     "redis cluster": ((7, 2, 17), (7, 4, 12), (8, 2, 11), (8, 4, 8), (8, 6, 8), (8, 8, 4), (8, 10, 3)),
@@ -47,39 +47,55 @@ versions are from the release notes of Redis and Valkey up to 26 October 2026, a
 
 Others only stop the server (CVE-2026-130822), or need administrators' permissions (CVE-2026-125943 and 125947).
 """
-UNNEEDED = ("CONFIG GET", "CONFIG SET", "ACL SETUSER", "FLUSHALL", "KEYS", "MONITOR", "SHUTDOWN", "MODULE LOAD")
+UNNEEDED_COMMANDS = (
+    "CONFIG GET",
+    "CONFIG SET",
+    "ACL SETUSER",
+    "FLUSHALL",
+    "KEYS",
+    "MONITOR",
+    "SHUTDOWN",
+    "MODULE LOAD",
+)
 """Commands that RedBroker never sends, or can do without. One of them is enough to take over or delete other data."""
 TIMEOUT_S = 1.0
 
 
 async def check_exposure(opened: Storage, settings: Settings) -> list[Finding]:
-    """Check all masters, risks first. A check that the server does not allow is omitted."""
+    """Return who else could use the masters and voters, risks first. Forbidden checks are omitted."""
     if is_embedded(settings.storage_url):
         return []
     storage = cast("RedisStorage", opened)
     access = storage.target.access
     addresses = [master.address for master in storage.topology.masters]
-    remote = [address for address in addresses if address.port and not is_loopback(address.host)]
-    found = [finding for address in remote for finding in check_encryption(address, access, settings)]
-    if unused := ", ".join(name for name in read_options(plain_url(settings.storage_url)) if name in IGNORED):
-        found.append(Finding("note", "storage_url", f"ignored: {unused}", "this is for other clients", "remove it"))
-    replies = await asyncio.gather(*(accepts_anyone(address, access) for address in remote))
-    found += [open_to_anyone(address) for address, is_open in zip(remote, replies, strict=True) if is_open]
+    remote_masters = [address for address in addresses if address.port and not is_loopback(address.host)]
+    findings: list[Finding] = []
+    for address in remote_masters:
+        findings += check_encryption(address, access, settings)
+
+    options = read_options(normalize_url(settings.storage_url))
+    if ignored := ", ".join(name for name in options if name in IGNORED_OPTIONS):
+        findings.append(Finding("note", "storage_url", f"ignored: {ignored}", "this is for other clients", "remove it"))
+
+    open_masters = await _find_open_servers(remote_masters, access)
+    findings += map(describe_open_server, open_masters)
     if storage.topology.quorum is not None:
         voters = [read_address(voter) for voter in storage.topology.quorum.voters.values()]
-        found += await _check_voters([each for each in voters if not is_loopback(each.host)], storage.target)
+        remote_voters = [voter for voter in voters if not is_loopback(voter.host)]
+        findings += await _check_voters(remote_voters, storage.target)
+
     for server, call in storage.each_master("INFO", "server").items():
         try:
-            found += check_version(server, parse_info(await call))
+            findings += check_version(server, parse_info(await call))
         except KafkaError:
             continue  # `inspect` reports it
-    if remote or access.username:
-        found += await _check_unneeded(storage, settings)
-    return sorted(found, key=lambda finding: finding.level != "risk")
+    if remote_masters or access.username:
+        findings += await _check_unneeded_permissions(storage, settings)
+    return sort_risks_first(findings)
 
 
 def check_encryption(address: Address, access: Access, settings: Settings) -> Iterable[Finding]:
-    """Check the connection to a server on another machine."""
+    """Yield a note if the connection to a server on another machine has no TLS, or does not verify the server."""
     if access.tls is None:
         yield Finding(
             "note",
@@ -88,7 +104,9 @@ def check_encryption(address: Address, access: Access, settings: Settings) -> It
             "the network can read and change records, and read the password",
             "use rediss:// in storage_url, and set storage_tls_ca_file",
         )
-    elif (options := ", ".join(sorted(access.tls.weakened_by))) or not settings.storage_tls_verify:
+        return
+    options = ", ".join(sorted(access.tls.weakened_by))
+    if options or not settings.storage_tls_verify:
         yield Finding(
             "note",
             str(address),
@@ -99,7 +117,7 @@ def check_encryption(address: Address, access: Access, settings: Settings) -> It
 
 
 async def accepts_anyone(address: Address, access: Access) -> bool:
-    """True if the server replies to a client that has not logged in."""
+    """Return whether the server replies to a client that has not logged in."""
     anonymous = replace(access, username="", password="", password_file=None, credentials=None, database=0)
     try:
         await ask(address, anonymous, ("PING",), timeout_s=TIMEOUT_S)
@@ -108,8 +126,15 @@ async def accepts_anyone(address: Address, access: Access) -> bool:
     return True
 
 
+async def _find_open_servers(addresses: list[Address], access: Access) -> list[Address]:
+    """Ask these servers concurrently, and return those that reply to a client that has not logged in."""
+    verdicts = await asyncio.gather(*(accepts_anyone(address, access) for address in addresses))
+    return [address for address, is_open in zip(addresses, verdicts, strict=True) if is_open]
+
+
 async def _check_voters(addresses: list[Address], target: Target) -> list[Finding]:
-    replies = await asyncio.gather(*(accepts_anyone(address, target.seed_access) for address in addresses))
+    """Return a risk for each of these voters that needs no password."""
+    open_voters = await _find_open_servers(addresses, target.seed_access)
     return [
         Finding(
             "risk",
@@ -118,13 +143,12 @@ async def _check_voters(addresses: list[Address], target: Target) -> list[Findin
             "each machine that can connect can select another master, which may lack records",
             "set storage_voters_password_file for all voters, workers and apps",
         )
-        for address, is_open in zip(addresses, replies, strict=True)
-        if is_open
+        for address in open_voters
     ]
 
 
-def open_to_anyone(address: Address) -> Finding:
-    """The finding that a server on another machine needs no password."""
+def describe_open_server(address: Address) -> Finding:
+    """Return the finding that a server on another machine needs no password."""
     return Finding(
         "risk",
         str(address),
@@ -135,39 +159,43 @@ def open_to_anyone(address: Address) -> Finding:
 
 
 def check_version(server: str, info: Mapping[str, str]) -> Iterable[Finding]:
-    """Find versions with a known serious hole."""
+    """Yield a note if the server's version, from its INFO reply, has a known serious security hole."""
     name = info.get("server_name", "redis")
-    text = info.get(f"{name}_version", "")
-    version = tuple(int(part) for part in re.findall(r"\d+", text)[:3])
-    line = f"{name} cluster" if info.get("redis_mode", info.get("server_mode")) == "cluster" else name
-    fixed = next((each for each in FIXED.get(line, ()) if each[:2] >= version[:2]), None)
-    if version and fixed is not None and version < fixed:
+    version_string = info.get(f"{name}_version", "")
+    version = tuple(int(part) for part in re.findall(r"\d+", version_string)[:3])
+    mode = info.get("redis_mode", info.get("server_mode"))
+    product = f"{name} cluster" if mode == "cluster" else name
+    # The fixed version of this release line, or of the next line if this one has none.
+    candidates = (fixed for fixed in FIXED_VERSIONS.get(product, ()) if fixed[:2] >= version[:2])
+    fixed_version = next(candidates, None)
+    if version and fixed_version is not None and version < fixed_version:
         yield Finding(
             "note",
             server,
-            f"{name} {text} has known security holes, unless its distributor has closed them",
+            f"{name} {version_string} has known security holes, unless its distributor has closed them",
             "a Redis user can run code on the server, or act as another user; with TLS, this may need no login"
             " (for example CVE-2025-46818 and 49844, CVE-2026-25243 and 81934)",
-            f"update to {name} {'.'.join(map(str, fixed))} or later",
+            f"update to {name} {'.'.join(map(str, fixed_version))} or later",
         )
 
 
-async def _check_unneeded(storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
-    """Find permissions that RedBroker does not need."""
+async def _check_unneeded_permissions(storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
+    """Return a note for each master on which the Redis user has dangerous permissions that RedBroker does not need."""
     key = f"{settings.key_prefix}:{{meta}}:changes"
-    asked = {" ".join([name, *[key] * ARGUMENTS]): name for name in UNNEEDED}
-    other_key = "GET " + " ".join([f"not-{key}"] * ARGUMENTS)
-    found = []
-    replies = await try_each(storage, lambda own: {"EVAL": ("EVAL", CHECK, 1, own, *asked, other_key)})
-    for server, reply in replies.items():
-        if not isinstance(reply.get("EVAL"), list):
+    requests = {format_check_request(command, key): command for command in UNNEEDED_COMMANDS}
+    requests[format_check_request("GET", f"not-{key}")] = "commands on all keys"
+    replies_by_master = await probe_masters(
+        storage, lambda probe_key: {"EVAL": ("EVAL", CHECK, 1, probe_key, *requests)}
+    )
+    findings = []
+    for server, replies in replies_by_master.items():
+        if not isinstance(replies.get("EVAL"), list):
             continue
-        rejected = {command for part in read_check(reply["EVAL"]) for command in part}
-        allowed = [name for command, name in asked.items() if command not in rejected]
-        if other_key not in rejected:
-            allowed.append("commands on all keys")
+        result = read_check_reply(replies["EVAL"], requests)
+        rejected = result.denied | result.denied_with_fewer_arguments | result.unknown
+        allowed = [name for name in requests.values() if name not in rejected]
         if allowed:
-            found.append(
+            findings.append(
                 Finding(
                     "note",
                     server,
@@ -176,4 +204,4 @@ async def _check_unneeded(storage: RedisStorage, settings: Settings) -> Iterable
                     "redbroker doctor --redis-acl worker prints the permissions that are enough",
                 )
             )
-    return found
+    return findings

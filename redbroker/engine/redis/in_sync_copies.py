@@ -32,21 +32,21 @@ class InSyncCopies:
     def __init__(self, storage: RedisStorage, settings: Settings, durability: Durability) -> None:
         self._storage = storage
         self._durability = durability
-        self._pause_s = settings.metadata_refresh_ms / 1000
+        self._interval_s = settings.metadata_refresh_ms / 1000
         quorum = storage.topology.quorum
-        self._logged: deque[Event] = deque(quorum.events if quorum else (), maxlen=2 * EVENTS_MAX)
-        self._stopped = False
+        self._logged_events: deque[Event] = deque(quorum.events if quorum else (), maxlen=2 * EVENTS_MAX)
+        self._writes_stopped = False
         self._missing_since_s: float | None = None
-        storage.on_refresh(self.use)
-        self.use(storage.topology)
+        storage.masters.on_refresh(self.use_topology)
+        self.use_topology(storage.topology)
 
-    def use(self, topology: Topology) -> None:
-        """Use the state of a new topology."""
+    def use_topology(self, topology: Topology) -> None:
+        """Pass the numbers of copies in a new topology to `durability`, and log the voters' new events."""
         if topology.quorum is None:
             return
         for event in topology.quorum.events:
-            if event not in self._logged:  # an older state may come back once
-                self._logged.append(event)
+            if event not in self._logged_events:  # an older state may come back once
+                self._logged_events.append(event)
                 log.info("Voters: %s.", event.text)
         self._durability.use_in_sync_copies(topology.quorum.copies_min)
         self._durability.set_replicas(
@@ -54,41 +54,42 @@ class InSyncCopies:
         )
 
     async def run(self) -> None:
-        """Read the state again every `metadata_refresh_ms`. Never returns."""
+        """Read the voters' state again every `metadata_refresh_ms`, and log if writes stop. Never returns."""
         while True:
-            await asyncio.sleep(self._pause_s)
-            self._storage.refresh_soon()
-            missing = await self._missing()
+            await asyncio.sleep(self._interval_s)
+            self._storage.masters.refresh_soon()
+            missing = await self._find_missing()
             if missing is not None:
                 self._log_missing(missing)
 
     def _log_missing(self, missing: set[str]) -> None:
-        """Log once that writes stop, and once that they continue."""
+        """Log once that writes have stopped if copies are missing for `STOPPED_S`, and once when they continue."""
         now = asyncio.get_running_loop().time()
         if not missing:
             self._missing_since_s = None
-            if self._stopped:
+            if self._writes_stopped:
                 log.info("Writes with acks=all continue.")
-                self._stopped = False
+                self._writes_stopped = False
         elif self._missing_since_s is None:
             self._missing_since_s = now
-        elif not self._stopped and now - self._missing_since_s > STOPPED_S:
+        elif not self._writes_stopped and now - self._missing_since_s > STOPPED_S:
             log.warning(
                 "Writes with acks=all have stopped: they need %s. fix: start the copies that `redbroker cluster status`"
                 " reports as missing",
                 " and ".join(sorted(missing)),
             )
-            self._stopped = True
+            self._writes_stopped = True
 
-    async def _missing(self) -> set[str] | None:
-        """The copies that are in sync and not connected; None if a master does not respond.
+    async def _find_missing(self) -> set[str] | None:
+        """Return the copies that count as in sync but are not connected to their master; None if a master fails to say.
 
         Voters remove such a copy, unless too few would remain.
         """
         quorum = self._storage.topology.quorum
         calls = self._storage.each_master("ROLE")
         missing: set[str] = set()
-        for master, role in zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True):
+        roles = await asyncio.gather(*calls.values(), return_exceptions=True)
+        for master, role in zip(calls, roles, strict=True):
             if quorum is None or isinstance(role, BaseException) or role[0] != b"master":
                 return None
             connected = {f"{host.decode()}:{port.decode()}" for host, port, _ in role[2]}

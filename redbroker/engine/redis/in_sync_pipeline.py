@@ -23,16 +23,20 @@ from redbroker.engine.redis.pipeline import Router
 from redbroker.engine.redis.replicas import Names, count_acked, non_replicas
 from redbroker.engine.storage import Address
 
-LIST_PAUSE_MS = 20
+LIST_RETRY_MS = 20
 """How long to wait for a valid copy list, for example after a failover."""
-UNREACHABLE = 1_000
+TOO_MANY_REPLICAS = 1_000
 """With more replicas than there are, WAIT takes its whole timeout."""
 
 
 @lru_cache(1_000)
-def names_in(required: bytes) -> tuple[Names, ...]:
-    """The replicas that a copy list names: `host:port host:port`."""
-    return tuple(((host, port),) for host, _, port in (name.rpartition(b":") for name in required.split()))
+def parse_copy_list(required: bytes) -> tuple[Names, ...]:
+    """Return the replicas that a copy list names, as in `host:port host:port`. Each has exactly one name."""
+    replicas: list[Names] = []
+    for address in required.split():
+        host, _, port = address.rpartition(b":")
+        replicas.append(((host, port),))
+    return tuple(replicas)
 
 
 class CopyList(ControlCommand):
@@ -46,7 +50,7 @@ class CopyList(ControlCommand):
 
     def receive(self, reply: Any) -> None:
         """Pass the reply on at once."""
-        self.pipeline.copy_list_read(reply)
+        self.pipeline.handle_copy_list(reply)
 
 
 class InSyncPipeline(AckedPipeline):
@@ -54,39 +58,47 @@ class InSyncPipeline(AckedPipeline):
 
     def __init__(self, router: Router, address: Address, key: bytes) -> None:
         super().__init__(router, address)
-        self.use_list(key)
+        self.use_copy_list(key)
         self._role_reply: Any = None
-        self._valid = True
-        self._required: tuple[Names, ...] = ()
+        self._list_is_valid = True
+        self._required_replicas: tuple[Names, ...] = ()
 
-    def use_list(self, key: bytes) -> None:
+    def use_copy_list(self, key: bytes) -> None:
         """Read the copy list from this key. In a Redis Cluster, another one has it after its slot has moved."""
-        self._read_list = CopyList(self, key)
+        self._copy_list_command = CopyList(self, key)
 
-    def count_connections(self) -> None:
-        """Replicas are always recognized by name."""
+    def count_all_clients(self) -> None:
+        """Do nothing: with voters, replicas are always recognized by name."""
 
-    def _wait_for(self, waiting: Sequence[AckedCommand]) -> tuple[int, int]:
-        if not self._valid:
-            return UNREACHABLE, LIST_PAUSE_MS
-        return len(self._required) + self._others, WAIT_SLICE_MS
+    def _plan_wait(self, waiting: Sequence[AckedCommand]) -> tuple[int, int]:
+        """Return how many replication clients the next WAIT asks for, and its longest timeout in ms.
 
-    def _end_group(self, connection: Connection) -> None:
-        super()._end_group(connection)
-        connection.submit(self._read_list)
+        Without a valid copy list, WAIT only serves as a short delay before the list is read again.
+        """
+        if not self._list_is_valid:
+            return TOO_MANY_REPLICAS, LIST_RETRY_MS
+        return len(self._required_replicas) + self._non_replica_count, WAIT_SLICE_MS
 
-    def role_read(self, role: Any) -> None:
-        """The copy list follows."""
+    def _send_after_wait(self, connection: Connection) -> None:
+        """Send ROLE, and the command that reads the copy list."""
+        super()._send_after_wait(connection)
+        connection.submit(self._copy_list_command)
+
+    def handle_role_reply(self, role: Any) -> None:
+        """Keep the reply to ROLE. The group ends with the copy list, which follows."""
         self._role_reply = role
 
-    def copy_list_read(self, reply: Any) -> None:
-        """End the group."""
+    def handle_copy_list(self, reply: Any) -> None:
+        """Note which replicas the copy list requires, and end the oldest pending group.
+
+        The list is valid only if it was written for the node's present replication id.
+        """
         replication_id, required = reply if isinstance(reply, list) else (None, None)
         if replication_id is None:
-            self._router.refresh_soon()
-        self._valid = replication_id is not None and replication_id.decode() == self.replication_id
-        self._required = names_in(required or b"")
-        self.group_ended(self._role_reply)
+            self._router.masters.refresh_soon()
+        self._list_is_valid = replication_id is not None and replication_id.decode() == self.replication_id
+        self._required_replicas = parse_copy_list(required or b"")
+        self.end_group(self._role_reply)
 
     def _end_acked(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> None:
         """End the scripts whose writes all required copies have, and those that have timed out.
@@ -94,28 +106,30 @@ class InSyncPipeline(AckedPipeline):
         If a script needs more copies than are in sync, it ends at once with too few, as in Kafka. If it waited for
         another copy, WAIT would delay all other scripts.
         """
-        required = self._required
-        acked = count_acked(clients, self._count, required)
-        complete = self._valid and acked == len(required)
-        if self._others or self.non_replicas or not acked == len(clients) == self._count:
-            self._others = max(0, self._count - acked)
+        required = self._required_replicas
+        acked = count_acked(clients, self._wait_count, required)
+        all_required_acked = self._list_is_valid and acked == len(required)
+        all_are_acked_replicas = acked == len(clients) == self._wait_count
+        if self._non_replica_count or self.non_replicas or not all_are_acked_replicas:
+            self._non_replica_count = max(0, self._wait_count - acked)
             self.non_replicas = non_replicas(clients, required)
         now = self._loop.time()
         for script in scripts:
             if script.done():
                 continue
-            if complete and acked >= script.replicas:
-                script.acked = max(acked, 1)
-                if self._late or script.waited_again:
+            if all_required_acked and acked >= script.replicas:
+                script.acked = max(acked, 1)  # 0 means a failure, but the master may be the only copy in sync
+                if self._wait_was_late or script.waited_again:
                     self._unverified.append(script)
                 else:
                     script.set_result((script.reply, script.acked))
-            elif now < script.deadline_s and not complete:
+            elif now < script.deadline_s and not all_required_acked:
                 if script.waited_again:
-                    self._router.refresh_soon()  # if only this process reaches the master, another one replaces it
+                    # If only this process reaches the master, another one replaces it.
+                    self._router.masters.refresh_soon()
                 self._wait_again(script)
             else:
                 self._router.stats.waits_short += 1
                 script.set_result((script.reply, min(acked, script.replicas - 1)))
-        if not self._valid:
-            self._verify()  # the master has another replication id, or its copy list is being written
+        if not self._list_is_valid:
+            self._start_verification()  # the master has another replication id, or its copy list is being written

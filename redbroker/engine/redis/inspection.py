@@ -5,14 +5,28 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.health.pressure import memory_share
 from redbroker.engine.health.rejections import SHORTER
-from redbroker.engine.redis.checks import CONFIGS, Finding, check_replica, check_server, check_version, without_config
-from redbroker.engine.redis.discovery import ask, read_info, read_pairs, reason
-from redbroker.engine.redis.permissions import CHECK, CORE, missing_rules, questions, read_check
+from redbroker.engine.redis.checks import (
+    CONFIGS,
+    Finding,
+    check_replica,
+    check_server,
+    check_version,
+    reword_without_config_set,
+    sort_risks_first,
+)
+from redbroker.engine.redis.permissions import (
+    CHECK,
+    CORE_COMMANDS,
+    build_check_requests,
+    find_missing_rules,
+    read_check_reply,
+)
+from redbroker.engine.redis.queries import ask, read_info, read_pairs, reason
 from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_voters
 from redbroker.engine.storage import Address, Argument, parse_info, read_address
 from redbroker.engine.storage_url import free_disk_bytes, is_embedded
@@ -27,6 +41,17 @@ if TYPE_CHECKING:
 REPLICA_TIMEOUT_S = 1.0
 
 
+class MasterReplies(NamedTuple):
+    """What one master has replied. A command that has failed has its error, and one that was not sent has None."""
+
+    info: bytes
+    config: list[bytes] | KafkaError | None
+    role: Any
+    cluster_info: bytes | KafkaError | None
+    rejects: str
+    """Why it rejects all writes: a key of `REJECTIONS`, or empty."""
+
+
 async def inspect(storage: RedisStorage, settings: Settings, durability: Durability | None = None) -> list[Finding]:
     """Check every master and its replicas, risks first. Raises `StorageError` if a server is too old.
 
@@ -34,93 +59,124 @@ async def inspect(storage: RedisStorage, settings: Settings, durability: Durabil
     others can still be used. If all are unreachable, or with `strict`, its error is raised.
     """
     slots = storage.slots()
-    names = _configs(storage)
-    infos, configs, roles, states, rejections = await asyncio.gather(
-        _replies(storage, "INFO"),
-        _replies(storage, "CONFIG", "GET", *names) if storage.reads_config else _no_replies(),
-        _replies(storage, "ROLE"),
-        _replies(storage, "CLUSTER", "INFO") if storage.is_redis_cluster else _no_replies(),
+    config_names = _select_config_names(storage)
+    infos, configs, roles, cluster_infos, rejections = await asyncio.gather(
+        _ask_masters(storage, "INFO"),
+        _ask_masters(storage, "CONFIG", "GET", *config_names) if storage.config_access.can_read else _skip_request(),
+        _ask_masters(storage, "ROLE"),
+        _ask_masters(storage, "CLUSTER", "INFO") if storage.is_redis_cluster else _skip_request(),
         storage.rejections(settings.storage_timeout_ms / 1000),
     )
-    found: list[Finding] = []
+    findings: list[Finding] = []
     replica_addresses: list[Address] = []
-    embedded = is_embedded(settings.storage_url)
-    unreachable = sum(isinstance(reply, KafkaError) for reply in infos.values())
-    for server, reply in infos.items():
-        if isinstance(reply, KafkaError):
-            if settings.strict or unreachable == len(infos) or not reply.retriable:
-                raise reply
-            found.append(
-                Finding(
-                    "risk",
-                    server,
-                    f"this master could not be checked ({reply.message})",
-                    "its partitions and groups are unavailable",
-                    "start it, or find out why it does not reply",
-                )
-            )
+    all_unreachable = all(isinstance(reply, KafkaError) for reply in infos.values())
+    for server, info_reply in infos.items():
+        if isinstance(info_reply, KafkaError):
+            if settings.strict or all_unreachable or not info_reply.retriable:
+                raise info_reply
+            findings.append(_describe_unreachable_master(server, info_reply))
             continue
-        state = states.get(server)
-        pairs = configs.get(server)
-        info = parse_info(reply) | ({} if state is None or isinstance(state, KafkaError) else parse_info(state))
-        check_version(server, info)
-        config = read_pairs(pairs) if pairs and not isinstance(pairs, KafkaError) else None
-        storage.reads_config &= not isinstance(pairs, KafkaError) or pairs.retriable  # a proxy can reject it
-        expected = durability.replicas(slots[server]) if durability and server in slots else None
-        role = roles.get(server)
-        if isinstance(role, KafkaError) and not role.retriable and info.get("connected_slaves", "0") != "0":
-            storage.count_connections(f"{server} rejects ROLE ({role.message})")
-        replicas, others = storage.replication_clients(server, reply)
-        info["connected_slaves"] = str(len(replicas))
-        found += check_server(
-            server,
-            info,
-            config,
-            settings,
-            embedded=embedded,
-            replicas=expected,
-            voters=storage.keeps_in_sync,
+        replies = MasterReplies(
+            info=info_reply,
+            config=configs.get(server),
+            role=roles.get(server),
+            cluster_info=cluster_infos.get(server),
             rejects=rejections.get(server, ""),
         )
-        found += check_copy(server, info, config, storage.topology.quorum)
-        found += _unrecognized(storage, server, others, settings)
+        expected_replicas = durability.replicas(slots[server]) if durability and server in slots else None
+        master_findings, replicas = _inspect_master(storage, settings, server, replies, expected_replicas)
+        findings += master_findings
         replica_addresses += [address for address in replicas if address.port]
-    for findings in await asyncio.gather(
-        *(_inspect_replica(address, storage, settings) for address in replica_addresses)
-    ):
-        found += findings
+    replica_checks = [_inspect_replica(address, storage, settings) for address in replica_addresses]
+    for replica_findings in await asyncio.gather(*replica_checks):
+        findings += replica_findings
+    first_master = next(iter(infos))
+    findings += _check_replica_counting(storage, settings, first_master)
+    return sort_risks_first(_adapt_fixes(storage, findings))
+
+
+def _describe_unreachable_master(server: str, error: KafkaError) -> Finding:
+    return Finding(
+        "risk",
+        server,
+        f"this master could not be checked ({error.message})",
+        "its partitions and groups are unavailable",
+        "start it, or find out why it does not reply",
+    )
+
+
+def _inspect_master(
+    storage: RedisStorage, settings: Settings, server: str, replies: MasterReplies, expected_replicas: int | None
+) -> tuple[list[Finding], list[Address]]:
+    """Check one master by its replies, and return the findings and the addresses of its replicas.
+
+    If it rejects CONFIG GET or ROLE for good, the storage does without these from now on. Raises `StorageError` if the
+    server is too old.
+    """
+    info = parse_info(replies.info)
+    if isinstance(replies.cluster_info, bytes):
+        info |= parse_info(replies.cluster_info)
+    check_version(server, info)
+    config = None
+    if isinstance(replies.config, KafkaError):
+        if not replies.config.retriable:  # a proxy can reject it
+            storage.config_access.can_read = False
+    elif replies.config:
+        config = read_pairs(replies.config)
+    rejects_role = isinstance(replies.role, KafkaError) and not replies.role.retriable
+    if rejects_role and info.get("connected_slaves", "0") != "0":
+        storage.masters.count_all_clients(f"{server} rejects ROLE ({replies.role.message})")
+    replicas, other_clients = storage.replication_clients(server, replies.info)
+    info["connected_slaves"] = str(len(replicas))  # INFO also counts the other clients
+    findings = check_server(
+        server,
+        info,
+        config,
+        settings,
+        embedded=is_embedded(settings.storage_url),
+        replicas=expected_replicas,
+        voters=storage.keeps_in_sync,
+        rejects=replies.rejects,
+    )
+    findings += check_copy(server, info, config, storage.topology.quorum)
+    findings += _check_unrecognized_clients(storage, server, other_clients, settings)
+    return findings, replicas
+
+
+def _check_replica_counting(storage: RedisStorage, settings: Settings, server: str) -> Iterable[Finding]:
+    """Yield findings if acks=all may count the wrong replicas. They apply to all masters, and name `server`."""
     if storage.is_redis_cluster and not storage.lists_unreachable and settings.replicas is None:
-        found.append(
-            Finding(
-                "risk",
-                next(iter(infos)),
-                "CLUSTER SHARDS and CLUSTER NODES are forbidden",
-                "acks=all does not wait for a replica that was unreachable since the workers started",
-                "ACL SETUSER … +cluster|shards, or set replicas",
-            )
+        yield Finding(
+            "risk",
+            server,
+            "CLUSTER SHARDS and CLUSTER NODES are forbidden",
+            "acks=all does not wait for a replica that was unreachable since the workers started",
+            "ACL SETUSER … +cluster|shards, or set replicas",
         )
-    if storage.unnamed_reason and not storage.service:
-        found.append(
-            Finding(
-                "note",
-                next(iter(infos)),
-                "acks=all counts every replication client as a replica",
-                f"a migration tool can be counted instead of a replica ({storage.unnamed_reason})",
-                "ACL SETUSER … +role; on each replica CONFIG SET replica-announce-ip and replica-announce-port",
-            )
+    if storage.masters.unnamed_reason and not storage.service:
+        yield Finding(
+            "note",
+            server,
+            "acks=all counts every replication client as a replica",
+            f"a migration tool can be counted instead of a replica ({storage.masters.unnamed_reason})",
+            "ACL SETUSER … +role; on each replica CONFIG SET replica-announce-ip and replica-announce-port",
         )
-    return sorted(_allowed(storage, found), key=lambda finding: finding.level != "risk")
 
 
-def _allowed(storage: RedisStorage, found: list[Finding]) -> list[Finding]:
-    """The findings, with advice that the server allows."""
-    if storage.sets_config:
-        return found
-    return [without_config(each, managed=storage.removes_config, replicated=storage.replicas > 0) for each in found]
+def _adapt_fixes(storage: RedisStorage, findings: list[Finding]) -> list[Finding]:
+    """Return the findings, with fixes that do not need CONFIG SET if the Redis user may not run it."""
+    if storage.config_access.can_set:
+        return findings
+    managed = storage.config_access.is_managed
+    replicated = storage.replicas > 0
+    return [reword_without_config_set(finding, managed=managed, replicated=replicated) for finding in findings]
 
 
-def _unrecognized(storage: RedisStorage, server: str, others: list[Address], settings: Settings) -> Iterable[Finding]:
-    for address in others:
+def _check_unrecognized_clients(
+    storage: RedisStorage, server: str, other_clients: list[Address], settings: Settings
+) -> Iterable[Finding]:
+    """Yield a note for each replication client of a master that is no replica, and one if a replica is unverified."""
+    for address in other_clients:
         yield Finding(
             "note",
             server,
@@ -139,19 +195,21 @@ def _unrecognized(storage: RedisStorage, server: str, others: list[Address], set
 
 
 async def _inspect_replica(address: Address, storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
-    asked = questions(settings, cluster=storage.is_redis_cluster, voters=storage.keeps_in_sync)
-    permissions: tuple[Argument, ...] = ("EVAL", CHECK, 0, *asked)
-    config = ("CONFIG", "GET", *_configs(storage)) if storage.reads_config else ("PING",)
-    access = storage.target.access
+    """Check the settings of a replica, and the permissions of the Redis user there. If it is unreachable, say that."""
+    requests = build_check_requests(settings, cluster=storage.is_redis_cluster, voters=storage.keeps_in_sync)
+    check_command: tuple[Argument, ...] = ("EVAL", CHECK, 0, *requests)
+    config_command: tuple[Argument, ...] = ("PING",)  # only fills the position of the reply
+    if storage.config_access.can_read:
+        config_command = ("CONFIG", "GET", *_select_config_names(storage))
+    commands = (("INFO",), check_command, config_command)
     try:
-        info, found, pairs = await ask(
-            address, access, ("INFO",), permissions, config, timeout_s=REPLICA_TIMEOUT_S, optional=2
+        info_reply, check_reply, config_reply = await ask(
+            address, storage.target.access, *commands, timeout_s=REPLICA_TIMEOUT_S, optional=2
         )
     except (OSError, KafkaError) as error:
         if isinstance(error, KafkaError) and error.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
-            return [
-                _other_user(address, storage, f"this replica rejects the Redis user of its master ({error.message})")
-            ]
+            sentence = f"this replica rejects the Redis user of its master ({error.message})"
+            return [_describe_replica_user(address, storage, sentence)]
         return [
             Finding(
                 "note",
@@ -161,23 +219,26 @@ async def _inspect_replica(address: Address, storage: RedisStorage, settings: Se
                 "use the same settings as on its master",
             )
         ]
-    known = read_pairs(pairs) if pairs and storage.reads_config else None
-    fields = parse_info(info)
-    findings = check_replica(str(address), fields, known, voters=storage.keeps_in_sync)
-    findings += check_copy(str(address), fields, known, storage.topology.quorum)
-    denied, shorter, _ = ({asked[each] for each in part} for part in read_check(found))
-    if rules := missing_rules(denied | shorter & CORE, settings):
-        findings.append(_other_user(address, storage, f"on this replica, the Redis user lacks {' '.join(rules)}"))
+    config = read_pairs(config_reply) if config_reply and storage.config_access.can_read else None
+    info = parse_info(info_reply)
+    findings = check_replica(str(address), info, config, voters=storage.keeps_in_sync)
+    findings += check_copy(str(address), info, config, storage.topology.quorum)
+    result = read_check_reply(check_reply, requests)
+    denied = result.denied | (result.denied_with_fewer_arguments & CORE_COMMANDS)
+    if rules := find_missing_rules(denied, settings):
+        sentence = f"on this replica, the Redis user lacks {' '.join(rules)}"
+        findings.append(_describe_replica_user(address, storage, sentence))
     return findings
 
 
-def _other_user(address: Address, storage: RedisStorage, sentence: str) -> Finding:
-    """Redis does not copy users to replicas. Without a cluster or Sentinel, there is no automatic failover."""
-    level: Literal["risk", "note"] = (
-        "risk" if storage.cluster or storage.keeps_in_sync or storage.target.sentinel else "note"
-    )
+def _describe_replica_user(address: Address, storage: RedisStorage, sentence: str) -> Finding:
+    """Return the finding that the Redis user does not work on a replica: Redis does not copy users to replicas.
+
+    It is only a note without a cluster, Sentinel or voters, because then there is no automatic failover.
+    """
+    has_failover = storage.cluster or storage.keeps_in_sync or storage.target.sentinel
     return Finding(
-        level,
+        "risk" if has_failover else "note",
         str(address),
         sentence,
         "after a failover to it, no process can use its partitions",
@@ -191,64 +252,83 @@ async def check_quorum(opened: Storage) -> list[Finding]:
     if report is None:
         return []
     access = cast("RedisStorage", opened).target.access
-    names = [copy for shard in report.state.shards for copy in shard.copies]
-    copies = dict(zip(names, await asyncio.gather(*(_read_clock(name, access) for name in names)), strict=True))
+    names: list[str] = []
+    for shard in report.state.shards:
+        names += shard.copies
+    clocks = await asyncio.gather(*(_read_clock(name, access) for name in names))
+    copies = dict(zip(names, clocks, strict=True))
     return [*check_voters(report), *check_copies(report.state, copies)]
 
 
 async def _read_clock(name: str, access: Access) -> float | str:
-    """How many seconds its clock is ahead of this one, or why it does not respond."""
+    """Return how many seconds the clock of the copy `host:port` is ahead of this one, or why it does not respond."""
     try:
-        server = await read_info(read_address(name), access, "server", REPLICA_TIMEOUT_S)
+        info = await read_info(read_address(name), access, "server", REPLICA_TIMEOUT_S)
     except (OSError, KafkaError) as error:
         return reason(error)
-    return int(server.get("server_time_usec", 0)) / 1_000_000 - time.time()
+    return int(info.get("server_time_usec", 0)) / 1_000_000 - time.time()
 
 
 async def check_memory(storage: Storage, settings: Settings, evictable: Mapping[str, int]) -> list[Finding]:
     """Find masters and replicas that have little free memory, or no limit.
 
-    They do not stop a worker, which can free memory. `evictable`: see `Pressure`.
+    They do not stop a worker, which can free memory. `evictable` has the bytes that each master can free by
+    evicting keys of other programs: these do not count as used.
     """
     redis = cast("RedisStorage", storage)
-    masters = await _replies(redis, "INFO", "memory")
-    free = await free_disk_bytes(settings.storage_url)
-    found = [
-        finding
-        for server, reply in masters.items()
-        if not isinstance(reply, KafkaError)
-        for finding in _memory(server, reply, settings, evictable.get(server, 0), free=free)
-    ]
-    replicas = [replica.address for master in redis.topology.masters for replica in master.named_replicas]
-    cache = max(evictable.values(), default=0)
-    checks = (_replica_memory(each, redis.target.access, settings, cache) for each in replicas if each and each.port)
-    for findings in await asyncio.gather(*checks):
-        found += findings
-    return _allowed(redis, found)
+    replies = await _ask_masters(redis, "INFO", "memory")
+    free_disk = await free_disk_bytes(settings.storage_url)
+    findings: list[Finding] = []
+    for server, reply in replies.items():
+        if not isinstance(reply, KafkaError):
+            findings += _check_server_memory(server, reply, settings, evictable.get(server, 0), free_disk=free_disk)
+    evictable_max = max(evictable.values(), default=0)  # replicas are not measured
+    replica_checks = []
+    for master in redis.topology.masters:
+        for replica in master.named_replicas:
+            if replica.address and replica.address.port:
+                check = _check_replica_memory(replica.address, redis.target.access, settings, evictable_max)
+                replica_checks.append(check)
+    for replica_findings in await asyncio.gather(*replica_checks):
+        findings += replica_findings
+    return _adapt_fixes(redis, findings)
 
 
-async def _replica_memory(address: Address, access: Access, settings: Settings, cache: int) -> Iterable[Finding]:
+async def _check_replica_memory(
+    address: Address, access: Access, settings: Settings, evictable_bytes: int
+) -> Iterable[Finding]:
+    """Ask a replica how much memory it uses, and return findings about it. An unreachable one has none."""
     try:
         (reply,) = await ask(address, access, ("INFO", "memory"), timeout_s=REPLICA_TIMEOUT_S)
     except (OSError, KafkaError):
         return ()  # `inspect` reports it
-    return _memory(str(address), reply, settings, cache, when="after a failover, ")
+    return _check_server_memory(str(address), reply, settings, evictable_bytes, is_replica=True)
 
 
-def _memory(
-    server: str, reply: bytes, settings: Settings, cache: int, when: str = "", free: int | None = None
+def _check_server_memory(
+    server: str,
+    reply: bytes,
+    settings: Settings,
+    evictable_bytes: int,
+    *,
+    is_replica: bool = False,
+    free_disk: int | None = None,
 ) -> Iterable[Finding]:
-    """Check the memory of one server. `when`: what must happen first to matter. `free`: see `free_disk_bytes`."""
-    if free is not None and free < int(parse_info(reply)["used_memory"]):
+    """Yield findings about a server with little free memory or disk space, or without a memory limit.
+
+    `reply` is its reply to INFO memory. `free_disk` is the free bytes on its disk, which are known only for the
+    embedded server.
+    """
+    if free_disk is not None and free_disk < int(parse_info(reply)["used_memory"]):
         yield Finding(
             "note",
             server,
-            f"only {free / 1e9:.1f} GB are free on its disk",
+            f"only {free_disk / 1e9:.1f} GB are free on its disk",
             "the append-only file cannot be rewritten, and grows until the disk is full",
             "free space on the disk",
         )
-    share = memory_share(reply, cache)
-    if share is None and not is_embedded(settings.storage_url):
+    used_share = memory_share(reply, evictable_bytes)
+    if used_share is None and not is_embedded(settings.storage_url):
         yield Finding(
             "note",
             server,
@@ -256,24 +336,29 @@ def _memory(
             "Redis can use all memory of its machine, and the system then kills it",
             "CONFIG SET maxmemory, to 60 to 70 % of the machine's memory",
         )
-    elif share is not None and share >= settings.memory_throttle_share:
-        full = share >= settings.memory_refuse_share
+    elif used_share is not None and used_share >= settings.memory_throttle_share:
+        is_full = used_share >= settings.memory_refuse_share
+        consequence = "records are rejected" if is_full else "producers are slowed down"
+        if is_replica:
+            consequence = f"after a failover, {consequence}"
         yield Finding(
-            "risk" if full and not when else "note",
+            "risk" if is_full and not is_replica else "note",
             server,
-            f"{share:.0%} of maxmemory is used",
-            f"{when}{'records are rejected' if full else 'producers are slowed down'} until memory is free"
-            " (`redbroker memory` shows what fills it)",
+            f"{used_share:.0%} of maxmemory is used",
+            f"{consequence} until memory is free (`redbroker memory` shows what fills it)",
             f"raise maxmemory, or {SHORTER}",
         )
 
 
-def _configs(storage: RedisStorage) -> tuple[str, ...]:
+def _select_config_names(storage: RedisStorage) -> tuple[str, ...]:
     return CONFIGS + QUORUM_CONFIGS if storage.keeps_in_sync else CONFIGS
 
 
-async def _replies(storage: Storage, *command: str) -> dict[str, Any]:
-    """The reply of each master, or its error: it is unreachable, or the command is forbidden, renamed or unknown."""
+async def _ask_masters(storage: Storage, *command: str) -> dict[str, Any]:
+    """Send a command to all masters, and return each reply or `KafkaError` by address.
+
+    An error means that the master is unreachable, or that the command is forbidden, renamed or unknown.
+    """
     calls = storage.each_master(*command)
     replies = await asyncio.gather(*calls.values(), return_exceptions=True)
     for reply in replies:
@@ -282,5 +367,6 @@ async def _replies(storage: Storage, *command: str) -> dict[str, Any]:
     return dict(zip(calls, replies, strict=True))
 
 
-async def _no_replies() -> dict[str, Any]:
+async def _skip_request() -> dict[str, Any]:
+    """Return no replies. It takes the position of a request in `gather` that is not sent."""
     return {}

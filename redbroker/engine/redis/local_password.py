@@ -20,42 +20,43 @@ from redbroker.security.addresses import is_loopback
 
 
 def ensure_password(file: Path) -> None:
-    """Create the file with a password if there is none."""
+    """Create `file` with a random password that only this user can read, unless it exists."""
     if not file.exists():
-        new = file.with_suffix(".new")
-        new.unlink(missing_ok=True)
-        with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as opened:
-            opened.write(secrets.token_hex(16))
-        new.replace(file)
+        temporary = file.with_suffix(".new")
+        temporary.unlink(missing_ok=True)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "w") as stream:
+            stream.write(secrets.token_hex(16))
+        temporary.replace(file)
 
 
 def publish(file: Path, ports: Iterable[int]) -> None:
-    """Create the links that are missing. Raises OSError."""
-    for link in map(_link, ports):
+    """Link the password file from the temporary folder, once for each voter's port. Raises OSError."""
+    for link in map(_build_link_path, ports):
         if not link.is_symlink() or link.readlink() != file:
             link.unlink(missing_ok=True)
             link.symlink_to(file)
 
 
 def withdraw(ports: Iterable[int]) -> None:
-    """Remove the links."""
-    for link in map(_link, ports):
+    """Remove the links to the password file for these ports of voters."""
+    for link in map(_build_link_path, ports):
         with contextlib.suppress(OSError):
             link.unlink()
 
 
 def password_for(voters: Iterable[Address]) -> str:
-    """Return the password for these voters if they belong to a local cluster of this user, or else an empty text."""
+    """Return the password for these voters if they belong to a local cluster of this user, or else an empty string."""
     for voter in voters:
         if is_loopback(voter.host):
-            link = _link(voter.port)
+            link = _build_link_path(voter.port)
             with contextlib.suppress(OSError):
                 if link.lstat().st_uid == os.geteuid():  # a link of another user could lead to any file of this one
                     return link.read_text().strip()
     return ""
 
 
-def _link(port: int) -> Path:
+def _build_link_path(port: int) -> Path:
     import tempfile  # a slow import
 
     return Path(tempfile.gettempdir()) / f"redbroker-{os.geteuid()}-{port}.password"

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable
 
 from redbroker.base.timeouts import timeout
-from redbroker.engine.redis.connection import Connection, check_login, login_command
+from redbroker.engine.redis.connection import Connection, build_auth_command, check_login
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Address, StorageError
 
@@ -22,7 +22,11 @@ log = logging.getLogger(__name__)
 
 
 async def renew_logins(access: Access, connections: Callable[[], Iterable[tuple[Address, Connection]]]) -> None:
-    """Read the login again every minute. Send it, in order with other commands, to connections that have another."""
+    """Keep the login of all open connections up to date. Never returns.
+
+    The login is read again about every minute, and when its provider reports a change. Each connection with another
+    login sends AUTH, in order with its other commands.
+    """
     changed = access.credentials.changed if access.credentials else asyncio.Event()
     while True:
         with contextlib.suppress(TimeoutError):
@@ -38,7 +42,7 @@ async def renew_logins(access: Access, connections: Callable[[], Iterable[tuple[
             if connection.login == login:
                 continue
             try:
-                (reply,) = await connection.ask(login_command(login))
+                (reply,) = await connection.ask(build_auth_command(login))
                 check_login(address, access, "AUTH", reply)
             except StorageError as error:
                 log.warning("An open connection keeps its login. %s", error.message)

@@ -12,53 +12,91 @@ import re
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.health.memory import REFUSED_S, RecentMemory
 from redbroker.engine.keys import PartitionKeys, copies_key
 from redbroker.engine.redis.checks import Finding
-from redbroker.engine.redis.discovery import ask
-from redbroker.engine.storage import parse_info
+from redbroker.engine.redis.queries import ask
+from redbroker.engine.storage import Address, parse_info
 
 if TYPE_CHECKING:
     from redbroker.engine.health.status import ClusterStatus
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.engine.redis.target import Access
 
-OWN = re.compile(rb"[\w.-]+:\{(meta|[gxsr]:.*|[\w.-]+:\d+)\}:[a-z].*|rb-copies.*", re.S)
+REDBROKER_KEY = re.compile(rb"[\w.-]+:\{(meta|[gxsr]:.*|[\w.-]+:\d+)\}:[a-z].*|rb-copies.*", re.S)
 """The keys of RedBroker, with any `key_prefix`."""
-EXPIRING = re.compile(rb"^db(\d+):keys=(\d+),expires=([1-9]\d*)", re.M)
+DATABASE_WITH_EXPIRING_KEYS = re.compile(rb"^db(\d+):keys=(\d+),expires=([1-9]\d*)", re.M)
 FEW_KEYS = 100
 MANY_KEYS = 1_000
 MOST_KEYS = 30_000
 DATABASES_MAX = 16
 OUTLIERS = 2  # the largest keys of a sample stand only for themselves
-# after a sample of `MOST_KEYS`, the next one waits so many times as long as it took
 SAMPLE_S = 10.0
-PAUSES = 4
+BACKOFF_FACTOR = 4
+"""After a sample of `MOST_KEYS`, the next one waits so many times as long as it took."""
+NO_EXPIRY = -1
+KEY_IS_GONE = -2
+"""These two are replies to TTL."""
 UNMEASURED_BYTES_MAX = 1 << 18
 UNMEASURED_SHARE = 0.1
 """Without a sample: the largest mean size, and the share of memory for other data that cannot be evicted."""
 
 
 async def check_shared(storage: RedisStorage) -> list[Finding]:
-    """Find masters whose database has keys of other programs among its first ones. Their names can be secret."""
+    """Return a risk for each master that has keys of other programs among the first keys of its database.
+
+    The findings do not name these keys, because their names can be secret.
+    """
     calls = storage.each_master("SCAN", 0, "COUNT", MANY_KEYS, fail_fast=True)
     fix = "give them another server"
     if storage.service is None and not storage.cluster:  # the others have only database 0
         fix += ", or another database (the number at the end of their URL)"
-    return [
-        Finding(
-            "risk",
-            server,
-            f"database {storage.database} is shared with other programs",
-            "a FLUSHDB of theirs, such as Django's cache.clear(), deletes all topics, jobs and offsets",
-            fix,
-        )
-        for server, reply in zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True)
-        if isinstance(reply, list) and not all(map(OWN.fullmatch, reply[1]))
-    ]
+    replies = await asyncio.gather(*calls.values(), return_exceptions=True)
+    findings = []
+    for server, reply in zip(calls, replies, strict=True):
+        if not isinstance(reply, list):
+            continue
+        _, keys = reply
+        if not all(REDBROKER_KEY.fullmatch(key) for key in keys):
+            findings.append(
+                Finding(
+                    "risk",
+                    server,
+                    f"database {storage.database} is shared with other programs",
+                    "a FLUSHDB of theirs, such as Django's cache.clear(), deletes all topics, jobs and offsets",
+                    fix,
+                )
+            )
+    return findings
+
+
+class Sample(NamedTuple):
+    """The last measurement of the keys with an expiry on one master."""
+
+    mean_bytes: float = 0.0
+    key_count: int = 0
+    received_bytes: int = 0
+    """How much the server had received from all clients by then."""
+    earliest_repeat_s: float = 0.0
+    """Before this time, new input is no reason for another sample."""
+    expires_s: float = 0.0
+
+    def is_outdated(self, now: float, key_count: int, received_bytes: int, used_bytes: int) -> bool:
+        """Return whether the keys must be measured again.
+
+        That is so if the sample has expired, if the number of keys has halved or doubled, or if the server has received
+        enough to replace a quarter of their bytes, and that quarter is more than 0.5 % of its used memory.
+        """
+        quarter_bytes = self.key_count * self.mean_bytes / 4
+        new_input_bytes = received_bytes - self.received_bytes
+        may_be_replaced = now > self.earliest_repeat_s and new_input_bytes > quarter_bytes > used_bytes / 200
+        has_similar_count = self.key_count / 2 < key_count < self.key_count * 2
+        return now > self.expires_s or may_be_replaced or not has_similar_count
 
 
 class Evictable:
@@ -70,72 +108,143 @@ class Evictable:
         self._status = status
         self._prefix = prefix
         self._memory = RecentMemory(storage, prefix)
-        self._samples: dict[str, tuple[float, float, int, int, float]] = {}  # see `bytes_of`
-        self._refused_s = 0.0  # until when no sample is tried
+        self._samples: dict[str, Sample] = {}  # by master
+        self._next_sample_allowed_s = 0.0  # it is in the future after Redis has refused a sample
 
-    async def bytes_of(self, server: str, used: int, in_keys: int) -> int:
-        """How many of its `used` bytes a master can evict. `in_keys`: without its overhead."""
-        key = copies_key(self._storage.slots().get(server, 0))
-        calls = (self._storage.call(key, "INFO", section, fail_fast=True) for section in ("keyspace", "stats"))
-        keyspace, stats = await asyncio.gather(*calls)
-        found = EXPIRING.findall(keyspace)
-        received = int(parse_info(stats).get("total_net_input_bytes", 0))
-        totals = {int(database): int(keys) for database, keys, _ in found[:DATABASES_MAX]}
-        count = sum(int(expiring) for *_, expiring in found)
-        now = time.monotonic()
-        took_s = 0.0
-        earliest_s, latest_s, received_then, before, mean = self._samples.get(server, (0.0, 0.0, 0, 0, 0.0))
-        replaced = now > earliest_s and received - received_then > before * mean / 4 > used / 200
-        if count and (now > latest_s or replaced or not before / 2 < count < before * 2):
-            for most, enough in ((FEW_KEYS, used / 2), (MANY_KEYS, used / 3)):
-                if (nbytes := await self._sample(key, totals, most)) is None or nbytes >= enough:
-                    break
-            if nbytes is None or (nbytes < used / 3 and max(totals.values()) > MANY_KEYS):
-                rest = max(0, in_keys - await self._in_partitions(server) - used * UNMEASURED_SHARE)
-                if nbytes is None:
-                    nbytes = min(rest, count * UNMEASURED_BYTES_MAX)
-                elif nbytes < rest:  # a few large keys may have the rest
-                    nbytes = await self._sample(key, totals, MOST_KEYS) or nbytes
-                    took_s = time.monotonic() - now
-            mean = min(used, nbytes) / count
-            now = time.monotonic()
-            self._samples[server] = now + took_s * PAUSES, now + SAMPLE_S * (1 + took_s * PAUSES), received, count, mean
-        return min(used, int(count * mean))
+    async def estimate_bytes(self, server: str, used_bytes: int, dataset_bytes: int) -> int:
+        """Estimate how many of its `used_bytes` a master can evict: its keys with an expiry, times their mean size.
 
-    async def _in_partitions(self, server: str) -> int:
-        wanted = [(topic, number) for topic in self._topics.all().values() for number in range(topic.partitions)]
-        states = await self._status.partitions(wanted)
-        return sum(
-            nbytes or state.nbytes
-            for (topic, n), state, nbytes in zip(wanted, states, await self._memory.of(wanted, states), strict=True)
-            if state and str(self._storage.master_of(PartitionKeys.states(self._prefix, topic.name) % n)) == server
+        `dataset_bytes` is its used memory without its overhead. The mean size is measured again if it is outdated.
+        """
+        routing_key = copies_key(self._storage.slots().get(server, 0))  # any key of this master
+        keyspace, stats = await asyncio.gather(
+            self._storage.call(routing_key, "INFO", "keyspace", fail_fast=True),
+            self._storage.call(routing_key, "INFO", "stats", fail_fast=True),
         )
+        databases = DATABASE_WITH_EXPIRING_KEYS.findall(keyspace)
+        received_bytes = int(parse_info(stats).get("total_net_input_bytes", 0))
+        keys_by_database = {int(database): int(keys) for database, keys, _ in databases[:DATABASES_MAX]}
+        expiring_count = sum(int(expiring) for _, _, expiring in databases)
+        began_s = time.monotonic()
+        sample = self._samples.get(server, Sample())
+        if expiring_count and sample.is_outdated(began_s, expiring_count, received_bytes, used_bytes):
+            nbytes, was_large_sample = await self._measure(
+                server,
+                routing_key,
+                keys_by_database,
+                expiring_count=expiring_count,
+                used_bytes=used_bytes,
+                dataset_bytes=dataset_bytes,
+            )
+            now = time.monotonic()
+            backoff_s = (now - began_s) * BACKOFF_FACTOR if was_large_sample else 0.0
+            sample = Sample(
+                mean_bytes=min(used_bytes, nbytes) / expiring_count,
+                key_count=expiring_count,
+                received_bytes=received_bytes,
+                earliest_repeat_s=now + backoff_s,
+                expires_s=now + SAMPLE_S * (1 + backoff_s),
+            )
+            self._samples[server] = sample
+        return min(used_bytes, int(expiring_count * sample.mean_bytes))
 
-    async def _sample(self, key: bytes, totals: Mapping[int, int], most: int) -> float | None:
-        """The bytes of the keys with an expiry, by some of each database. None if they cannot be measured."""
-        if time.monotonic() < self._refused_s:
+    async def _measure(
+        self,
+        server: str,
+        routing_key: bytes,
+        keys_by_database: Mapping[int, int],
+        *,
+        expiring_count: int,
+        used_bytes: int,
+        dataset_bytes: int,
+    ) -> tuple[float, bool]:
+        """Return the bytes of a master's keys with an expiry, and whether that took a sample of `MOST_KEYS`.
+
+        The samples grow until they explain a large part of the used memory. If keys cannot be measured, most memory
+        outside of partitions counts.
+        """
+        nbytes = await self._sample_bytes(routing_key, keys_by_database, FEW_KEYS)
+        if nbytes is not None and nbytes < used_bytes / 2:
+            nbytes = await self._sample_bytes(routing_key, keys_by_database, MANY_KEYS)
+        if nbytes is not None:
+            has_seen_all_keys = max(keys_by_database.values()) <= MANY_KEYS
+            if nbytes >= used_bytes / 3 or has_seen_all_keys:
+                return nbytes, False
+        partition_bytes = await self._count_partition_bytes(server)
+        unexplained_bytes = max(0, dataset_bytes - partition_bytes - used_bytes * UNMEASURED_SHARE)
+        if nbytes is None:
+            return min(unexplained_bytes, expiring_count * UNMEASURED_BYTES_MAX), False
+        if nbytes >= unexplained_bytes:
+            return nbytes, False
+        # A few large keys may have the rest.
+        large_sample_bytes = await self._sample_bytes(routing_key, keys_by_database, MOST_KEYS)
+        return large_sample_bytes or nbytes, True
+
+    async def _count_partition_bytes(self, server: str) -> int:
+        """Return the memory of all partitions on a master. Where it is not measured, the bytes of the records count."""
+        partitions: list[tuple[Topic, int]] = []
+        for topic in self._topics.all().values():
+            partitions += [(topic, partition) for partition in range(topic.partitions)]
+        states = await self._status.partitions(partitions)
+        measured_sizes = await self._memory.of(partitions, states)
+        total_bytes = 0
+        for (topic, partition), state, measured_bytes in zip(partitions, states, measured_sizes, strict=True):
+            state_key = PartitionKeys.states(self._prefix, topic.name) % partition
+            if state and str(self._storage.master_of(state_key)) == server:
+                total_bytes += measured_bytes or state.nbytes
+        return total_bytes
+
+    async def _sample_bytes(
+        self, routing_key: bytes, keys_by_database: Mapping[int, int], keys_max: int
+    ) -> float | None:
+        """Estimate the bytes of other programs' keys with an expiry, from about `keys_max` keys of each database.
+
+        Returns None if they cannot be measured. After Redis has refused that, it is not tried again for `REFUSED_S`.
+        """
+        if time.monotonic() < self._next_sample_allowed_s:
             return None
-        address = self._storage.master_of(key)
+        address = self._storage.master_of(routing_key)
         nbytes = 0.0
         try:
-            for database, total in totals.items():
+            for database, key_count in keys_by_database.items():
                 access = replace(self._storage.target.access, database=database)
-                cursor = b"0"
-                seen = 0
-                sizes = [0]
-                for _ in range(0, most, MANY_KEYS):
-                    [(cursor, names)] = await ask(address, access, ("SCAN", cursor, "COUNT", min(most, MANY_KEYS)))
-                    seen += len(names)
-                    others = (name for name in names if not name.startswith(f"{self._prefix}:".encode()))
-                    if asked := [each for name in others for each in (("TTL", name), ("MEMORY", "USAGE", name))]:
-                        replies = await ask(address, access, *asked, optional=len(asked))
-                        if not any(replies[1::2]) and -2 not in replies:  # -2: it is gone
-                            raise KafkaError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
-                        sizes += (n for ttl, n in zip(replies[::2], replies[1::2], strict=True) if n and ttl != -1)
-                    if cursor == b"0":
-                        break
-                nbytes += sum(sizes) + sum(sorted(sizes)[:-OUTLIERS]) * max(0, total / max(1, seen) - 1)
-        except (KafkaError, OSError) as error:  # OSError: it needs a new connection
-            self._refused_s = time.monotonic() + REFUSED_S * isinstance(error, KafkaError)
+                sizes, scanned_count = await self._scan_sizes(address, access, keys_max)
+                typical_bytes = sum(sorted(sizes)[:-OUTLIERS])
+                unscanned_per_scanned = max(0, key_count / max(1, scanned_count) - 1)
+                nbytes += sum(sizes) + typical_bytes * unscanned_per_scanned
+        except KafkaError:
+            self._next_sample_allowed_s = time.monotonic() + REFUSED_S
+            return None
+        except OSError:  # a sample needs a new connection, and the next one may succeed
+            self._next_sample_allowed_s = time.monotonic()
             return None
         return nbytes
+
+    async def _scan_sizes(self, address: Address, access: Access, keys_max: int) -> tuple[list[int], int]:
+        """Scan about `keys_max` keys. Return the sizes of foreign keys with an expiry, and how many were scanned."""
+        our_prefix = f"{self._prefix}:".encode()
+        cursor = b"0"
+        scanned_count = 0
+        sizes: list[int] = []
+        for _ in range(0, keys_max, MANY_KEYS):
+            [(cursor, keys)] = await ask(address, access, ("SCAN", cursor, "COUNT", min(keys_max, MANY_KEYS)))
+            scanned_count += len(keys)
+            if foreign_keys := [key for key in keys if not key.startswith(our_prefix)]:
+                sizes += await _read_expiring_sizes(address, access, foreign_keys)
+            if cursor == b"0":
+                break
+        return sizes, scanned_count
+
+
+async def _read_expiring_sizes(address: Address, access: Access, keys: list[bytes]) -> list[int]:
+    """Return the sizes of those of the keys that have an expiry. Raises KafkaError if none may be measured."""
+    commands: list[tuple[str | bytes, ...]] = []
+    for key in keys:
+        commands.append(("TTL", key))
+        commands.append(("MEMORY", "USAGE", key))
+    replies = await ask(address, access, *commands, optional=len(commands))
+    ttls = replies[::2]
+    sizes = replies[1::2]
+    if not any(sizes) and KEY_IS_GONE not in ttls:
+        raise KafkaError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
+    return [size for ttl, size in zip(ttls, sizes, strict=True) if size and ttl != NO_EXPIRY]

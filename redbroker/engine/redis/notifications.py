@@ -37,19 +37,19 @@ class RedisNotifications(Notifications):
         self._timeout_s = settings.storage_timeout_ms / 1000
         self._idle_s = settings.wait_idle_ms / 1000
         self._subscribers: dict[Address, Subscriber] = {}
-        self._unsubscribed: set[bytes] = set()
-        self._subscribing: asyncio.Task[None] | None = None
-        self._retry_s = 0.0
+        self._unsubscribed: set[bytes] = set()  # channels that still need a subscription
+        self._subscribe_task: asyncio.Task[None] | None = None
+        self._backoff_s = 0.0
         self._closed = False
-        self._cleanup = self._loop.call_later(self._idle_s / 4, self._end_idle)
-        storage.on_topology_change(self._move)
-        storage.on_refresh(self._end_replaced)
+        self._cleanup_timer = self._loop.call_later(self._idle_s / 4, self._end_idle_subscriptions)
+        storage.masters.on_topology_change(self._follow_moved_slots)
+        storage.masters.on_refresh(self._renew_after_refresh)
 
     async def close(self) -> None:
         """End every wait with False, and close the connections."""
         self._closed = True
-        self._cleanup.cancel()
-        await stop(self._subscribing)
+        self._cleanup_timer.cancel()
+        await stop(self._subscribe_task)
         await super().close()
         for subscriber in self._subscribers.values():
             await subscriber.close()
@@ -57,30 +57,30 @@ class RedisNotifications(Notifications):
 
     # --- called by subscribers -----------------------------------------------------------------------------------
 
-    def confirmed(self, channel: bytes) -> None:
-        """A subscription is active from now on. Earlier notifications may be missing."""
-        self._retry_s = 0.0
-        known = self._channels.get(channel)
-        if known is not None:
-            self._begin(known)
-            self._reread(known)
+    def handle_confirmed(self, channel: bytes) -> None:
+        """Mark a subscription as active, and let its waiters read again: earlier notifications may be missing."""
+        self._backoff_s = 0.0
+        state = self._channels.get(channel)
+        if state is not None:
+            self._mark_subscribed(state)
+            self._trigger_reread(state)
 
-    def dropped(self, subscriber: Subscriber, channel: bytes, reason: str) -> None:
-        """The node has rejected or ended a subscription: subscribe at the node that serves the channel now."""
+    def handle_dropped(self, subscriber: Subscriber, channel: bytes, reason: str) -> None:
+        """Subscribe at a channel's present master, after a node has rejected or ended the subscription."""
         log.debug("The subscription to %r at Redis %s has ended: %s", channel, subscriber.address, reason)
-        self._storage.refresh_soon()
+        self._storage.masters.refresh_soon()
         self._resubscribe([channel])
 
-    def lost(self, subscriber: Subscriber, error: Exception) -> None:
-        """A connection is lost: subscribe its channels at the nodes that serve them now."""
+    def handle_lost(self, subscriber: Subscriber, error: Exception) -> None:
+        """Subscribe the channels of a lost connection at the nodes that serve them now."""
         log.debug("The connection for messages from Redis %s was lost: %s", subscriber.address, error)
         if self._subscribers.get(subscriber.address) is subscriber:
             del self._subscribers[subscriber.address]
-        self._storage.refresh_soon()
+        self._storage.masters.refresh_soon()
         self._resubscribe(subscriber.channels)
 
-    def _reread(self, channel: Channel) -> None:
-        """Notifications may be missing: waiters and listeners read again."""
+    def _trigger_reread(self, channel: Channel) -> None:
+        """Let the waiters and listeners of a channel read again, because notifications may be missing."""
         channel.wake_all()
         for callback in channel.listeners:
             callback(b"")
@@ -88,6 +88,7 @@ class RedisNotifications(Notifications):
     # --- subscribing -----------------------------------------------------------------------------------------
 
     def _subscribe(self, channel: Channel) -> None:
+        """Subscribe to a channel: at once if its master is connected, otherwise in the background."""
         subscriber = self._subscribers.get(self._storage.master_of(channel.name))
         if subscriber is not None:
             subscriber.subscribe([channel.name])
@@ -96,48 +97,60 @@ class RedisNotifications(Notifications):
             self._subscribe_soon()
 
     def _resubscribe(self, names: Iterable[bytes]) -> None:
+        """Subscribe to channels again after a delay. The waiters of those that were active read again at once."""
         for name in names:
             channel = self._channels.get(name)
             if channel is not None:
                 self._unsubscribed.add(name)
                 if channel.confirmed:
                     channel.confirmed = 0
-                    self._reread(channel)
-        self._retry_s = self._retry_s or RETRY_FIRST_S
+                    self._trigger_reread(channel)
+        self._backoff_s = self._backoff_s or RETRY_FIRST_S
         self._subscribe_soon()
 
-    def _move(self) -> None:
-        """Slots have moved: subscribe their channels at the new masters."""
+    def _follow_moved_slots(self) -> None:
+        """Move the subscriptions of slots that have another master now."""
         for subscriber in list(self._subscribers.values()):
             moved = [name for name in subscriber.channels if self._storage.master_of(name) != subscriber.address]
             if moved:
                 subscriber.unsubscribe(moved)
                 self._resubscribe(moved)
 
-    def _end_replaced(self, topology: Topology) -> None:
-        """The address of a master can lead to another server now: subscribe there."""
+    def _renew_after_refresh(self, topology: Topology) -> None:
+        """Close the connections to masters whose address leads to another server now, so that they subscribe there.
+
+        Behind the proxy of a service, a failover cannot be seen. There, all waiters read again after each refresh.
+        """
         for subscriber in list(self._subscribers.values()):
             subscriber.close_if_replaced(topology)
         if self._storage.service:  # its proxy can keep subscriptions during a failover, which nothing shows
-            for name in [name for name, channel in self._channels.items() if channel.confirmed]:
-                self.confirmed(name)
+            subscribed = [name for name, channel in self._channels.items() if channel.confirmed]
+            for name in subscribed:
+                self.handle_confirmed(name)
 
     def _subscribe_soon(self) -> None:
-        if self._unsubscribed and not self._closed and (self._subscribing is None or self._subscribing.done()):
-            self._subscribing = self._loop.create_task(self._subscribe_all())
+        """Start the task that subscribes the channels without a subscription, unless it runs or there are none."""
+        is_running = self._subscribe_task is not None and not self._subscribe_task.done()
+        if self._unsubscribed and not self._closed and not is_running:
+            self._subscribe_task = self._loop.create_task(self._subscribe_all())
 
     async def _subscribe_all(self) -> None:
-        """Subscribe all channels at their masters, with growing pauses while that fails."""
+        """Subscribe all channels at their masters, with backoff while that fails."""
         while self._unsubscribed:
-            if self._retry_s:
-                await asyncio.sleep(self._retry_s * random.uniform(0.5, 1.0))
+            if self._backoff_s:
+                await asyncio.sleep(self._backoff_s * random.uniform(0.5, 1.0))
             by_master: dict[Address, list[bytes]] = {}
             for name in self._unsubscribed:
                 by_master.setdefault(self._storage.master_of(name), []).append(name)
             await asyncio.gather(*(self._subscribe_at(address, names) for address, names in by_master.items()))
-            self._retry_s = min(2 * self._retry_s or RETRY_FIRST_S, RETRY_LONGEST_S)
+            next_backoff_s = 2 * self._backoff_s if self._backoff_s else RETRY_FIRST_S
+            self._backoff_s = min(next_backoff_s, RETRY_LONGEST_S)
 
     async def _subscribe_at(self, address: Address, names: list[bytes]) -> None:
+        """Subscribe to channels at one master, and connect first if necessary.
+
+        After a failure they stay unsubscribed.
+        """
         subscriber = self._subscribers.get(address)
         if subscriber is None:
             subscriber = Subscriber(self, address, self._timeout_s)
@@ -145,19 +158,22 @@ class RedisNotifications(Notifications):
                 await subscriber.open(
                     self._storage.target.access,
                     min(self._timeout_s, RETRY_LONGEST_S),
-                    to_master=self._storage.follows_address,
+                    to_master=self._storage.topology.follows_address,
                 )
             except (OSError, StorageError) as error:
                 log.debug("Cannot subscribe at Redis %s: %s", address, error)
-                self._storage.refresh_soon()
+                self._storage.masters.refresh_soon()
                 return
             self._subscribers[address] = subscriber
-        here = [name for name in names if name in self._channels and self._storage.master_of(name) == address]
-        self._unsubscribed.difference_update(here)  # others have moved, or ended, while this connected
-        subscriber.subscribe(here)
+        served_here = [name for name in names if name in self._channels and self._storage.master_of(name) == address]
+        self._unsubscribed.difference_update(served_here)  # others have moved, or ended, while this connected
+        subscriber.subscribe(served_here)
 
-    def _end_idle(self) -> None:
-        """End subscriptions without a waiter for `wait_idle_ms`."""
+    def _end_idle_subscriptions(self) -> None:
+        """End the subscriptions that have had no waiter for `wait_idle_ms` and have no listener.
+
+        Schedule the next check.
+        """
         idle_before_s = self._loop.time() - self._idle_s
         for name, channel in list(self._channels.items()):
             if not channel.waiters and not channel.listeners and channel.idle_since_s <= idle_before_s:
@@ -165,4 +181,4 @@ class RedisNotifications(Notifications):
                 self._unsubscribed.discard(name)
                 for subscriber in self._subscribers.values():
                     subscriber.unsubscribe([name])
-        self._cleanup = self._loop.call_later(self._idle_s / 4, self._end_idle)
+        self._cleanup_timer = self._loop.call_later(self._idle_s / 4, self._end_idle_subscriptions)

@@ -1,7 +1,7 @@
 """The permissions of RedBroker's Redis user: the rules of an ACL, and the check of all commands at the start.
 
-Scripts run with the permissions of their caller. If one is missing, Redis stops the script there, and what it has written
-stays. So each process asks for all permissions before its first script runs.
+Scripts run with the permissions of their caller. If one is missing, Redis stops the script there, and what it has
+written stays. So each process asks for all permissions before its first script runs.
 
 There are three users. Workers can read the users and ACLs of the Kafka port, in keys that begin with `rb-security:`.
 Apps that use the SDK cannot. For these two, CONFIG GET is not allowed, because it returns the passwords of the Redis
@@ -11,20 +11,21 @@ server. Voters select masters: they need it, and other powerful commands, but re
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.keys import MetaKeys, copies_key
 from redbroker.engine.redis.checks import Finding, check_version
-from redbroker.engine.redis.probes import Probes, harmless, is_refusal, try_each
-from redbroker.engine.redis.reply_errors import ACL, ENABLE, translate
-from redbroker.engine.redis.service.service import PROBE
+from redbroker.engine.redis.probes import Probes, build_harmless_probes, is_refusal, probe_masters
+from redbroker.engine.redis.reply_errors import ACL_FIX, ENABLE_FIX, translate
+from redbroker.engine.redis.service.service import INFO_PROBE
 from redbroker.engine.scripts import all_scripts, script
-from redbroker.engine.storage import Storage, StorageError, parse_info
+from redbroker.engine.storage import Argument, Storage, StorageError, parse_info
 
 if TYPE_CHECKING:
-    from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.engine.redis.storage import ConfigAccess, RedisStorage
     from redbroker.settings.config import Settings
 
 COMMANDS = (
@@ -36,7 +37,7 @@ COMMANDS = (
 """What Python code sends, besides the commands in scripts. The last line is for stream tasks (`commit_task.lua`)."""
 CLUSTER = ("ASKING", "CLUSTER SLOTS", "CLUSTER INFO")
 """What a Redis Cluster needs, too."""
-OPTIONAL = (
+OPTIONAL_COMMANDS = (
     "SCRIPT LOAD",
     "SELECT",
     "CLIENT SETNAME",
@@ -48,24 +49,25 @@ OPTIONAL = (
     "SCAN",
 )
 """What a process can start without. Some managed services forbid these."""
-CORE = {
+CORE_COMMANDS = {
     "EVAL", "EVALSHA", "WAIT", "GET", "HGET", "HMGET", "HSET", "XADD", "XRANGE", "SPUBLISH", "TIME", "cjson",
     "HGETALL", "HLEN", "HVALS", "ZRANGEBYSCORE", "ZREVRANGE",
 }  # fmt: skip
 """Without one of these, no record can be stored or read. WAIT is needed only with replicas."""
-CREATING = {"SET", "EXISTS", "HDEL", "HRANDFIELD", "LTRIM", "RPUSH", "ZADD", "ZREMRANGEBYRANK"}
+TOPIC_CREATION_COMMANDS = {"SET", "EXISTS", "HDEL", "HRANDFIELD", "LTRIM", "RPUSH", "ZADD", "ZREMRANGEBYRANK"}
 """A server needs these, too, for a new topic. A single user may do without."""
-EXTRAS = {
+COSTS_IF_MISSING = {
     "MEMORY USAGE": "the memory of topics is not shown, and `redbroker memory` and `redbroker streams` fail",
     "SCAN": "`redbroker memory` and `redbroker streams` cannot find keys, so no stream can be reset",
     "HSCAN": "the tables of streams cannot be listed",
     "scripts that begin with #!lua": "the reason why a master rejects all writes is not shown",
 }
 """What it costs if something optional is missing."""
-COPY_LIST = f"%R~{copies_key().decode()}*"
+COPY_LIST_RULE = f"%R~{copies_key().decode()}*"
 """The rule for the copy lists, which acks=all reads if there are voters. It needs ROLE, too."""
 CONFIG_GET = "CONFIG GET"
-VOTER = (
+CONFIG_SET = "CONFIG SET"
+VOTER_COMMANDS = (
     "EVAL", "WAIT", "INFO", "HGET", "HMGET", "DEL", "WATCH", "MULTI", "EXEC", "ASKING", "READONLY", "REPLICAOF",
     "CLUSTER FAILOVER", "CLUSTER MYID", "CLUSTER NODES", "CLUSTER REPLICATE",
     "CONFIG GET", "CONFIG SET", "CONFIG REWRITE", "CLIENT KILL", "CLIENT PAUSE", "CLIENT UNPAUSE", "CLIENT SETNAME",
@@ -90,123 +92,228 @@ return found"""
 """Returns three lists of commands, and runs none: forbidden, forbidden with fewer arguments (newer servers check
 their number), and unknown. Up to 0.7, a process started with those of the last two lists. So it still does.
 
-`acl_check_cmd` crashes Redis 7.0 and Valkey 9.1 if EVALSHA or SET has no arguments. So each command has `ARGUMENTS`.
+`acl_check_cmd` crashes Redis 7.0 and Valkey 9.1 if EVALSHA or SET has no arguments. So each command has
+`CHECK_ARGUMENTS` of them.
 """
-ARGUMENTS = 5
-KEYS = "all keys"
-CALL = re.compile(r"redis\.p?call\(\s*'([A-Z]+)'")
-SHOWN_MAX = 5
+CHECK_ARGUMENTS = 5
+ALL_KEYS = "all keys"
+"""Stands for the permission to use RedBroker's keys, among the names of commands."""
+COMMAND_IN_SCRIPT = re.compile(r"redis\.p?call\(\s*'([A-Z]+)'")
+SHOWN_RULES_MAX = 5
+
+
+class CheckResult(NamedTuple):
+    """The commands in a reply to `CHECK`."""
+
+    denied: set[str]
+    denied_with_fewer_arguments: set[str]
+    """Newer servers check the number of arguments, so these were asked for again with fewer."""
+    unknown: set[str]
 
 
 @cache
 def script_commands() -> frozenset[str]:
-    """The commands that scripts call."""
-    return frozenset(name for each in all_scripts() for name in CALL.findall(each.source.decode()))
+    """Return the names of all commands that scripts call."""
+    commands: set[str] = set()
+    for lua_script in all_scripts():
+        commands.update(COMMAND_IN_SCRIPT.findall(lua_script.source.decode()))
+    return frozenset(commands)
 
 
 def acl_rules(prefix: str, *, worker: bool) -> str:
-    """The rules of `ACL SETUSER` for the user of workers, or of apps. They keep the user's passwords."""
+    """Return the rules of `ACL SETUSER` for the Redis user of workers, or of apps. They keep the user's passwords."""
     keys = f"~{prefix}:* ~{prefix}-security:*" if worker else f"~{prefix}:*"
-    allowed = sorted({*script_commands(), *COMMANDS, *CLUSTER, *OPTIONAL})
-    return f"on resetkeys {keys} {COPY_LIST} resetchannels &{prefix}:* -@all {' '.join(map(_rule, allowed))}"
+    commands = sorted({*script_commands(), *COMMANDS, *CLUSTER, *OPTIONAL_COMMANDS})
+    command_rules = " ".join(map(_format_rule, commands))
+    return f"on resetkeys {keys} {COPY_LIST_RULE} resetchannels &{prefix}:* -@all {command_rules}"
 
 
 def voter_rules() -> str:
-    """The same rules for the user of voters."""
-    allowed = sorted({*VOTER, *CALL.findall(script("name_copies").source.decode())})
-    return f"on resetkeys ~{copies_key().decode()}* resetchannels -@all {' '.join(map(_rule, allowed))}"
+    """Return the rules of `ACL SETUSER` for the Redis user of voters. They keep the user's passwords."""
+    commands_in_script = COMMAND_IN_SCRIPT.findall(script("name_copies").source.decode())
+    commands = sorted({*VOTER_COMMANDS, *commands_in_script})
+    command_rules = " ".join(map(_format_rule, commands))
+    return f"on resetkeys ~{copies_key().decode()}* resetchannels -@all {command_rules}"
 
 
 def voter_questions() -> list[str]:
-    """The arguments of `CHECK` for the user of voters. Each begins with its command."""
-    return [" ".join([name, *[copies_key().decode()] * ARGUMENTS]) for name in VOTER]
+    """Return the arguments of `CHECK` that ask for all permissions of voters. Each begins with its command."""
+    return [format_check_request(command, copies_key().decode()) for command in VOTER_COMMANDS]
 
 
-def _rule(command: str) -> str:
+def format_check_request(command: str, key: str) -> str:
+    """Return the argument of `CHECK` that asks whether a command may run with `key` as each of its arguments."""
+    return " ".join([command, *[key] * CHECK_ARGUMENTS])
+
+
+def _format_rule(command: str) -> str:
+    """Return the ACL rule that allows a command: `+cluster|slots` for CLUSTER SLOTS."""
     return f"+{command.lower().replace(' ', '|')}"
 
 
 async def check_permissions(opened: Storage, settings: Settings, *, thorough: bool = False) -> list[Finding]:
-    """Try what is needed on each master. Raise `StorageError` if a right or one of `CORE` is missing; return the rest.
+    """Try on each master what RedBroker needs, and return findings for what is missing but not essential.
 
-    Sets what `storage` knows about CONFIG. `thorough`: see `harmless`.
+    Raises `StorageError` if a permission or one of `CORE_COMMANDS` is missing, or if a server is unsuitable. Updates
+    `config_access` of the storage. With `thorough`, it also tries what only `redbroker doctor` checks.
     """
     storage = cast("RedisStorage", opened)
-    asked = questions(settings, cluster=storage.is_redis_cluster, voters=storage.keeps_in_sync)
-    replicas = (
-        max(each.replicas for each in storage.topology.masters) if settings.replicas is None else settings.replicas
-    )
+    requests = build_check_requests(settings, cluster=storage.is_redis_cluster, voters=storage.keeps_in_sync)
+    replicas = settings.replicas
+    if replicas is None:
+        replicas = max(master.replicas for master in storage.topology.masters)
+    unneeded = {CONFIG_GET, CONFIG_SET}
+    if not replicas:
+        unneeded.add("WAIT")
 
-    def probes(key: bytes) -> Probes:
-        return {
+    def build_probes(key: bytes) -> Probes:
+        probes: dict[str, Sequence[Argument]] = {
             "server": ("INFO", "server"),
             "crdt": ("INFO", "crdt"),
-            "EVAL": ("EVAL", CHECK, 1, key, *asked),
-            "identity": ("EVAL", PROBE, 1, key),
-            **harmless(key, thorough=thorough),
-            **({"WAIT": ("WAIT", 0, 1)} if replicas else {}),
+            "EVAL": ("EVAL", CHECK, 1, key, *requests),
+            "identity": ("EVAL", INFO_PROBE, 1, key),
+            **build_harmless_probes(key, thorough=thorough),
         }
+        if replicas:
+            probes["WAIT"] = ("WAIT", 0, 1)
+        return probes
 
-    found: list[Finding] = []
-    for server, replies in (await try_each(storage, probes)).items():
-        if isinstance(info := replies.pop("server", None), bytes):
-            crdt = replies.get("crdt")
-            check_version(server, parse_info(info) | (parse_info(crdt) if isinstance(crdt, bytes) else {}))
-        problem = replies.pop("identity", None)
-        errors = {name: str(reply) for name, reply in replies.items() if is_refusal(reply) and name != "crdt"}
-        if errors.get("EVAL", "").startswith("NOPERM"):
-            raise _lacks(server, ["+eval" if "'eval'" in errors["EVAL"] else f"~{settings.key_prefix}:*"])
-        denied, shorter, unknown = ({asked[each] for each in part} for part in read_check(replies.get("EVAL")))
-        storage.removes_config |= "CONFIG SET" in errors.keys() | unknown
-        storage.reads_config &= CONFIG_GET not in denied | unknown
-        storage.sets_config &= not storage.removes_config and "CONFIG SET" not in denied
-        ignored = {CONFIG_GET, "CONFIG SET", *(() if replicas else ("WAIT",))}
-        if missing_rules(denied, settings) or (shorter - ignored) & CORE:
-            raise _lacks(server, missing_rules(denied | shorter, settings))
-        reasons = {name: translate(text)[1].removesuffix(ACL).rstrip(". ") for name, text in errors.items()}
-        reasons |= dict.fromkeys(unknown, "it does not know this command") | dict.fromkeys(shorter, "its user may not")
-        for name, reason in reasons.items():
-            fix = ACL.rstrip(".") if "user may not" in reason else ENABLE
-            if name.split()[0] in CORE - ignored or name in CREATING & unknown:
-                fix += ". With the setting replicas=0, acks=all means one copy" * (name == "WAIT")
-                message = f"Redis at {server} does not run {name} ({reason}), which RedBroker needs; fix: {fix}."
-                raise StorageError(ErrorCode.UNSUPPORTED_VERSION, message)
-            if name not in ignored:
-                loses = EXTRAS.get(name, "what needs it fails, and a script can stop halfway")
-                sentence = f"Redis does not run {name} ({reason})"
-                found.append(Finding("note" if name in EXTRAS else "risk", server, sentence, loses, fix))
-        if not storage.service and (is_refusal(problem) or (problem and isinstance(problem, bytes))):
-            raise _unsuitable(server, problem.decode() if isinstance(problem, bytes) else str(problem))
+    findings: list[Finding] = []
+    replies_by_master = await probe_masters(storage, build_probes)
+    for server, replies in replies_by_master.items():
+        findings += _check_master(storage, settings, server, replies, requests=requests, unneeded=unneeded)
     if storage.service:
-        found += await storage.service.check(storage, MetaKeys(settings.key_prefix).topics, settings.replicas)
-    return found
+        findings += await storage.service.check(storage, MetaKeys(settings.key_prefix).topics, settings.replicas)
+    return findings
 
 
-def read_check(reply: Any) -> list[list[str]]:
-    """The three lists in a reply to `CHECK`. They are empty if it has failed."""
-    return [[each.decode() for each in part] for part in (reply if isinstance(reply, list) else [[]] * 3)]
+def _check_master(
+    storage: RedisStorage,
+    settings: Settings,
+    server: str,
+    replies: dict[str, Any],
+    *,
+    requests: Mapping[str, str],
+    unneeded: set[str],
+) -> list[Finding]:
+    """Judge one master by its replies to the probes, and update `config_access` of the storage.
+
+    Raises `StorageError` if the master cannot be used. `requests` are those that `CHECK` has got, and `unneeded` are
+    the commands that may be missing without a finding.
+    """
+    server_info = replies.pop("server", None)
+    crdt_info = replies.pop("crdt", None)
+    info_probe_reply = replies.pop("identity", None)
+    if isinstance(server_info, bytes):
+        info = parse_info(server_info)
+        if isinstance(crdt_info, bytes):
+            info |= parse_info(crdt_info)
+        check_version(server, info)
+
+    errors = {name: str(reply) for name, reply in replies.items() if is_refusal(reply)}
+    if errors.get("EVAL", "").startswith("NOPERM"):
+        missing_rule = "+eval" if "'eval'" in errors["EVAL"] else f"~{settings.key_prefix}:*"
+        raise _build_permissions_error(server, [missing_rule])
+    result = read_check_reply(replies.get("EVAL"), requests)
+    _update_config_access(storage.config_access, result, errors)
+    lacks_core_command = (result.denied_with_fewer_arguments - unneeded) & CORE_COMMANDS
+    if find_missing_rules(result.denied, settings) or lacks_core_command:
+        all_denied = result.denied | result.denied_with_fewer_arguments
+        raise _build_permissions_error(server, find_missing_rules(all_denied, settings))
+    findings = _check_missing_commands(server, result, errors, unneeded)
+
+    if not storage.service:  # a service does without INFO in scripts
+        if is_refusal(info_probe_reply):
+            raise _build_info_error(server, str(info_probe_reply))
+        if info_probe_reply and isinstance(info_probe_reply, bytes):
+            raise _build_info_error(server, info_probe_reply.decode())
+    return findings
 
 
-def questions(settings: Settings, *, cluster: bool, voters: bool) -> dict[str, str]:
-    """The arguments of `CHECK` that ask for all needed permissions, and the command or rule that each one is about."""
-    needed = sorted({*script_commands(), *COMMANDS, *(CLUSTER if cluster else ())} - {*OPTIONAL})
+def _update_config_access(access: ConfigAccess, result: CheckResult, errors: Mapping[str, str]) -> None:
+    """Note what one master does not allow of CONFIG. `errors` are the refusals of the probes, by command."""
+    if CONFIG_SET in errors or CONFIG_SET in result.unknown:
+        access.is_managed = True
+    if CONFIG_GET in result.denied or CONFIG_GET in result.unknown:
+        access.can_read = False
+    if access.is_managed or CONFIG_SET in result.denied:
+        access.can_set = False
+
+
+def _check_missing_commands(
+    server: str, result: CheckResult, errors: Mapping[str, str], unneeded: set[str]
+) -> list[Finding]:
+    """Return a finding for each command that a master does not run. Raise `StorageError` if one is essential."""
+    reasons = {}
+    for name, error_message in errors.items():
+        _, message = translate(error_message)
+        reasons[name] = message.removesuffix(ACL_FIX).rstrip(". ")
+    reasons |= dict.fromkeys(result.unknown, "it does not know this command")
+    reasons |= dict.fromkeys(result.denied_with_fewer_arguments, "its user may not")
+    findings = []
+    for name, reason in reasons.items():
+        fix = ACL_FIX.rstrip(".") if "user may not" in reason else ENABLE_FIX
+        command = name.split()[0]  # a probe can be named like "TIME in scripts"
+        is_core_command = command in CORE_COMMANDS - unneeded
+        prevents_new_topics = name in TOPIC_CREATION_COMMANDS & result.unknown
+        if is_core_command or prevents_new_topics:
+            if name == "WAIT":
+                fix += ". With the setting replicas=0, acks=all means one copy"
+            message = f"Redis at {server} does not run {name} ({reason}), which RedBroker needs; fix: {fix}."
+            raise StorageError(ErrorCode.UNSUPPORTED_VERSION, message)
+        if name not in unneeded:
+            loses = COSTS_IF_MISSING.get(name, "what needs it fails, and a script can stop halfway")
+            sentence = f"Redis does not run {name} ({reason})"
+            findings.append(Finding("note" if name in COSTS_IF_MISSING else "risk", server, sentence, loses, fix))
+    return findings
+
+
+def read_check_reply(reply: Any, requests: Mapping[str, str]) -> CheckResult:
+    """Return the commands that a reply to `CHECK` reports. There are none if the script has failed.
+
+    `requests` maps each argument of `CHECK` to the command or rule that it is about.
+    """
+    if not isinstance(reply, list):
+        return CheckResult(set(), set(), set())
+
+    def name_commands(arguments: list[bytes]) -> set[str]:
+        return {requests[argument.decode()] for argument in arguments}
+
+    denied, denied_with_fewer_arguments, unknown = reply
+    return CheckResult(name_commands(denied), name_commands(denied_with_fewer_arguments), name_commands(unknown))
+
+
+def build_check_requests(settings: Settings, *, cluster: bool, voters: bool) -> dict[str, str]:
+    """Return the arguments of `CHECK` that ask for all needed permissions, each mapped to its command or rule."""
+    commands = {*script_commands(), *COMMANDS}
+    if cluster:
+        commands.update(CLUSTER)
+    needed = sorted(commands.difference(OPTIONAL_COMMANDS))
     key = MetaKeys(settings.key_prefix).changes.decode()
-    complete = {" ".join([name, *[key] * ARGUMENTS]): name for name in (*needed, CONFIG_GET, "CONFIG SET")}
+    requests = {format_check_request(command, key): command for command in (*needed, CONFIG_GET, CONFIG_SET)}
     if voters:
-        complete |= {"ROLE": "ROLE", " ".join(["HMGET", *[copies_key().decode()] * ARGUMENTS]): COPY_LIST}
-    return complete | {f"EVAL 0 1 {key}": KEYS}
+        requests["ROLE"] = "ROLE"
+        requests[format_check_request("HMGET", copies_key().decode())] = COPY_LIST_RULE
+    requests[f"EVAL 0 1 {key}"] = ALL_KEYS
+    return requests
 
 
-def missing_rules(missing: set[str], settings: Settings) -> list[str]:
-    """The ACL rules that a user lacks, if these values of `questions` are forbidden. CONFIG is not needed."""
-    if KEYS in missing:
+def find_missing_rules(denied: set[str], settings: Settings) -> list[str]:
+    """Return the ACL rules that a user lacks, if `CHECK` has reported these commands as denied. CONFIG is not needed.
+
+    If the keys or the channels are forbidden, many commands are denied because of that. Then only this rule is named.
+    """
+    if ALL_KEYS in denied:
         return [f"~{settings.key_prefix}:*"]
-    if missing & {"SSUBSCRIBE", "SPUBLISH", "SUNSUBSCRIBE"} == {"SSUBSCRIBE", "SPUBLISH"}:  # the last needs no channel
+    # SUNSUBSCRIBE needs no permission for a channel. If only the other two are denied, that permission is missing.
+    if {"SSUBSCRIBE", "SPUBLISH"} <= denied and "SUNSUBSCRIBE" not in denied:
         return [f"&{settings.key_prefix}:*"]
-    return [name if name == COPY_LIST else _rule(name) for name in sorted(missing - {CONFIG_GET, "CONFIG SET"})]
+    missing = sorted(denied - {CONFIG_GET, CONFIG_SET})
+    return [name if name == COPY_LIST_RULE else _format_rule(name) for name in missing]
 
 
-def _unsuitable(server: str, problem: str) -> StorageError:
+def _build_info_error(server: str, problem: str) -> StorageError:
+    """Return the error for a server that does not let scripts run INFO."""
     return StorageError(
         ErrorCode.UNSUPPORTED_VERSION,
         f"Redis at {server} does not let scripts run INFO ({problem.rstrip('.')}). RedBroker needs this to detect"
@@ -214,10 +321,11 @@ def _unsuitable(server: str, problem: str) -> StorageError:
     )
 
 
-def _lacks(server: str, rules: list[str]) -> StorageError:
-    more = f" and {len(rules) - SHOWN_MAX} more" if len(rules) > SHOWN_MAX else ""
+def _build_permissions_error(server: str, rules: list[str]) -> StorageError:
+    """Return the error for a Redis user that lacks these ACL rules. It names only the first few."""
+    more = f" and {len(rules) - SHOWN_RULES_MAX} more" if len(rules) > SHOWN_RULES_MAX else ""
     return StorageError(
         ErrorCode.CLUSTER_AUTHORIZATION_FAILED,
-        f"The Redis user of storage_url lacks permissions on {server}: {' '.join(rules[:SHOWN_MAX])}{more}."
+        f"The Redis user of storage_url lacks permissions on {server}: {' '.join(rules[:SHOWN_RULES_MAX])}{more}."
         " `redbroker doctor --redis-acl worker` (or app) prints all that it needs.",
     )

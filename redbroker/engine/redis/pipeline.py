@@ -45,22 +45,11 @@ RECONNECT_LONGEST_S = 1.0
 log = logging.getLogger(__name__)
 
 
-class Router(Protocol):
-    """What a pipeline needs from the storage."""
-
-    settings: Settings
-    stats: RedisStats
-    target: Target
-    several_masters: bool
-
-    async def open_connection(self, pipeline: Pipeline) -> Connection:
-        """Connect to the pipeline's node, and log in."""
+class Routes(Protocol):
+    """What a pipeline needs from the route table."""
 
     def route(self, command: Command) -> None:
         """Submit a command to the node that serves its slot now."""
-
-    def rejected(self, pipeline: Pipeline, command: Command, error: hiredis.ReplyError) -> None:
-        """Send a rejected command again or end it."""
 
     def retry(self, pipeline: Pipeline, command: Command, delay_s: float = 0.0) -> None:
         """Send a command again, in order with the others of its slot."""
@@ -68,39 +57,67 @@ class Router(Protocol):
     def retry_unanswered(self, command: Command) -> bool:
         """Add a command of a lost connection to its slot's `RetryQueue`. Returns False if there is none."""
 
+
+class KnownMasters(Protocol):
+    """What a pipeline needs from the part that follows the topology."""
+
+    are_several: bool
+
     def refresh_soon(self) -> None:
         """Read the topology again soon."""
 
-    def count_connections(self, reason: str) -> None:
-        """From now on, count all replication clients as replicas: their names are unknown."""
+    def count_all_clients(self, reason: str) -> None:
+        """Count all replication clients as replicas from now on, because their names are unknown."""
+
+
+class Router(Protocol):
+    """What a pipeline needs from the storage. `routing/router.py` implements it."""
+
+    settings: Settings
+    stats: RedisStats
+    target: Target
+
+    @property
+    def routes(self) -> Routes: ...
+    @property
+    def masters(self) -> KnownMasters: ...
+
+    async def open_connection(self, pipeline: Pipeline) -> Connection:
+        """Connect to the pipeline's node, and log in."""
+
+    def handle_rejection(self, pipeline: Pipeline, command: Command, error: hiredis.ReplyError) -> None:
+        """Send a rejected command again or end it."""
 
 
 class Pipeline(Owner):
     """Sends commands to one node, and reconnects."""
 
     log_level = logging.WARNING
-    """For lost connections."""
+    """The level at which failed and lost connections are logged."""
 
     def __init__(self, router: Router, address: Address) -> None:
         self.address = address
         self.connection: Connection | None = None
         self.error: Exception | None = None
         self.submit: Callable[[Command], None] = self._enqueue
+        """Sends or queues a command. It is replaced when the state changes, so that no command has to check that."""
         self.retired = False
+        """Whether the node is no longer a master, or the pipeline was closed. It does not connect again."""
         self._router = router
         self._loop = asyncio.get_running_loop()
         self._pending_max = router.settings.storage_pending_max
         self._retry_s = router.settings.storage_retry_ms / 1000
         self._timeout_s = router.settings.storage_timeout_ms / 1000
         self._queue: deque[Command] = deque()
-        self._connecting: asyncio.Task[None] | None = None
+        self._connect_task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._next_expiry_s = float("inf")
         self._hangs_since_s: float | None = None
         self._closed_since_s = self._loop.time()
         self._fail_fast_s = min(self._timeout_s / 10, self._retry_s)
-        self._slow_timeout_s = 0.0
-        self._slow_until_s = 0.0
+        # After a node has recovered from a hang: the longer timeout of reads, and until when it applies.
+        self._slow_node_timeout_s = 0.0
+        self._slow_node_until_s = 0.0
 
     def __repr__(self) -> str:
         state = "disconnected"
@@ -115,24 +132,27 @@ class Pipeline(Owner):
 
     def connect(self) -> asyncio.Task[None]:
         """Start to connect, if that has not begun. The task ends when the pipeline is connected or retired."""
-        if self._connecting is None or self._connecting.done():
-            self._connecting = self._loop.create_task(self._connect())
-        return self._connecting
+        if self._connect_task is None or self._connect_task.done():
+            self._connect_task = self._loop.create_task(self._connect())
+        return self._connect_task
 
     async def _connect(self) -> None:
+        """Try to connect, with backoff, until the pipeline is connected or retired."""
         backoff = Backoff(RECONNECT_FIRST_S, RECONNECT_LONGEST_S, jitter=(0.5, 1.0))
         while self.connection is None and not self.retired:
             try:
-                self._connected(await self._router.open_connection(self))
+                self._use_connection(await self._router.open_connection(self))
             except Exception as error:  # also an unexpected one: the next attempt may succeed
                 # After a lost connection, a wrong password must be logged, too.
-                if self.error is None or (isinstance(error, StorageError) and str(error) != str(self.error)):
+                is_new_login_error = isinstance(error, StorageError) and str(error) != str(self.error)
+                if self.error is None or is_new_login_error:
                     log.log(self.log_level, "Cannot connect to Redis %s: %s", self.address, str(error) or "no reply")
                 self.error = error
-                self._router.refresh_soon()
+                self._router.masters.refresh_soon()
                 await backoff.pause()
 
-    def _connected(self, connection: Connection) -> None:
+    def _use_connection(self, connection: Connection) -> None:
+        """Send commands over a new connection from now on, beginning with the queued ones."""
         if connection.closed.is_set():
             raise ConnectionError("closed by the server")
         if self.error is not None:
@@ -141,10 +161,12 @@ class Pipeline(Owner):
         self.connection = connection
         self.error = None
         self._hangs_since_s = None
-        self.submit = self._send = self._sender(connection)
+        self._send = self._start_sending(connection)
+        self.submit = self._send
         self.reroute()
 
-    def _sender(self, connection: Connection) -> Callable[[Command], None]:
+    def _start_sending(self, connection: Connection) -> Callable[[Command], None]:
+        """Prepare a new connection, and return the function that submits commands to it."""
         return connection.submit
 
     def send_control(self, *arguments: Argument) -> ControlCommand | None:
@@ -159,13 +181,13 @@ class Pipeline(Owner):
         """Send ASKING and a command that another node has redirected with ASK."""
         if self.send_control("ASKING") is None:
             self.connect()
-            self._router.retry(self, command, RECONNECT_FIRST_S)
+            self._router.routes.retry(self, command, RECONNECT_FIRST_S)
         else:
             self.submit(command)
 
     def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
-        """The reply is an error."""
-        self._router.rejected(self, command, error)
+        """Pass a command whose reply is an error to the router, which sends it again or fails it."""
+        self._router.handle_rejection(self, command, error)
 
     def flush(self) -> None:
         """Write the submitted commands now."""
@@ -175,33 +197,39 @@ class Pipeline(Owner):
     # --- not connected ---------------------------------------------------------------------------------------
 
     def _enqueue(self, command: Command) -> None:
+        """Queue a command until there is a connection, and start to connect. This is `submit` while disconnected.
+
+        The command fails instead if the pipeline is retired, if the queue is full, or if it is a `FailFastCommand` and
+        the connection has been closed for too long.
+        """
         if self.retired:
             command.fail(
                 ErrorCode.NOT_LEADER_OR_FOLLOWER, f"This process has closed its connection to Redis {self.address}."
             )
         elif len(self._queue) >= self._pending_max:
             command.fail_queue_full()
-        elif self._fails_fast(command) and self._closed_since_s + self._fail_fast_s <= self._loop.time():
+        elif self._should_fail_fast(command) and self._closed_since_s + self._fail_fast_s <= self._loop.time():
             self.connect()
             self._fail_unreachable(command)
         else:
-            self._set_expiry(command)
+            self._set_retry_deadline(command)
             self._queue.append(command)
             self.connect()
             self.sending()
 
-    def _set_expiry(self, command: Command) -> None:
-        """Set the end of its retries, if that is not set yet."""
+    def _set_retry_deadline(self, command: Command) -> None:
+        """Set the time at which a command's retries end, unless it has one. Make sure that the timer notices it."""
         if command.retry_until_s is None:
-            limit_s = self._fail_fast_s if self._fails_fast(command) else self._retry_s
+            limit_s = self._fail_fast_s if self._should_fail_fast(command) else self._retry_s
             command.retry_until_s = self._loop.time() + limit_s
         self._next_expiry_s = min(self._next_expiry_s, command.retry_until_s)
 
-    def _fails_fast(self, command: Command) -> bool:
-        return isinstance(command, FailFastCommand) and self._router.several_masters
+    def _should_fail_fast(self, command: Command) -> bool:
+        """Return whether a command fails early if its node is down. With one master, no other reads wait for it."""
+        return isinstance(command, FailFastCommand) and self._router.masters.are_several
 
     def lost(self, connection: Connection, error: Exception) -> None:
-        """Queue the commands that may be sent again, and fail the others."""
+        """Handle a lost connection: queue the commands that may be sent again, fail the others, and reconnect."""
         if connection is not self.connection:  # lost during its login
             super().lost(connection, error)
             return
@@ -209,42 +237,56 @@ class Pipeline(Owner):
         self.connection = None
         self.error = error
         self._closed_since_s = self._loop.time() if self._hangs_since_s is None else self._hangs_since_s
-        self._router.stats.lost += not self.retired
+        if not self.retired:
+            self._router.stats.lost += 1
         self.submit = self._enqueue
         level = logging.DEBUG if self.retired else self.log_level
         log.log(level, "The connection to Redis %s was lost: %s", self.address, error)
-        retried: list[Command] = []
-        failed: set[bytes] = set()
-        for command in self._unanswered(connection):
-            if isinstance(command, ControlCommand):
-                command.receive(error)
-            elif command.done():
-                if not command.cancelled() and command.exception() is not None and command.ordered_by:
-                    failed.add(command.ordered_by)
-            elif command.once or self._age_s(command) >= self._timeout_s - CHECK_S or command.ordered_by in failed:
-                command.fail(
-                    ErrorCode.REQUEST_TIMED_OUT, f"The connection to Redis {self.address} was lost before its reply."
-                )
-                if not command.once and command.ordered_by:
-                    failed.add(command.ordered_by)
-            else:
-                command.may_have_run = True
-                self._set_expiry(command)
-                if not self._router.retry_unanswered(command):
-                    retried.append(command)
-        self._queue.extendleft(reversed(retried))
-        self._router.refresh_soon()
+        self._requeue_or_fail(self._take_unanswered(connection), error)
+        self._router.masters.refresh_soon()
         if self.retired:
             self.reroute()
         else:
             self.connect()
             self.sending()
 
-    def _unanswered(self, connection: Connection) -> Iterable[Command]:
+    def _requeue_or_fail(self, commands: Iterable[Command], error: Exception) -> None:
+        """Put the unanswered commands of a lost connection at the front of the queue, or fail them.
+
+        A command fails if it must not run twice, if it has timed out, or if an earlier script for its log has failed.
+        If its slot has a `RetryQueue`, it goes there instead.
+        """
+        requeued: list[Command] = []
+        failed_keys: set[bytes] = set()
+        for command in commands:
+            if isinstance(command, ControlCommand):
+                command.receive(error)
+                continue
+            key = command.ordered_by
+            if command.done():
+                has_failed = not command.cancelled() and command.exception() is not None
+                if has_failed and key:
+                    failed_keys.add(key)
+            elif command.once or self._has_timed_out(command) or key in failed_keys:
+                message = f"The connection to Redis {self.address} was lost before its reply."
+                command.fail(ErrorCode.REQUEST_TIMED_OUT, message)
+                if not command.once and key:
+                    failed_keys.add(key)
+            else:
+                command.may_have_run = True
+                self._set_retry_deadline(command)
+                if not self._router.routes.retry_unanswered(command):
+                    requeued.append(command)
+        self._queue.extendleft(reversed(requeued))
+
+    def _take_unanswered(self, connection: Connection) -> Iterable[Command]:
+        """Return the commands that are left without a result when a connection ends, oldest first."""
         return connection.pending
 
-    def _age_s(self, command: Command) -> float:
-        return self._loop.time() - command.created_s
+    def _has_timed_out(self, command: Command) -> bool:
+        """Return whether a command has used up `storage_timeout_ms`, or will before the next check of the timer."""
+        age_s = self._loop.time() - command.created_s
+        return age_s >= self._timeout_s - CHECK_S
 
     def reroute(self) -> None:
         """Submit queued commands to the nodes that serve their slots now. That can be this one."""
@@ -252,25 +294,26 @@ class Pipeline(Owner):
         self._queue = deque()
         for command in commands:
             if not command.done():
-                self._router.route(command)
+                self._router.routes.route(command)
 
     def reroute_if_closed(self) -> None:
-        """After a change of the topology: queued commands may have another node."""
+        """Route the queued commands again if there is no connection: a new topology may give them another node."""
         if self.connection is None and self._queue:
             self.reroute()
 
     # --- timeouts --------------------------------------------------------------------------------------------
 
     def sending(self) -> None:
-        """Run the timer while commands are pending."""
+        """Start the timer that checks the timeouts, unless it runs. It runs as long as commands are pending."""
         if self._timer is None:
-            self._timer = self._loop.call_later(CHECK_S, self._check)
+            self._timer = self._loop.call_later(CHECK_S, self._check_timeouts)
 
-    def _check(self) -> None:
+    def _check_timeouts(self) -> None:
+        """Fail the queued and pending commands whose time is up, and start the timer again if commands remain."""
         self._timer = None
         now = self._loop.time()
         if self._queue:
-            self._router.refresh_soon()
+            self._router.masters.refresh_soon()
         if self._queue and (self._queue[0].done() or self._next_expiry_s <= now):
             self._expire_queued(now)
         if self.connection is not None:
@@ -282,19 +325,20 @@ class Pipeline(Owner):
         """Fail the commands whose retries have ended, and later ones for the same log."""
         queued = self._queue
         self._queue = deque()
-        failed: set[bytes] = set()
+        failed_keys: set[bytes] = set()
         self._next_expiry_s = float("inf")
         for command in queued:
             if command.done():
                 continue
             key = command.ordered_by
-            if (self._is_starting or (command.retry_until_s or 0) > now) and key not in failed:
-                self._set_expiry(command)
+            may_wait = self._is_starting or (command.retry_until_s or 0) > now
+            if may_wait and key not in failed_keys:
+                self._set_retry_deadline(command)
                 self._queue.append(command)
                 continue
             self._fail_unreachable(command)
             if key is not None:
-                failed.add(key)
+                failed_keys.add(key)
 
     @property
     def _is_starting(self) -> bool:
@@ -302,18 +346,26 @@ class Pipeline(Owner):
         return False
 
     def _fail_unreachable(self, command: Command) -> None:
-        reason = "connecting" if self.error is None else str(self.error) or "no reply"
+        reason = "connecting"
+        if self.error is not None:
+            reason = str(self.error) or "no reply"
         command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, f"Redis {self.address} is unreachable: {reason}.")
 
     def _has_commands(self) -> bool:
+        """Return whether any command is queued or waits for its reply."""
         return bool(self._queue or (self.connection is not None and self.connection.pending))
 
     def _expire_pending(self, connection: Connection, now: float) -> None:
-        """Fail commands that have timed out. Close the connection if the node has sent nothing for as long."""
+        """Fail the commands that have timed out, and react to a node that sends nothing.
+
+        After a tenth of `storage_timeout_ms` of silence, reads from several masters fail and the topology is read
+        again. After all of it, the connection is closed. That of a retired node is closed earlier, or when nothing is
+        pending.
+        """
         self._check_recovery(connection)
-        expired_s = now - self._timeout_s + CHECK_S
+        expired_if_created_by_s = now - self._timeout_s + CHECK_S
         for command in connection.pending:
-            if command.created_s > expired_s:
+            if command.created_s > expired_if_created_by_s:
                 break
             if not isinstance(command, ControlCommand):
                 command.fail(ErrorCode.REQUEST_TIMED_OUT, f"Redis {self.address} did not reply in storage_timeout_ms.")
@@ -321,34 +373,35 @@ class Pipeline(Owner):
             if self.retired:
                 connection.abort(ConnectionError("no longer a master"))
             return
-        since_s = max(connection.last_reply_s, connection.pending[0].created_s)
-        silent_s = now - since_s
-        if self._hangs_since_s is None and silent_s >= self._hang_timeout_s and self._router.several_masters:
-            self._fail_reads(connection, since_s)
+        silent_since_s = max(connection.last_reply_s, connection.pending[0].created_s)
+        silent_s = now - silent_since_s
+        if self._hangs_since_s is None and silent_s >= self._hang_timeout_s and self._router.masters.are_several:
+            self._fail_reads(connection, silent_since_s)
         if silent_s >= self._timeout_s - CHECK_S:
             connection.abort(TimeoutError("no reply in storage_timeout_ms"))
         elif silent_s >= self._timeout_s / 10:
             if self.retired:
                 connection.abort(TimeoutError("no reply, and no longer a master"))
             else:
-                self._router.refresh_soon()
+                self._router.masters.refresh_soon()
 
     # --- a node that hangs -----------------------------------------------------------------------------------
 
     @property
     def _hang_timeout_s(self) -> float:
         """How long `FailFastCommand`s wait for a node that sends nothing."""
-        return self._slow_timeout_s if self._loop.time() < self._slow_until_s else self._timeout_s / 10
+        return self._slow_node_timeout_s if self._loop.time() < self._slow_node_until_s else self._timeout_s / 10
 
-    def _fail_reads(self, connection: Connection, since_s: float) -> None:
+    def _fail_reads(self, connection: Connection, silent_since_s: float) -> None:
         """Fail every `FailFastCommand` until the node replies. Late replies are dropped."""
-        self._hangs_since_s = since_s
+        self._hangs_since_s = silent_since_s
         self.submit = self._submit_while_hanging
         for command in connection.pending:
             if isinstance(command, FailFastCommand):
                 self._fail_hanging(command)
 
     def _submit_while_hanging(self, command: Command) -> None:
+        """Send a command, but fail a `FailFastCommand` if the node is still silent. This is `submit` during a hang."""
         if self.connection is not None:
             self._check_recovery(self.connection)
         if self._hangs_since_s is not None and isinstance(command, FailFastCommand):
@@ -362,18 +415,18 @@ class Pipeline(Owner):
     def _check_recovery(self, connection: Connection) -> None:
         """If the node has replied again, accept reads again, with a longer timeout for a while."""
         if self._hangs_since_s is not None and connection.last_reply_s > self._hangs_since_s:
-            self._slow_timeout_s = 2 * (connection.last_reply_s - self._hangs_since_s)
-            self._slow_until_s = self._loop.time() + self._timeout_s
+            self._slow_node_timeout_s = 2 * (connection.last_reply_s - self._hangs_since_s)
+            self._slow_node_until_s = self._loop.time() + self._timeout_s
             self._hangs_since_s = None
             self.submit = self._send
 
     # --- closing ---------------------------------------------------------------------------------------------
 
     def retire(self) -> None:
-        """The node serves no slots any more: send queued commands elsewhere, and close after the last reply."""
+        """Stop using a node that serves no slots: send queued commands elsewhere, and close after the last reply."""
         self.retired = True
-        if self._connecting is not None:
-            self._connecting.cancel()
+        if self._connect_task is not None:
+            self._connect_task.cancel()
         self.reroute()
         if self.connection is not None and not self.connection.pending:
             self.connection.abort(ConnectionError("no longer a master"))
@@ -383,11 +436,13 @@ class Pipeline(Owner):
         self.retired = True
         if self._timer is not None:
             self._timer.cancel()
-        await stop(self._connecting)
+        await stop(self._connect_task)
         connection = self.connection
         self.connection = None
         self.submit = self._enqueue
-        commands = [*self._queue, *(self._unanswered(connection) if connection else ())]
+        commands = list(self._queue)
+        if connection is not None:
+            commands += self._take_unanswered(connection)
         self._queue.clear()
         for command in commands:
             if not (isinstance(command, ControlCommand) or command.done()):

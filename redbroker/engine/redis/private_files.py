@@ -10,26 +10,31 @@ import os
 import stat
 from pathlib import Path
 
-FILES = ("appendonlydir", "appendonlydir/*", "valkey.log", "temp-*.aof", "temp-*.rdb", "dump.rdb")
+SERVER_FILES = ("appendonlydir", "appendonlydir/*", "valkey.log", "temp-*.aof", "temp-*.rdb", "dump.rdb")
 
 
-def close_files(folder: Path) -> int:
+def restrict_files(folder: Path) -> int:
     """Let only this user read the server's files. Returns the umask for new ones.
 
-    If the folder is shared with a group on purpose, for example for backups, the group keeps its permissions. The folder
-    itself can contain files of the user, so it stays as it is.
+    If the folder is shared with a group on purpose, for example for backups, the group keeps its permissions. The
+    folder itself can contain files of the user, so it stays as it is.
     """
-    closed = 0o007 if _is_shared(folder) else 0o077
-    for file in (each for pattern in FILES for each in folder.glob(pattern)):
-        with contextlib.suppress(OSError):  # the server has just removed it, or it belongs to another user
-            mode = stat.S_IMODE(file.stat().st_mode)
-            if mode & closed:
-                file.chmod(mode & ~closed)
-    return closed | 0o022
+    forbidden_bits = 0o007 if _is_shared(folder) else 0o077
+    for pattern in SERVER_FILES:
+        for file in folder.glob(pattern):
+            with contextlib.suppress(OSError):  # the server has just removed it, or it belongs to another user
+                mode = stat.S_IMODE(file.stat().st_mode)
+                if mode & forbidden_bits:
+                    file.chmod(mode & ~forbidden_bits)
+    return forbidden_bits | 0o022
 
 
 def _is_shared(folder: Path) -> bool:
-    """Whether the group may read the folder, and not only because of a umask: that treats all others alike."""
+    """Return whether the folder is shared with its group on purpose.
+
+    The group must be able to read it, and not only because of a umask, which treats all other users alike. Signs of a
+    purpose are an access control list, the setgid bit, or that others have no permissions.
+    """
     mode = folder.stat().st_mode
     if not mode & stat.S_IRGRP:
         return False

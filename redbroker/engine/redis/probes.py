@@ -1,6 +1,7 @@
 """Tries commands and scripts on each master, in one pipeline, without changing any data.
 
-`CHECK` in `permissions.py` asks Redis which commands it knows and allows. It cannot see what a proxy before Redis rejects.
+`CHECK` in `permissions.py` asks Redis which commands it knows and allows. It cannot see what a proxy before Redis
+rejects.
 """
 
 from __future__ import annotations
@@ -12,61 +13,84 @@ from typing import TYPE_CHECKING, Any
 
 import hiredis
 
-from redbroker.engine.redis.rejections import PROBE
+from redbroker.engine.redis.rejections import WRITE_PROBE
 from redbroker.engine.redis.reply_errors import CODES, code_of
 from redbroker.engine.storage import Argument
 
 if TYPE_CHECKING:
+    from redbroker.engine.redis.command import ControlCommand
     from redbroker.engine.redis.storage import RedisStorage
 
 Probes = Mapping[str, Sequence[Argument]]
 """Commands, by what they try."""
-LIBRARIES = "return cjson.encode({struct.unpack('>h', 'ab')})"
-PUBLISH = "return redis.call('SPUBLISH', KEYS[1], '')"
-ACCEPTED = ("NOSCRIPT", "wrong number of arguments", "with replica instances")
+LIBRARIES_PROBE = "return cjson.encode({struct.unpack('>h', 'ab')})"
+PUBLISH_PROBE = "return redis.call('SPUBLISH', KEYS[1], '')"
+ERRORS_OF_EXISTING_COMMANDS = ("NOSCRIPT", "wrong number of arguments", "with replica instances")
 """Errors of commands that exist. The last one is from a master that was just replaced."""
 
 
-def harmless(key: bytes, *, thorough: bool) -> Probes:
-    """What is tried with a key that does not exist. `thorough`: also what only `redbroker doctor` tries."""
-    return {
-        "cjson and struct in scripts": ("EVAL", LIBRARIES, 1, key),
-        "EVALSHA": ("EVALSHA", hashlib.sha1(LIBRARIES.encode()).hexdigest(), 1, key),
+def build_harmless_probes(key: bytes, *, thorough: bool) -> Probes:
+    """Return commands that show what a master runs, and change nothing. `key` must not exist.
+
+    With `thorough`, add those that only `redbroker doctor` tries.
+    """
+    probes: dict[str, Sequence[Argument]] = {
+        "cjson and struct in scripts": ("EVAL", LIBRARIES_PROBE, 1, key),
+        "EVALSHA": ("EVALSHA", hashlib.sha1(LIBRARIES_PROBE.encode()).hexdigest(), 1, key),
         "TIME in scripts": ("EVAL", "return redis.call('TIME')", 1, key),
-        "SPUBLISH in scripts": ("EVAL", PUBLISH, 1, key),
-        **{name: (*name.split(),) for name in ("PING", "TIME", "SSUBSCRIBE", "CONFIG SET")},  # two lack arguments
-        **{name: (name, key) for name in ("GET", "HGETALL", "HKEYS", "HLEN", "HRANDFIELD", "LLEN")},
-        **{name: (name, key, 0) for name in ("HGET", "HMGET", "HEXISTS")},
-        **{name: (name, key, 0, 0) for name in ("XRANGE", "ZRANGE", "ZCOUNT")},
-    } | (
-        {
+        "SPUBLISH in scripts": ("EVAL", PUBLISH_PROBE, 1, key),
+        "PING": ("PING",),
+        "TIME": ("TIME",),
+        # These two lack their arguments, so they do not run. Their errors show whether they exist.
+        "SSUBSCRIBE": ("SSUBSCRIBE",),
+        "CONFIG SET": ("CONFIG", "SET"),
+    }
+    for name in ("GET", "HGETALL", "HKEYS", "HLEN", "HRANDFIELD", "LLEN"):
+        probes[name] = (name, key)
+    for name in ("HGET", "HMGET", "HEXISTS"):
+        probes[name] = (name, key, 0)
+    for name in ("XRANGE", "ZRANGE", "ZCOUNT"):
+        probes[name] = (name, key, 0, 0)
+    if thorough:
+        topic_key = key.replace(b"{", b"{t")
+        probes |= {
             "MEMORY USAGE": ("MEMORY", "USAGE", key),
             "SCAN": ("SCAN", 0, "COUNT", 1),
             "HSCAN": ("HSCAN", key, 0),
-            "scripts that begin with #!lua": ("EVAL", PROBE, 1, key),
-            "commands on the keys of topics": ("HLEN", other := key.replace(b"{", b"{t")),
-            "commands on the channels of topics": ("EVAL", PUBLISH, 1, other),
+            "scripts that begin with #!lua": ("EVAL", WRITE_PROBE, 1, key),
+            "commands on the keys of topics": ("HLEN", topic_key),
+            "commands on the channels of topics": ("EVAL", PUBLISH_PROBE, 1, topic_key),
         }
-        if thorough
-        else {}
-    )
+    return probes
 
 
-async def try_each(storage: RedisStorage, probes: Callable[[bytes], Probes]) -> dict[str, dict[str, Any]]:
-    """The replies by master and probe, also errors. Those of an unreachable master are missing."""
-    sent = {
-        str(pipeline.address): {name: pipeline.send_control(*command) for name, command in probes(key).items()}
-        for pipeline, key in storage.probe_keys().items()
-    }
-    if calls := [call for each in sent.values() for call in each.values() if call]:
-        await asyncio.wait(calls, timeout=storage.settings.storage_timeout_ms / 1000)
-    return {
-        at: {name: call.result() for name, call in each.items() if call and call.done()} for at, each in sent.items()
-    }
+async def probe_masters(storage: RedisStorage, build_probes: Callable[[bytes], Probes]) -> dict[str, dict[str, Any]]:
+    """Send probes to each master, and return the replies by master and probe, including error replies.
+
+    `build_probes` gets a key of the master that does not exist. The replies of an unreachable master are missing.
+    """
+    calls_by_master: dict[str, dict[str, ControlCommand]] = {}
+    all_calls: list[ControlCommand] = []
+    for pipeline, key in storage.find_probe_keys().items():
+        calls = {}
+        for name, command in build_probes(key).items():
+            if call := pipeline.send_control(*command):
+                calls[name] = call
+        calls_by_master[str(pipeline.address)] = calls
+        all_calls += calls.values()
+    if all_calls:
+        await asyncio.wait(all_calls, timeout=storage.settings.storage_timeout_ms / 1000)
+    replies_by_master = {}
+    for server, calls in calls_by_master.items():
+        replies_by_master[server] = {name: call.result() for name, call in calls.items() if call.done()}
+    return replies_by_master
 
 
 def is_refusal(reply: Any) -> bool:
-    """Whether a reply means that the command never runs there. A full server or a failover does not mean this."""
+    """Return whether a reply means that the command never runs there, unlike a full server or a failover."""
     if not isinstance(reply, hiredis.ReplyError):
         return False
-    return code_of(str(reply)) not in CODES and not any(words in str(reply) for words in ACCEPTED)
+    error_message = str(reply)
+    if code_of(error_message) in CODES:
+        return False
+    return not any(words in error_message for words in ERRORS_OF_EXISTING_COMMANDS)

@@ -16,7 +16,7 @@ from redbroker.machines.quorum.state import QuorumState, Shard
 
 QUORUM_CONFIGS = ("cluster-replica-no-failover", "repl-backlog-size", "repl-diskless-load")
 BACKLOG_BYTES_MIN = 64 * 1024 * 1024
-COPIES = 3
+RECOMMENDED_COPIES = 3
 CLOCKS_APART_S = 2.0
 SAFE_LOADS = ("disabled", "on-empty-db")
 
@@ -27,10 +27,10 @@ def check_copy(
     """Check the settings of one server, master or replica. Without voters (`state` is None) there is no finding."""
     if state is None or config is None:
         return []
-    found = []
-    promotes = info.get("role") == "slave" and config.get("cluster-replica-no-failover") == "no"
-    if promotes and state.redis_cluster and not state.elections_by_redis:
-        found.append(
+    findings = []
+    can_be_promoted = info.get("role") == "slave" and config.get("cluster-replica-no-failover") == "no"
+    if can_be_promoted and state.redis_cluster and not state.elections_by_redis:
+        findings.append(
             Finding(
                 "risk",
                 server,
@@ -39,8 +39,9 @@ def check_copy(
                 "CONFIG SET cluster-replica-no-failover yes",
             )
         )
-    if state.redis_cluster and info.get("server_name", "redis") == "redis" and info["redis_version"].startswith("7.0."):
-        found.append(
+    is_redis = info.get("server_name", "redis") == "redis"
+    if state.redis_cluster and is_redis and info["redis_version"].startswith("7.0."):
+        findings.append(
             Finding(
                 "note",
                 server,
@@ -49,15 +50,17 @@ def check_copy(
                 "use Valkey for a Redis Cluster with voters",
             )
         )
-    return [*found, *_replication(server, config)]
+    return [*findings, *_check_replication(server, config)]
 
 
 def check_new_copy(server: str, info: Mapping[str, str], config: Mapping[str, str] | None) -> list[Finding]:
     """Check a server before it becomes a copy: what can lose records, and how its replicas catch up."""
-    stored = check_replica(server, info, config, voters=True)
-    found = [finding for finding in stored if finding.level == "risk" or finding.sentence.startswith("appendfsync")]
+    replica_findings = check_replica(server, info, config, voters=True)
+    findings = [
+        finding for finding in replica_findings if finding.level == "risk" or finding.sentence.startswith("appendfsync")
+    ]
     if info.get("role") == "master" and info.get("cluster_enabled") != "1":
-        found.append(
+        findings.append(
             Finding(
                 "risk",
                 server,
@@ -66,11 +69,13 @@ def check_new_copy(server: str, info: Mapping[str, str], config: Mapping[str, st
                 "start it with --replicaof '127.0.0.1 1'",
             )
         )
-    return [*found, *_replication(server, config or {})]
+    return [*findings, *_check_replication(server, config or {})]
 
 
-def _replication(server: str, config: Mapping[str, str]) -> Iterable[Finding]:
-    if (load := config.get("repl-diskless-load", "disabled")) not in SAFE_LOADS:
+def _check_replication(server: str, config: Mapping[str, str]) -> Iterable[Finding]:
+    """Yield notes about settings that make it slow or unsafe for a copy to catch up with its master."""
+    load = config.get("repl-diskless-load", "disabled")
+    if load not in SAFE_LOADS:
         yield Finding(
             "note",
             server,
@@ -100,13 +105,13 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
             "start the missing voters; more than half must run",
         )
     for voter, error in report.errors.items():
-        emptied = "emptied" in error
+        has_empty_disk = "emptied" in error
         yield Finding(
             "note",
             voters[voter],
             f"voter {voter} is missing ({error})",
             "if more than half of the voters are missing, a master that fails is not replaced",
-            f"redbroker cluster remove-voter {voters[voter]}, then add-voter" if emptied else "start it",
+            f"redbroker cluster remove-voter {voters[voter]}, then add-voter" if has_empty_disk else "start it",
         )
     for voter, status in report.voters.items():
         if report.leader is not None and status.silent_ms >= SILENT_MS_MAX:
@@ -125,12 +130,14 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
             f"they tolerate no more failures than {len(voters) - 1}",
             "redbroker cluster add-voter, or remove-voter",
         )
-    host, count = Counter(read_address(voter).host for voter in voters.values()).most_common(1)[0]
-    if 2 * (len(voters) - count) <= len(voters):
+    count_by_host = Counter(read_address(address).host for address in voters.values())
+    [(host, voters_on_host)] = count_by_host.most_common(1)
+    voters_elsewhere = len(voters) - voters_on_host
+    if 2 * voters_elsewhere <= len(voters):  # they are no majority
         yield Finding(
             "note",
             "voters",
-            f"{count} of {len(voters)} voters are on the host {host}",
+            f"{voters_on_host} of {len(voters)} voters are on the host {host}",
             "if it fails, no master is replaced",
             "run each voter on a machine of its own",
         )
@@ -151,43 +158,54 @@ def check_copies(state: QuorumState, copies: Mapping[str, float | str]) -> Itera
         )
     for index, shard in enumerate(state.shards):
         yield from _check_shard(f"shard {index}", shard, state.copies_min, copies)
-    clocks = {name: found for name, found in copies.items() if not isinstance(found, str)}
-    usual_s = sorted(clocks.values())[len(clocks) // 2] if clocks else 0.0
+    clocks = {name: clock for name, clock in copies.items() if not isinstance(clock, str)}
+    median_s = sorted(clocks.values())[len(clocks) // 2] if clocks else 0.0
     for name, clock_s in clocks.items():
-        if abs(clock_s - usual_s) > CLOCKS_APART_S:
+        if abs(clock_s - median_s) > CLOCKS_APART_S:
             yield Finding(
                 "note",
                 name,
-                f"its clock differs by {abs(clock_s - usual_s):.0f} s from those of the other copies",
+                f"its clock differs by {abs(clock_s - median_s):.0f} s from those of the other copies",
                 "if it becomes the master, retention and timeouts are wrong by as much",
                 "synchronize it with NTP",
             )
 
 
 def _check_shard(name: str, shard: Shard, copies_min: int, copies: Mapping[str, float | str]) -> Iterable[Finding]:
-    in_sync = sum(not isinstance(copies[copy], str) for copy in shard.in_sync)
-    spare = in_sync - copies_min
-    if spare < 0:
-        silent = any(isinstance(copies[copy], str) for copy in shard.copies)
+    """Yield findings about one shard: too few copies in sync, each copy that is not, and copies that share a host.
+
+    `copies` has a number for each copy that responds (how far its clock is ahead), and a string with the reason for
+    each that does not.
+    """
+    in_sync_count = sum(not isinstance(copies[copy], str) for copy in shard.in_sync)
+    spare_count = in_sync_count - copies_min
+    if spare_count < 0:
+        has_silent_copy = any(isinstance(copies[copy], str) for copy in shard.copies)
         yield Finding(
             "risk",
             name,
-            f"{counted(in_sync, in_sync, 'copy', 'copies')} in sync, and acks=all needs {copies_min}",
+            f"{counted(in_sync_count, in_sync_count, 'copy', 'copies')} in sync, and acks=all needs {copies_min}",
             "acks=all is rejected",
-            "start the missing copies: they join by themselves" if silent else "wait: the copies receive the data now",
+            "start the missing copies: they join by themselves"
+            if has_silent_copy
+            else "wait: the copies receive the data now",
         )
     for copy in shard.copies:
-        found = copies[copy]
-        if not isinstance(found, str) and copy in shard.in_sync:
+        clock_or_error = copies[copy]
+        if not isinstance(clock_or_error, str) and copy in shard.in_sync:
             continue
-        why = "it copies the data, or lags"
+        cause = "it copies the data, or lags"
         fix = "wait; if it lasts, check its disk and network"
-        if isinstance(found, str):
-            why = f"it does not respond: {found}"
+        if isinstance(clock_or_error, str):
+            cause = f"it does not respond: {clock_or_error}"
             fix = "start it"
-        loses = f"acks=all continues while {spare} more fail" if spare > 0 else "acks=all stops if another copy fails"
-        yield Finding("note", copy, f"this copy of {name} is not in sync ({why})", loses, fix)
-    if len(shard.copies) < COPIES:
+        loses = (
+            f"acks=all continues while {spare_count} more fail"
+            if spare_count > 0
+            else "acks=all stops if another copy fails"
+        )
+        yield Finding("note", copy, f"this copy of {name} is not in sync ({cause})", loses, fix)
+    if len(shard.copies) < RECOMMENDED_COPIES:
         loses = "if one fails, acks=all stops" if len(shard.copies) <= copies_min else "if one fails, no other is left"
         yield Finding(
             "note",

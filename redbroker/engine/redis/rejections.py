@@ -1,4 +1,4 @@
-"""Asks each master whether it accepts writes. Nothing is written, and no right of an administrator is needed."""
+"""Asks each master whether it accepts writes. Nothing is written, and no permission of an administrator is needed."""
 
 from __future__ import annotations
 
@@ -9,27 +9,37 @@ from typing import TYPE_CHECKING
 from redbroker.engine.health.rejections import reason_of
 
 if TYPE_CHECKING:
+    from redbroker.engine.redis.command import ControlCommand
     from redbroker.engine.redis.pipeline import Pipeline
+    from redbroker.engine.storage import Argument
 
-PROBE = "#!lua\nreturn 1"
+WRITE_PROBE = "#!lua\nreturn 1"
 """Before Redis runs a script that may write, it checks everything that stops writes. The script itself does nothing."""
 
 
 async def read_rejections(keys: Mapping[Pipeline, bytes], timeout_s: float | None, *, cluster: bool) -> dict[str, str]:
-    """See `Storage.rejections`."""
-    found = {}
-    sent = {}
-    for each, key in keys.items():
-        if each.connection is None:
-            found[str(each.address)] = reason_of(str(each.error))
+    """Return why masters reject all writes, by address: a key of `REJECTIONS`.
+
+    `keys` has a key of each master. A master is omitted if it accepts writes, or does not reply in time. For one
+    without a connection, its last connection error decides.
+    """
+    reasons = {}
+    address_by_call: dict[ControlCommand, str] = {}
+    for pipeline, key in keys.items():
+        address = str(pipeline.address)
+        if pipeline.connection is None:
+            reasons[address] = reason_of(str(pipeline.error))
             continue
-        for command in (("EVAL", PROBE, 1, key), ("CLUSTER", "INFO"))[: 1 + cluster]:
-            if reply := each.send_control(*command):
-                sent[reply] = str(each.address)
-    if sent:
-        replied, _ = await asyncio.wait(sent, timeout=timeout_s)
-        for reply, address in sent.items():
-            if reply in replied and not found.get(address):
-                text = reply.result()
-                found[address] = reason_of(text.decode() if isinstance(text, bytes) else str(text))
-    return {address: reason for address, reason in found.items() if reason}
+        commands: list[tuple[Argument, ...]] = [("EVAL", WRITE_PROBE, 1, key)]
+        if cluster:
+            commands.append(("CLUSTER", "INFO"))
+        for command in commands:
+            if call := pipeline.send_control(*command):
+                address_by_call[call] = address
+    if address_by_call:
+        done, _ = await asyncio.wait(address_by_call, timeout=timeout_s)
+        for call, address in address_by_call.items():
+            if call in done and not reasons.get(address):
+                reply = call.result()
+                reasons[address] = reason_of(reply.decode() if isinstance(reply, bytes) else str(reply))
+    return {address: reason for address, reason in reasons.items() if reason}

@@ -25,7 +25,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.redis.checks import missing_replicas
+from redbroker.engine.redis.checks import describe_missing_replicas
 from redbroker.engine.redis.replica_names import check_replica_names
 from redbroker.engine.redis.replicas import replication_clients
 from redbroker.engine.scripts import script
@@ -54,45 +54,47 @@ class ReplicaCounts:
         self._storage = storage
         self._key = keys.replicas
         self._durability = durability
-        self._pause_s = settings.metadata_refresh_ms / 1000
+        self._interval_s = settings.metadata_refresh_ms / 1000
         self.stretch: Stretch = unstretched
-        self._by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
+        self._count_by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
         self._recognized: set[Names] = set()  # connected clients that have answered that they are replicas
-        self._stored = 0  # the most ever seen, from Redis
-        self._counting = settings.replicas is None and not storage.service
+        self._stored_count = 0  # the most ever seen, from Redis
+        self._is_counting = settings.replicas is None and not storage.service
         self._settings = settings
         self._missing: dict[Address, tuple[int, int]] = {}
 
     @property
-    def _storing(self) -> bool:
+    def _is_storing(self) -> bool:
         """Whether Redis stores the count, because the servers report only connected replicas."""
-        return self._counting and not (self._storage.cluster and self._storage.lists_unreachable)
+        return self._is_counting and not (self._storage.cluster and self._storage.lists_unreachable)
 
     async def start(self) -> None:
         """Count the replicas now and whenever the topology is read again. Log later changes of missing replicas."""
         if self._storage.cluster:
             await check_replica_names(self._storage)
-        if self._storing:
-            await self._store(loading=True)
-        if self._counting:
+        if self._is_storing:
+            await self._store_count(include_loading=True)
+        if self._is_counting:
             self.count(self._storage.topology)
-            self._storage.on_refresh(self.count)
+            self._storage.masters.on_refresh(self.count)
         self._missing = self._find_missing(self._storage.topology)  # `inspection.py` reports these
-        self._storage.on_refresh(self._log_missing)
+        self._storage.masters.on_refresh(self._log_missing)
 
     async def run(self) -> None:
         """Count again every `metadata_refresh_ms`. Never returns.
 
-        Only in a Redis Cluster is the pause stretched. Elsewhere, nothing else may show that a master was replaced.
+        Only in a Redis Cluster does the interval grow with the number of workers. Elsewhere, nothing else may show that
+        a master was replaced.
         """
         while True:
-            await asyncio.sleep(self._pause_s * (self.stretch() if self._storage.cluster else 1))
-            self._storage.refresh_soon()
+            multiplier = self.stretch() if self._storage.cluster else 1
+            await asyncio.sleep(self._interval_s * multiplier)
+            self._storage.masters.refresh_soon()
             try:
                 if self._storage.cluster:
                     await check_replica_names(self._storage)
-                if self._storing:
-                    await self._store(loading=False)
+                if self._is_storing:
+                    await self._store_count(include_loading=False)
                     self.count(self._storage.topology)
             except KafkaError as error:
                 log.debug("The replicas could not be counted: %s", error)
@@ -102,79 +104,110 @@ class ReplicaCounts:
 
         After `SENTINEL FAILOVER`, the old master runs for ten more seconds. A process that only reads gets no error.
         """
-        lacked = False
+        lacked_replicas = False
         while True:
             await asyncio.sleep(WATCH_S * self.stretch())
             with contextlib.suppress(KafkaError):
                 info = await self._storage.call(self._key, "INFO", "replication")
-                lacks = sum(map(bool, replication_clients(info).values())) < self._durability.replicas_max
-                if lacks or lacked:
-                    self._storage.refresh_soon()
-                lacked = lacks
+                # A replica that still loads its first copy has the offset 0.
+                synced_count = sum(1 for offset in replication_clients(info).values() if offset)
+                lacks_replicas = synced_count < self._durability.replicas_max
+                if lacks_replicas or lacked_replicas:
+                    self._storage.masters.refresh_soon()
+                lacked_replicas = lacks_replicas
 
     def count(self, topology: Topology) -> None:
-        """Raise the counts to those of a new topology."""
-        named = [replica for master in topology.masters for replica in master.named_replicas]
-        self._recognized = {each.names for each in named if not each.unverified or each.names in self._recognized}
-        least = self._stored
-        if not self._by_node:
-            least = max(least, self._fewest(topology))
-        counts: dict[Master, int] = {}
-        for master in topology.masters:
-            known = self._by_node.get(master.node_ids[0])
-            seen = master.replicas - self._unverified(master)
-            if known is not None:
-                seen = max(known, seen - master.loading)
-            counts[master] = max(seen, least)
-        for master, replicas in counts.items():
-            if self._durability.waits_for_all and replicas > self._by_node.get(master.node_ids[0], replicas):
-                copies = 1 + replicas + self._unverified(master)
+        """Raise the count of each master to what a new topology shows, and pass the counts to `durability`.
+
+        Unverified replicas are added on top each time, and are not remembered.
+        """
+        self._update_recognized(topology)
+        count_min = self._stored_count
+        if not self._count_by_node:  # the first topology
+            count_min = max(count_min, self._find_smallest_count(topology))
+        counts = {master: max(self._count_replicas(master), count_min) for master in topology.masters}
+        for master, replica_count in counts.items():
+            previous_count = self._count_by_node.get(master.node_ids[0], replica_count)
+            if self._durability.waits_for_all and replica_count > previous_count:
+                copies = 1 + replica_count + self._count_unverified(master)
                 log.warning("%s has a new replica: acks=all now waits for %d copies.", master.address, copies)
-            self._by_node.update(dict.fromkeys(master.node_ids, replicas))
-        self._durability.set_replicas(
-            (master.ranges if topology.cluster else ALL_SLOTS, replicas + self._unverified(master))
-            for master, replicas in counts.items()
-        )
+            self._count_by_node.update(dict.fromkeys(master.node_ids, replica_count))
+        counts_by_ranges = []
+        for master, replica_count in counts.items():
+            ranges = master.ranges if topology.cluster else ALL_SLOTS
+            counts_by_ranges.append((ranges, replica_count + self._count_unverified(master)))
+        self._durability.set_replicas(counts_by_ranges)
+
+    def _update_recognized(self, topology: Topology) -> None:
+        """Remember which of the listed replicas have confirmed that they are replicas, now or earlier."""
+        recognized = set()
+        for master in topology.masters:
+            for replica in master.named_replicas:
+                if not replica.unverified or replica.names in self._recognized:
+                    recognized.add(replica.names)
+        self._recognized = recognized
+
+    def _count_replicas(self, master: Master) -> int:
+        """Return the most verified replicas that a master has had.
+
+        At the first look at a master, all of them count. Later, one that still loads its first copy does not.
+        """
+        verified_count = master.replicas - self._count_unverified(master)
+        previous_count = self._count_by_node.get(master.node_ids[0])
+        if previous_count is None:
+            return verified_count
+        return max(previous_count, verified_count - master.loading)
 
     def _find_missing(self, topology: Topology) -> dict[Address, tuple[int, int]]:
-        """The masters that lack replicas, with the number of connected and of expected replicas."""
+        """Return the masters that lack replicas, each with its numbers of connected and of expected replicas."""
         missing = {}
         for master in topology.masters:
             connected = sum(replica.address is not None for replica in master.named_replicas)
-            expected = self._durability.replicas(master.ranges[0][0])
+            first_slot, _ = master.ranges[0]
+            expected = self._durability.replicas(first_slot)
             if connected < expected:
                 missing[master.address] = connected, expected
         return missing
 
     def _log_missing(self, topology: Topology) -> None:
-        before = self._missing
+        """Log each master whose number of missing replicas has changed since the last topology."""
+        missing_before = self._missing
         self._missing = self._find_missing(topology)
-        for address, numbers in self._missing.items():
-            if before.get(address) != numbers:
-                log.warning(str(missing_replicas(str(address), *numbers, self._settings, cluster=topology.cluster)))
+        for address, (connected, expected) in self._missing.items():
+            if missing_before.get(address) != (connected, expected):
+                finding = describe_missing_replicas(
+                    str(address), connected, expected, self._settings, cluster=topology.cluster
+                )
+                log.warning(str(finding))
         for master in topology.masters:
-            if master.address in before and master.address not in self._missing:
+            if master.address in missing_before and master.address not in self._missing:
                 log.info("%s: all replicas are connected again.", master.address)
 
-    def _unverified(self, master: Master) -> int:
-        """The connected clients of a master that have never answered whether they are replicas."""
-        return sum(each.unverified and each.names not in self._recognized for each in master.named_replicas)
+    def _count_unverified(self, master: Master) -> int:
+        """Return how many connected clients of a master have never confirmed that they are replicas."""
+        return sum(replica.unverified and replica.names not in self._recognized for replica in master.named_replicas)
 
-    def _fewest(self, topology: Topology) -> int:
-        """The smallest count of all masters, after lost masters were added as replicas where there are fewest.
+    def _find_smallest_count(self, topology: Topology) -> int:
+        """Return the smallest replica count, after adding each dead master as a replica where there are fewest.
 
         A lost master may return as a replica of any other.
         """
-        fewest = sorted(master.replicas - self._unverified(master) for master in topology.masters)
+        counts = sorted(master.replicas - self._count_unverified(master) for master in topology.masters)
         for _ in topology.dead_masters:
-            fewest[0] += 1
-            fewest.sort()
-        return fewest[0]
+            counts[0] += 1
+            counts.sort()
+        return counts[0]
 
-    async def _store(self, *, loading: bool) -> None:
-        """Raise the count in Redis, and read it. Replicas that load their first copy count only if `loading`."""
-        masters = self._storage.topology.masters
-        seen = min(
-            master.replicas - self._unverified(master) - (0 if loading else master.loading) for master in masters
-        )
-        self._stored = await self._storage.run(script("store_replica_count"), (self._key,), (max(0, seen),))
+    async def _store_count(self, *, include_loading: bool) -> None:
+        """Raise the count in Redis to that of the master with the fewest replicas, and keep the stored result.
+
+        `include_loading`: whether replicas count that still load their first copy.
+        """
+        counts = []
+        for master in self._storage.topology.masters:
+            replica_count = master.replicas - self._count_unverified(master)
+            if not include_loading:
+                replica_count -= master.loading
+            counts.append(replica_count)
+        smallest_count = max(0, min(counts))
+        self._stored_count = await self._storage.run(script("store_replica_count"), (self._key,), (smallest_count,))

@@ -17,27 +17,32 @@ if TYPE_CHECKING:
 
 
 async def check_replica_names(storage: RedisStorage) -> None:
-    """Let acks=all count all clients if a connected replica is listed under another address."""
-    if storage.unnamed_reason or not (unlisted := await _unlisted(storage)):
+    """Let acks=all count all replication clients if a master lists a connected replica under another address."""
+    if storage.masters.unnamed_reason:
         return
-    replicas = list(unlisted)
+    unlisted = list(await _find_unlisted_replicas(storage))
+    if not unlisted:
+        return
     access = storage.target.access
-    connected = await asyncio.gather(*(is_connected_replica(each.address, access) for each in replicas))
-    renamed = {replica for replica, is_connected in zip(replicas, connected, strict=True) if is_connected}
-    if found := renamed & await _unlisted(storage):  # not those that have connected meanwhile
-        address = next(iter(found)).address
-        storage.count_connections(f"the replica {address} is connected to its master under another address")
+    connected = await asyncio.gather(*(is_connected_replica(replica.address, access) for replica in unlisted))
+    renamed = {replica for replica, is_connected in zip(unlisted, connected, strict=True) if is_connected}
+    still_unlisted = await _find_unlisted_replicas(storage)  # without those that have connected meanwhile
+    if misnamed := renamed & still_unlisted:
+        address = next(iter(misnamed)).address
+        storage.masters.count_all_clients(f"the replica {address} is connected to its master under another address")
 
 
-async def _unlisted(storage: RedisStorage) -> set[Replica]:
-    """The replicas that a master does not list, if it lists unknown clients instead."""
+async def _find_unlisted_replicas(storage: RedisStorage) -> set[Replica]:
+    """Return the replicas that their master does not list in INFO, but only if it lists unknown clients instead."""
     calls = storage.each_master("INFO", "replication", fail_fast=True)
-    replies = dict(zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True))
-    found: set[Replica] = set()
+    replies = await asyncio.gather(*calls.values(), return_exceptions=True)
+    reply_by_master = dict(zip(calls, replies, strict=True))
+    all_unlisted: set[Replica] = set()
     for master in storage.topology.masters:
-        reply = replies.get(str(master.address))
-        listed = replication_clients(reply).keys() if isinstance(reply, bytes) else set()
-        unlisted = {each for each in master.named_replicas if not listed & set(each.names)}
-        if len(listed) > len(master.named_replicas) - len(unlisted):
-            found |= unlisted
-    return found
+        reply = reply_by_master.get(str(master.address))
+        client_names = set(replication_clients(reply)) if isinstance(reply, bytes) else set()
+        unlisted = {replica for replica in master.named_replicas if client_names.isdisjoint(replica.names)}
+        listed_replica_count = len(master.named_replicas) - len(unlisted)
+        if len(client_names) > listed_replica_count:
+            all_unlisted |= unlisted
+    return all_unlisted

@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from itertools import chain, product
 from typing import NamedTuple
 
 from redbroker.engine.storage import Address
 
-CLIENT = re.compile(rb":ip=([^,]+),port=(\d+),state=[^,]+,offset=(\d+)")
+CLIENT_IN_INFO = re.compile(rb":ip=([^,]+),port=(\d+),state=[^,]+,offset=(\d+)")
 
-NEVER = 1 << 63
+UNREACHED_OFFSET = 1 << 63
 """An offset that no replica reaches."""
 
 Name = tuple[bytes, bytes]
@@ -44,34 +45,39 @@ class Replica(NamedTuple):
 
 
 def names_of(hosts: Iterable[str], ports: Iterable[int]) -> Names:
-    """The names of a server that has these hosts and ports."""
-    known = sorted({host for host in hosts if host not in ("", "?")})
-    return tuple((host.encode(), b"%d" % port) for host in known for port in sorted(set(ports)) if port)
+    """Return all names under which a master can list a server: each known host with each port that is not 0."""
+    known_hosts = sorted(set(hosts) - {"", "?"})
+    known_ports = sorted(set(ports) - {0})
+    return tuple((host.encode(), b"%d" % port) for host, port in product(known_hosts, known_ports))
 
 
 def replication_clients(info: bytes) -> dict[Name, int]:
-    """The replication clients in a master's INFO reply, with the acknowledged offset of their newest connection."""
-    return {(host, port): int(offset) for host, port, offset in CLIENT.findall(info)}
+    """Return the replication clients in a master's INFO reply, each with the offset of its newest connection."""
+    return {(host, port): int(offset) for host, port, offset in CLIENT_IN_INFO.findall(info)}
 
 
-def count_acked(clients: Sequence[Sequence[bytes]], count: int, replicas: Iterable[Names] | None) -> int:
-    """How many of these replicas belong to the `count` clients that WAIT has counted.
+def count_acked(clients: Sequence[Sequence[bytes]], wait_count: int, replicas: Iterable[Names] | None) -> int:
+    """Return how many of these replicas belong to the `wait_count` clients that WAIT has counted.
 
-    `clients`: the list in the ROLE reply after it. If the names of the replicas are unknown (None), `count`.
+    `clients` is the list in the ROLE reply after that WAIT: host, port and offset of each. If the names of the replicas
+    are unknown (None), every counted client is taken for a replica.
     """
     if replicas is None:
-        return count
-    if count < len(clients):  # WAIT has counted those with the highest offsets
-        least = sorted(int(offset) for _, _, offset in clients)[-count] if count else NEVER
-        newest = {(host, port): int(offset) for host, port, offset in clients}
-        acked = {name for name, offset in newest.items() if offset >= least}
+        return wait_count
+    if wait_count < len(clients):  # WAIT has counted those with the highest offsets
+        offsets = sorted(int(offset) for _, _, offset in clients)
+        lowest_counted_offset = offsets[-wait_count] if wait_count else UNREACHED_OFFSET
+        # If a replica has two connections, the newer one is listed later, and decides.
+        offset_by_name = {(host, port): int(offset) for host, port, offset in clients}
+        acked_names = {name for name, offset in offset_by_name.items() if offset >= lowest_counted_offset}
     else:
-        acked = {(host, port) for host, port, _ in clients}
-    return len([1 for names in replicas if not acked.isdisjoint(names)])
+        acked_names = {(host, port) for host, port, _ in clients}
+    acked_replicas = [names for names in replicas if not acked_names.isdisjoint(names)]
+    return len(acked_replicas)
 
 
 def non_replicas(clients: Iterable[Sequence[bytes]], replicas: Iterable[Names]) -> bytes:
-    """The clients that are none of these replicas, written as in INFO, for scripts that count replicas."""
-    known = {name for names in replicas for name in names}
-    others = {b":ip=%b,port=%b," % (host, port) for host, port, _ in clients if (host, port) not in known}
+    """Return the clients that are none of these replicas, written as in INFO, for scripts that count replicas."""
+    replica_names = set(chain.from_iterable(replicas))
+    others = {b":ip=%b,port=%b," % (host, port) for host, port, _ in clients if (host, port) not in replica_names}
     return b" ".join(sorted(others))

@@ -18,19 +18,28 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.redis.discovery import CLIENT_TIMEOUT_S, read_info
+from redbroker.engine.redis.discovery import CLIENT_TIMEOUT_S
+from redbroker.engine.redis.queries import read_info
 from redbroker.engine.redis.replicas import Names, Replica, count_acked
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Address
 
 SLOW_S = 1.0
 PROMOTED_S = 10.0
-ASK_S = 0.1
+CHECK_INTERVAL_S = 0.1
 REJOIN_S = 2.0
 REJOIN_SILENT_S = 60.0
 """For a replica that loads, or does not reply. If it still does, each attempt delays writes."""
+
+
+class FormerMember(NamedTuple):
+    """A replica that is no longer in sync, and the time when it left."""
+
+    address: Address
+    left_s: float
 
 
 class ReplicasInSync:
@@ -38,100 +47,133 @@ class ReplicasInSync:
 
     def __init__(self, access: Access, refresh: Callable[[], None]) -> None:
         self.members: dict[Names, Address] = {}
-        self.asking: dict[Names, asyncio.Task[None]] = {}
+        """The replicas that are in sync."""
+        self.check_tasks: dict[Names, asyncio.Task[None]] = {}
+        """For each missing member, the task that asks it what it is, and removes it if it stays missing."""
         self._access = access
         self._refresh = refresh
-        self._missing: set[Names] = set()
-        self._left: dict[Names, tuple[Address, float]] = {}  # with the time when it left
-        self._promoted: set[Names] = set()  # those of them that were masters then
-        self._newest, self._newest_s = 0, 0.0  # the highest acknowledged offset; when it rose, or a replica left
-        # an offset that a replica had lately, and when
-        self._mark = 0
-        self._marked_s = -math.inf
+        self._missing: set[Names] = set()  # members that have not acknowledged, or that the topology lacks
+        self._former: dict[Names, FormerMember] = {}
+        self._promoted: set[Names] = set()  # former members that were masters when they left
+        self._highest_offset = 0  # that a replica has acknowledged
+        self._last_progress_s = 0.0  # when that offset changed, or a member left
+        self._recent_offset = 0  # one that a replica had lately
+        self._recent_offset_s = -math.inf  # when it had it
         self._loop = asyncio.get_running_loop()
 
-    def listed(self, replicas: Iterable[Replica]) -> None:
-        """The topology was read: add its replicas, and ask the members that it lacks.
+    def use_listed(self, replicas: Iterable[Replica]) -> None:
+        """Add the replicas that a new topology lists, and start to check the members that it lacks.
 
-        One that seems to load joins, too: it may be in sync before the next read. If it is not, it leaves again.
+        A former member joins again only after a delay, which is long if it loads or does not reply. A new replica that
+        seems to load joins at once: it may be in sync before the next topology. If it is not, it leaves again.
         """
         now = self._loop.time()
-        for names in self._left.keys() - self.members.keys():
-            if now - self._left[names][1] >= REJOIN_SILENT_S:
-                del self._left[names]
-        self._promoted.intersection_update(self._left)
+        for names in self._former.keys() - self.members.keys():
+            if now - self._former[names].left_s >= REJOIN_SILENT_S:
+                del self._former[names]
+        self._promoted.intersection_update(self._former)
         running = set()
-        for each in replicas:
-            if each.address is None:
+        for replica in replicas:
+            if replica.address is None:
                 continue
-            running.add(each.names)
-            is_back = not (each.unverified or each.loading)
-            if each.names not in self._left or (is_back and now - self._left[each.names][1] >= REJOIN_S):
-                self.members[each.names] = each.address
-                self._left.pop(each.names, None)
-        self._ask(self.members.keys() - running)
+            running.add(replica.names)
+            former = self._former.get(replica.names)
+            is_healthy = not (replica.unverified or replica.loading)
+            if former is None or (is_healthy and now - former.left_s >= REJOIN_S):
+                self.members[replica.names] = replica.address
+                self._former.pop(replica.names, None)
+        self._start_checks(self.members.keys() - running)
 
     def add_caught_up(self, clients: Sequence[Sequence[bytes]]) -> None:
-        """After each WAIT: one that has left joins again if it has all that another had at most `SLOW_S` ago."""
-        if not (self._left and clients):
+        """Let each former member join again that has all that another replica had at most `SLOW_S` ago.
+
+        Call it after each WAIT, with the clients that ROLE has listed.
+        """
+        if not (self._former and clients):
             return
         offsets = {(host, port): int(offset) for host, port, offset in clients}
         now = self._loop.time()
-        newest = max(1, *offsets.values())
-        least = min(self._mark, newest) if now - self._marked_s < SLOW_S else newest
-        if now - self._marked_s >= SLOW_S / 2:
-            self._mark = newest
-            self._marked_s = now
-        for names in [names for names in self._left if any(offsets.get(name, 0) >= least for name in names)]:
-            self.members[names], _ = self._left.pop(names)
+        highest_offset = max(1, *offsets.values())  # a replica that still loads has the offset 0
+        recent_offset_age_s = now - self._recent_offset_s
+        required_offset = highest_offset
+        if recent_offset_age_s < SLOW_S:
+            required_offset = min(self._recent_offset, highest_offset)
+        if recent_offset_age_s >= SLOW_S / 2:
+            self._recent_offset = highest_offset
+            self._recent_offset_s = now
+        for names in list(self._former):
+            if any(offsets.get(name, 0) >= required_offset for name in names):
+                self.members[names] = self._former.pop(names).address
 
-    def add_after_a_pause(self, clients: Sequence[Sequence[bytes]]) -> None:
-        """After each WAIT: if it ends a pause, those that have left join again, until they were asked."""
-        if not (self._left and clients):
+    def add_after_silence(self, clients: Sequence[Sequence[bytes]]) -> None:
+        """Let former members join again if replicas acknowledge new writes after a silence of more than `SLOW_S`.
+
+        The master may have been isolated meanwhile, and one of them promoted. They leave again after their check. Those
+        that were masters when they left stay out. Call it after each WAIT, with the clients that ROLE has listed.
+        """
+        if not (self._former and clients):
             return
         now = self._loop.time()
-        newest = max(int(offset) for _, _, offset in clients)
-        if newest != self._newest:
-            if now - self._newest_s > SLOW_S:
-                self.members |= {names: self._left[names][0] for names in self._left.keys() - self._promoted}
-            self._newest = newest
-            self._newest_s = now
+        highest_offset = max(int(offset) for _, _, offset in clients)
+        if highest_offset == self._highest_offset:
+            return
+        if now - self._last_progress_s > SLOW_S:
+            for names in self._former.keys() - self._promoted:
+                self.members[names] = self._former[names].address
+        self._highest_offset = highest_offset
+        self._last_progress_s = now
 
-    def have_acked(self, clients: Sequence[Sequence[bytes]], count: int) -> bool:
-        """Whether WAIT has counted all members (see `count_acked`). The others are asked."""
-        self._missing = {names for names in self.members if not count_acked(clients, count, (names,))}
-        self._ask(self._missing)
+    def have_acked(self, clients: Sequence[Sequence[bytes]], wait_count: int) -> bool:
+        """Return whether all members are among the `wait_count` clients that WAIT has counted.
+
+        Each member that is not is checked in the background, and leaves if it stays missing.
+        """
+        self._missing = {names for names in self.members if not count_acked(clients, wait_count, (names,))}
+        self._start_checks(self._missing)
         return not self._missing
 
-    def _ask(self, missing: set[Names]) -> None:
+    def _start_checks(self, missing: set[Names]) -> None:
+        """Mark members as missing, and start a check for each that has none."""
         self._missing |= missing
-        for names in missing - self.asking.keys():
-            self.asking[names] = self._loop.create_task(self._remove_later(names))
+        for names in missing - self.check_tasks.keys():
+            self.check_tasks[names] = self._loop.create_task(self._remove_if_still_missing(names))
 
-    async def _remove_later(self, names: Names) -> None:
+    async def _remove_if_still_missing(self, names: Names) -> None:
+        """Ask a missing member again and again what it is, until it is back or its grace period ends and it leaves."""
         began_s = self._loop.time()
-        limit_s = 0.0
+        grace_s = 0.0
         while names in self._missing:
-            limit_s = await self._limit_s(self.members[names], limit_s)
-            if names in self._missing and self._loop.time() - began_s >= limit_s:
-                self._newest_s = self._loop.time()
-                self._marked_s = -math.inf
-                self._left.setdefault(names, (self.members.pop(names), self._newest_s))
-                if limit_s > SLOW_S:
-                    self._promoted.add(names)
-                self._missing.remove(names)
+            grace_s = await self._find_grace_s(self.members[names], grace_s)
+            if names in self._missing and self._loop.time() - began_s >= grace_s:
+                self._remove(names, was_promoted=grace_s > SLOW_S)
                 break
             self._refresh()
-            await asyncio.sleep(ASK_S)
-        del self.asking[names]
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        del self.check_tasks[names]
 
-    async def _limit_s(self, address: Address, before_s: float) -> float:
+    def _remove(self, names: Names, *, was_promoted: bool) -> None:
+        """Let a missing member leave, so that writes continue without it."""
+        now = self._loop.time()
+        self._last_progress_s = now
+        self._recent_offset_s = -math.inf
+        address = self.members.pop(names)
+        self._former.setdefault(names, FormerMember(address, left_s=now))
+        if was_promoted:
+            self._promoted.add(names)
+        self._missing.remove(names)
+
+    async def _find_grace_s(self, address: Address, previous_grace_s: float) -> float:
+        """Ask a missing member what it is, and return how long writes should wait for it in all.
+
+        That is 0 if it is down or disconnected from its master, `SLOW_S` for a connected replica, and `PROMOTED_S` for
+        a master. If it does not reply, the previous grace period is not shortened.
+        """
         try:
             info = await read_info(address, self._access, "replication", CLIENT_TIMEOUT_S)
         except ConnectionRefusedError:
             return 0.0
         except (TimeoutError, ConnectionError, KafkaError):  # it is busy, is being promoted, or rejects this user
-            return max(SLOW_S, before_s)
+            return max(SLOW_S, previous_grace_s)
         except OSError:
             return 0.0
         if info.get("role") == "master":

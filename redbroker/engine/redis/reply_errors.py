@@ -19,7 +19,7 @@ UNSETTLED = "UNSETTLED"
 # The data need a later version than this process has (lib/too_old.lua).
 TOO_OLD = "TOO_OLD"
 
-# A right is missing halfway through a script. What it had written remains.
+# A permission is missing halfway through a script. What it had written remains.
 SCRIPT_STOPPED = ("ERR ACL failure in script", "ERR The user executing the script")
 
 CODES = {
@@ -32,38 +32,47 @@ CODES = {
 CODES |= {name: code for name, code in ErrorCode.__members__.items() if name != "NONE"}
 
 
-COMMAND = re.compile("run the '([a-z|]+)' command")
-ACL = "`redbroker doctor --redis-acl worker` (or app) prints the permissions that it needs."
-ENABLE = "enable it in Redis (rename-command) or its proxy, or use a service that docs/guides/redis.md names"
+FORBIDDEN_COMMAND = re.compile("run the '([a-z|]+)' command")
+ACL_FIX = "`redbroker doctor --redis-acl worker` (or app) prints the permissions that it needs."
+ENABLE_FIX = "enable it in Redis (rename-command) or its proxy, or use a service that docs/guides/redis.md names"
 
 
-def code_of(text: str) -> str:
-    """The first word of an error. With cluster-allow-reads-when-down, CLUSTERDOWN stops a script at its first write."""
-    return "CLUSTERDOWN" if "while the cluster is down" in text else text.partition(" ")[0]
+def code_of(error_message: str) -> str:
+    """Return the code of a Redis error, which is its first word.
+
+    One error has no code of its own: with cluster-allow-reads-when-down, a cluster that is down stops a script at its
+    first write. That counts as CLUSTERDOWN.
+    """
+    if "while the cluster is down" in error_message:
+        return "CLUSTERDOWN"
+    return error_message.partition(" ")[0]
 
 
-def translate(text: str) -> tuple[ErrorCode, str]:
-    """The Kafka code and the message for a Redis error."""
-    word = code_of(text).lstrip("-")
-    code = CODES.get(word, ErrorCode.UNKNOWN_SERVER_ERROR)
-    if word in CODES:  # servers append ", script: <sha>, on @user_script:<line>."
-        text = text.partition(" script: ")[0].rstrip(", ")
-    if word in ErrorCode.__members__ or word == TOO_OLD:
-        return code, text.partition(" ")[2]
-    if word == "NOPERM" or text.startswith(SCRIPT_STOPPED):
-        return ErrorCode.CLUSTER_AUTHORIZATION_FAILED, f"The Redis user may not {_forbidden(text)}. {ACL}"
-    if word in ("NOAUTH", "WRONGPASS"):
+def translate(error_message: str) -> tuple[ErrorCode, str]:
+    """Return the Kafka code for a Redis error, and a message for users that contains no arguments of the command."""
+    redis_code = code_of(error_message).lstrip("-")
+    kafka_code = CODES.get(redis_code, ErrorCode.UNKNOWN_SERVER_ERROR)
+    if redis_code in CODES:  # servers append ", script: <sha>, on @user_script:<line>."
+        error_message = error_message.partition(" script: ")[0].rstrip(", ")
+    if redis_code in ErrorCode.__members__ or redis_code == TOO_OLD:
+        return kafka_code, error_message.partition(" ")[2]
+    if redis_code == "NOPERM" or error_message.startswith(SCRIPT_STOPPED):
+        return (
+            ErrorCode.CLUSTER_AUTHORIZATION_FAILED,
+            f"The Redis user may not {_describe_forbidden_action(error_message)}. {ACL_FIX}",
+        )
+    if redis_code in ("NOAUTH", "WRONGPASS"):
         sentence = "Redis rejected the login: check storage_url, storage_username and storage_password_file."
         return ErrorCode.CLUSTER_AUTHORIZATION_FAILED, sentence
-    text = text.partition(", with args beginning with")[0]  # they can be records or passwords
-    return code, f"Redis returned an error: {text}"
+    error_message = error_message.partition(", with args beginning with")[0]  # they can be records or passwords
+    return kafka_code, f"Redis returned an error: {error_message}"
 
 
-def _forbidden(text: str) -> str:
-    """What a Redis user may not do, by the texts of Redis 7 and later, and of Valkey."""
-    if command := COMMAND.search(text):
+def _describe_forbidden_action(error_message: str) -> str:
+    """Return what a Redis user may not do, such as `run XADD`, from an error of Redis 7 and later, or of Valkey."""
+    if command := FORBIDDEN_COMMAND.search(error_message):
         return f"run {command[1].replace('|', ' ').upper()}"
-    for what in ("key", "channel"):
-        if what in text:
-            return f"use a {what} that RedBroker needs"
+    for resource in ("key", "channel"):
+        if resource in error_message:
+            return f"use a {resource} that RedBroker needs"
     return "run a command in a script of RedBroker"

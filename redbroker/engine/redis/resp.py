@@ -14,7 +14,7 @@ from redbroker.engine.storage import Argument
 LARGE_ARGUMENT_BYTES = 1024
 
 CRLF = b"\r\n"
-LENGTHS = [b"$%d\r\n" % length for length in range(LARGE_ARGUMENT_BYTES)]
+LENGTH_HEADERS = [b"$%d\r\n" % length for length in range(LARGE_ARGUMENT_BYTES)]
 
 Segment = bytes | memoryview | bytearray
 Payload = bytes | list[Segment]
@@ -24,8 +24,8 @@ Payload = bytes | list[Segment]
 def encode(arguments: Iterable[Argument], prefix: bytes = b"") -> Payload:
     """Encode a command. `prefix`: its array header and first arguments, if they are encoded already."""
     parts: list[Segment] = [prefix]
-    large = False
-    for argument in arguments:
+    has_large_argument = False
+    for argument in arguments:  # it runs for every argument of every command, so it calls no helpers
         if argument.__class__ is not bytes:
             if isinstance(argument, int):
                 argument = b"%d" % argument
@@ -33,29 +33,29 @@ def encode(arguments: Iterable[Argument], prefix: bytes = b"") -> Payload:
                 argument = argument.encode()
         length = len(argument)
         if length < LARGE_ARGUMENT_BYTES:
-            parts += (LENGTHS[length], argument, CRLF)
+            parts += (LENGTH_HEADERS[length], argument, CRLF)
         else:
-            large = True
+            has_large_argument = True
             parts += (b"$%d\r\n" % length, argument, CRLF)
     if not prefix:
-        parts[0] = b"*%d\r\n" % (len(parts) // 3)
-    return join_small(parts) if large else b"".join(parts)
+        parts[0] = b"*%d\r\n" % (len(parts) // 3)  # each argument has three parts
+    return join_small(parts) if has_large_argument else b"".join(parts)
 
 
 def join_small(parts: Sequence[Segment]) -> list[Segment]:
-    """The same bytes in fewer segments: neighbours that are small are joined."""
+    """Return the same bytes in fewer segments: small neighbours are joined, and large parts are not copied."""
     segments: list[Segment] = []
-    small: list[Segment] = []
+    small_parts: list[Segment] = []
     for part in parts:
         if len(part) < LARGE_ARGUMENT_BYTES:
-            small.append(part)
+            small_parts.append(part)
         else:
-            if small:
-                segments.append(b"".join(small))
-                small = []
+            if small_parts:
+                segments.append(b"".join(small_parts))
+                small_parts = []
             segments.append(part)
-    if small:
-        segments.append(b"".join(small))
+    if small_parts:
+        segments.append(b"".join(small_parts))
     return segments
 
 
@@ -64,16 +64,18 @@ class ScriptPrefix:
 
     __slots__ = ("evalsha", "keys", "length", "script", "slot")
 
-    def __init__(self, script: Script, keys: Sequence[bytes], arguments: int, slot: int) -> None:
+    def __init__(self, script: Script, keys: Sequence[bytes], argument_count: int, slot: int) -> None:
         self.script = script
         self.keys = keys
         self.slot = slot
-        self.length = 3 + len(keys) + arguments
+        self.length = 3 + len(keys) + argument_count  # 3: the command, the hash, and the number of keys
         self.evalsha = self._encode(b"EVALSHA" if script.source else b"FCALL", script.sha)
 
-    def _encode(self, command: bytes, body: bytes) -> bytes:
-        first = (command, body, b"%d" % len(self.keys), *self.keys)
-        return b"".join((b"*%d\r\n" % self.length, *(b"$%d\r\n%b\r\n" % (len(each), each) for each in first)))
+    def _encode(self, command: bytes, sha_or_source: bytes) -> bytes:
+        """Encode the array header of the whole call, and its words up to the last key."""
+        words = (command, sha_or_source, b"%d" % len(self.keys), *self.keys)
+        encoded_words = [b"$%d\r\n%b\r\n" % (len(word), word) for word in words]
+        return b"*%d\r\n" % self.length + b"".join(encoded_words)
 
     def with_source(self, payload: Payload) -> Payload:
         """Return the call as EVAL with the script's source. A payload that is EVAL already is returned unchanged."""

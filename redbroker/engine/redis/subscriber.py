@@ -4,7 +4,7 @@
                   ->  -MOVED …                  rejected: another node serves the channel's slot
                       ["smessage", c, payload]  a message
                       ["sunsubscribe", c, n]    not requested: the slot has moved
-    PING          ->  ["pong", ""]              sent every `PING_S`, stretched, to detect a node that hangs
+    PING          ->  ["pong", ""]              sent every `PING_S` or less often, to detect a node that hangs
 
 It never reconnects. It reports a lost connection once, and `RedisNotifications` subscribes its channels elsewhere.
 """
@@ -34,23 +34,23 @@ class Listener(Protocol):
     stretch: Stretch
 
     def received(self, channel: bytes, message: bytes) -> None:
-        """A message has arrived."""
+        """Handle a message of a channel."""
 
-    def confirmed(self, channel: bytes) -> None:
-        """From now on, messages of the channel arrive."""
+    def handle_confirmed(self, channel: bytes) -> None:
+        """Note that the messages of a channel arrive from now on."""
 
-    def dropped(self, subscriber: Subscriber, channel: bytes, reason: str) -> None:
-        """The node has rejected or ended the subscription."""
+    def handle_dropped(self, subscriber: Subscriber, channel: bytes, reason: str) -> None:
+        """Handle that the node has rejected or ended a subscription."""
 
-    def lost(self, subscriber: Subscriber, error: Exception) -> None:
-        """The connection is closed, and all its subscriptions have ended."""
+    def handle_lost(self, subscriber: Subscriber, error: Exception) -> None:
+        """Handle that the connection is closed, which has ended all its subscriptions."""
 
 
 class MessageConnection(Connection):
     """A connection that passes everything after its login to the subscriber."""
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Handle replies and messages."""
+        """Pass each complete reply to the oldest pending login command, or else to the subscriber."""
         self.last_reply_s = self._loop.time()
         owner = self.owner
         assert isinstance(owner, Subscriber)
@@ -60,16 +60,16 @@ class MessageConnection(Connection):
                 if self.pending:
                     self.pending.popleft().receive(reply)
                 else:
-                    owner.received(reply)
+                    owner.handle_reply(reply)
         except hiredis.ProtocolError as error:
             self.abort(ConnectionError(f"not a Redis reply: {error}"))
 
     def _ping_if_idle(self) -> None:
-        """The subscriber sends its own: here, a message would be taken for the reply."""
+        """Do nothing. The subscriber sends its own PING: here, a message would be taken for the reply."""
 
     def write(self, *commands: Iterable[bytes]) -> None:
         """Send commands whose replies are messages."""
-        self._transport.write(b"".join(_encoded(arguments) for arguments in commands))
+        self._transport.write(b"".join(_encode_to_bytes(arguments) for arguments in commands))
 
 
 class Subscriber(Owner):
@@ -80,12 +80,17 @@ class Subscriber(Owner):
         self.channels: set[bytes] = set()
         self._listener = listener
         self._timeout_s = timeout_s
-        self._requested: deque[tuple[bytes, bytes]] = deque()
+        self._unconfirmed: deque[tuple[bytes, bytes]] = (
+            deque()
+        )  # command and channel, until the reply  # command and channel of each request without a reply
         self._connection: MessageConnection | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self, access: Access, timeout_s: float, *, to_master: bool = False) -> None:
-        """Connect. Raises OSError or StorageError if that fails. `to_master`: see `open_connection`."""
+        """Connect, and start to send PING. Raises OSError or `StorageError` if that fails.
+
+        With `to_master`, it also fails if the address leads to a replica.
+        """
         connection = await open_connection(
             self.address, access, self, timeout_s=timeout_s, connection_class=MessageConnection, to_master=to_master
         )
@@ -109,62 +114,74 @@ class Subscriber(Owner):
         self._request(b"SUNSUBSCRIBE", [channel for channel in channels if channel in self.channels])
 
     def _request(self, command: bytes, channels: list[bytes]) -> None:
+        """Send SSUBSCRIBE or SUNSUBSCRIBE for each channel, and update `channels`. Without a connection, do nothing."""
         if self._connection is None or not channels:
             return
         if command == b"SSUBSCRIBE":
             self.channels.update(channels)
         else:
             self.channels.difference_update(channels)
-        self._requested.extend((command.lower(), channel) for channel in channels)
+        self._unconfirmed.extend((command.lower(), channel) for channel in channels)
         self._connection.write(*((command, channel) for channel in channels))
 
-    def received(self, reply: Any) -> None:
-        """Handle one reply or message."""
+    def handle_reply(self, reply: Any) -> None:
+        """Handle a message, the reply to a subscription request, or the end of a subscription whose slot has moved."""
         if isinstance(reply, hiredis.ReplyError):
-            command, channel = self._requested.popleft() if self._requested else (b"", b"")
-            if command == b"ssubscribe":
-                self._drop(channel, str(reply))
-        elif isinstance(reply, list) and reply[0] == b"smessage":
-            self._listener.received(reply[1], reply[2])
-        elif isinstance(reply, list) and reply[0] in (b"ssubscribe", b"sunsubscribe"):
-            if self._requested and self._requested[0] == (reply[0], reply[1]):
-                self._requested.popleft()
-                if reply[0] == b"ssubscribe" and reply[1] in self.channels:
-                    self._listener.confirmed(reply[1])
-            elif reply[0] == b"sunsubscribe":
-                self._drop(reply[1], "its slot has moved")
+            if self._unconfirmed:
+                command, channel = self._unconfirmed.popleft()
+                if command == b"ssubscribe":
+                    self._drop(channel, str(reply))
+            return
+        if not isinstance(reply, list):
+            return
+        reply_type = reply[0]
+        if reply_type == b"smessage":
+            _, channel, message = reply
+            self._listener.received(channel, message)
+        elif reply_type in (b"ssubscribe", b"sunsubscribe"):
+            channel = reply[1]
+            was_requested = self._unconfirmed and self._unconfirmed[0] == (reply_type, channel)
+            if was_requested:
+                self._unconfirmed.popleft()
+                if reply_type == b"ssubscribe" and channel in self.channels:
+                    self._listener.handle_confirmed(channel)
+            elif reply_type == b"sunsubscribe":
+                self._drop(channel, "its slot has moved")
 
     def _drop(self, channel: bytes, reason: str) -> None:
+        """Forget a subscription that the node has rejected or ended, and report that to the listener."""
         if channel in self.channels:
             self.channels.discard(channel)
-            self._listener.dropped(self, channel, reason)
+            self._listener.handle_dropped(self, channel, reason)
 
     def _ping(self) -> None:
-        """Send PING, or close the connection if the node has sent nothing for too long.
+        """Send PING and schedule the next one, or close the connection if the node has sent nothing for too long.
 
-        In a large cluster, the first part of a silence does not count for either.
+        With many workers, the first part of a silence is tolerated: it causes no PING, and does not count for the
+        timeout.
         """
         connection = self._connection
         if connection is None:
             return
         loop = asyncio.get_running_loop()
-        pause_s = min(PING_S, self._timeout_s / 3)
-        silent_s = loop.time() - connection.last_reply_s - pause_s * (self._listener.stretch() - 1)
+        interval_s = min(PING_S, self._timeout_s / 3)
+        tolerated_s = interval_s * (self._listener.stretch() - 1)
+        silent_s = loop.time() - connection.last_reply_s - tolerated_s
         if silent_s > self._timeout_s:
             connection.abort(TimeoutError("no reply"))
             return
         if silent_s >= 0:
             connection.write((b"PING",))
-        self._timer = loop.call_later(pause_s, self._ping)
+        self._timer = loop.call_later(interval_s, self._ping)
 
     def lost(self, connection: Connection, error: Exception) -> None:
-        """Report the lost connection."""
+        """Stop sending PING, and report the lost connection to the listener unless `close` has caused it."""
         super().lost(connection, error)
         if self._timer is not None:
             self._timer.cancel()
         if self._connection is not None:
             self._connection = None
-            self._listener.lost(self, error)
+            self._listener.handle_lost(self, error)
 
     async def close(self) -> None:
         """Close the connection, without a report to the listener."""
@@ -176,6 +193,6 @@ class Subscriber(Owner):
             await connection.close()
 
 
-def _encoded(arguments: Iterable[bytes]) -> bytes:
+def _encode_to_bytes(arguments: Iterable[bytes]) -> bytes:
     payload = encode(arguments)
     return payload if isinstance(payload, bytes) else b"".join(payload)

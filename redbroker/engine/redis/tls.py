@@ -26,11 +26,11 @@ log = logging.getLogger(__name__)
 
 UNKNOWN_SIGNERS = (18, 19, 20, 21)
 """OpenSSL's codes for a certificate whose signer is not trusted."""
-FALSE = ("0", "f", "false", "n", "no", "off")
+FALSE_VALUES = ("0", "f", "false", "n", "no", "off")
 RISK = "another server may pretend to be Redis, and receive records and the password"
 
 
-def fix_of(error: Exception) -> str:
+def suggest_tls_fix(error: Exception) -> str:
     """Return which setting to change after a failed TLS handshake, as the end of a sentence; or an empty string."""
     if isinstance(error, ConnectionResetError):  # only without TLS
         return "; if Redis uses TLS, storage_url must begin with rediss"
@@ -54,50 +54,57 @@ class StorageTls:
     """The settings `storage_tls_*` and the options `ssl_*`. The constructor raises `StorageError` for a wrong one."""
 
     def __init__(self, settings: Settings, hosts: Sequence[str] = (), options: Mapping[str, str] | None = None) -> None:
-        self._hosts = hosts
+        self._url_hosts = hosts
         self._options = options or {}
         self.weakened_by: set[str] = set()
-        self._valid_for: tuple[str, ...] = ()  # a host for which the certificate of another server is valid
-        self._ca = self._file("ssl_ca_certs", "storage_tls_ca_file", settings.storage_tls_ca_file)
-        self._cert = self._file("ssl_certfile", "storage_tls_cert_file", settings.storage_tls_cert_file)
-        self._key = self._file("ssl_keyfile", "storage_tls_key_file", settings.storage_tls_key_file)
+        """The options of the URL with which more servers are accepted than by default."""
+        self._last_valid_name: tuple[str, ...] = ()  # that of another server's certificate; at most one
+        self._ca = self._choose_file("ssl_ca_certs", "storage_tls_ca_file", settings.storage_tls_ca_file)
+        self._cert = self._choose_file("ssl_certfile", "storage_tls_cert_file", settings.storage_tls_cert_file)
+        self._key = self._choose_file("ssl_keyfile", "storage_tls_key_file", settings.storage_tls_key_file)
         self._verify = settings.storage_tls_verify
         self._changes = FileChanges(self._ca, self._cert, self._key)
-        self._context = self._load()
+        self._context = self._build_context()
         for name in sorted(self.weakened_by):
-            log_once(
-                logging.WARNING, f"{name} in storage_url {'is ignored' if 'ocsp' in name else 'weakens TLS'}: {RISK}."
-            )
+            effect = "is ignored" if "ocsp" in name else "weakens TLS"
+            log_once(logging.WARNING, f"{name} in storage_url {effect}: {RISK}.")
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection. If changed files are unusable, it has the last good ones."""
         if self._changes.found():
             try:
-                self._context = self._load()
+                self._context = self._build_context()
             except StorageError as error:
                 log.error("The last certificates for Redis stay in use. %s", error.message)
         return self._context
 
-    def names_of(self, host: str) -> list[str]:
-        """The names for which the certificate of a server may be valid, the most likely one first."""
-        return [host] if host in self._hosts else list(dict.fromkeys((*self._valid_for, host, *self._hosts)))
+    def list_valid_names(self, host: str) -> list[str]:
+        """Return the names for which the certificate of `host` may be valid, the most likely one first."""
+        if host in self._url_hosts:
+            return [host]
+        names = (*self._last_valid_name, host, *self._url_hosts)
+        return list(dict.fromkeys(names))  # without duplicates
 
-    def remember(self, host: str, name: str) -> None:
-        """The certificate of `host` is valid for `name`. Those of other servers probably are, too."""
-        if host not in self._hosts:
-            self._valid_for = (name,)
+    def remember_valid_name(self, host: str, name: str) -> None:
+        """Note that the certificate of `host` is valid for `name`. Those of other servers probably are, too."""
+        if host not in self._url_hosts:
+            self._last_valid_name = (name,)
 
-    def _load(self) -> ssl.SSLContext:
+    def _build_context(self) -> ssl.SSLContext:
+        """Read the certificate files, apply the options, and return a new context. Raises `StorageError`."""
         try:
             context = client_context("storage_tls_ca_file", self._ca)
             if self._cert is not None:
                 load_own(context, "storage_", self._cert, self._key, self._options.get("ssl_password", ""))
         except SettingsError as error:
-            used = ", ".join(name for name in self._options if name.endswith(("certs", "file", "password")))
-            raise wrong(f"{error}{used and f' Check {used} in storage_url.'}") from None
+            message = str(error)
+            file_options = [name for name in self._options if name.endswith(("certs", "file", "password"))]
+            if file_options:
+                message += f" Check {', '.join(file_options)} in storage_url."
+            raise wrong(message) from None
         for name, value in self._options.items():
             try:
-                if _apply(context, name, value):
+                if _apply_option(context, name, value):
                     self.weakened_by.add(name)
             except (OSError, ValueError, KeyError, TypeError):
                 choices = ": write required or none" if name == "ssl_cert_reqs" else ""
@@ -107,33 +114,51 @@ class StorageTls:
             context.verify_mode = ssl.CERT_NONE
         return context
 
-    def _file(self, option: str, setting: str, file: Path | None) -> Path | None:
-        if (named := self._options.get(option)) and file and Path(named) != Path(file):
+    def _choose_file(self, option: str, setting: str, setting_file: Path | None) -> Path | None:
+        """Return the file that an option of the URL names, or else that of the setting. Raise if the two differ."""
+        option_file = self._options.get(option)
+        if not option_file:
+            return setting_file
+        if setting_file and Path(option_file) != Path(setting_file):
             raise wrong(f"{option} in storage_url and {setting} name different files: remove one.")
-        return Path(named) if named else file
+        return Path(option_file)
 
 
-def _apply(context: ssl.SSLContext, option: str, value: str) -> bool:
-    """Apply an option as redis-py does. Returns whether the context may accept more servers than before."""
+def _apply_option(context: ssl.SSLContext, option: str, value: str) -> bool:
+    """Apply an option of the URL as redis-py does. Returns whether the context may accept more servers than before."""
     match option:
-        case "ssl_cert_reqs" if not ssl.VerifyMode[f"CERT_{value.upper().removeprefix('CERT_')}"]:
+        case "ssl_cert_reqs":
+            mode_name = value.upper().removeprefix("CERT_")
+            if ssl.VerifyMode[f"CERT_{mode_name}"] != ssl.CERT_NONE:
+                return False
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
-        case "ssl_check_hostname" if value.lower() in FALSE:
+            return True
+        case "ssl_check_hostname" if value.lower() in FALSE_VALUES:
             context.check_hostname = False
+            return True
         case "ssl_ciphers":
             context.set_ciphers(value)
-            return any(each["strength_bits"] < 128 or each["auth"] == "auth-null" for each in context.get_ciphers())
+            ciphers = context.get_ciphers()
+            return any(cipher["strength_bits"] < 128 or cipher["auth"] == "auth-null" for cipher in ciphers)
         case "ssl_min_version":
-            context.minimum_version = ssl.TLSVersion(int(value))
-            return ssl.TLSVersion.MAXIMUM_SUPPORTED != int(value) < ssl.TLSVersion.TLSv1_2
-        case "ssl_include_verify_flags" | "ssl_exclude_verify_flags":
-            for flag in (ssl.VerifyFlags[name] for name in re.findall(r"\w+", value)):
-                context.verify_flags = context.verify_flags & ~flag if "ex" in option else context.verify_flags | flag
-            return "ex" in option
-        case "ssl_ca_path" | "ssl_ca_data":
-            context.load_verify_locations(None, *((value, None) if option == "ssl_ca_path" else (None, value)))
+            version = ssl.TLSVersion(int(value))
+            context.minimum_version = version
+            # MAXIMUM_SUPPORTED is a negative number, but no old version.
+            return version != ssl.TLSVersion.MAXIMUM_SUPPORTED and version < ssl.TLSVersion.TLSv1_2
+        case "ssl_include_verify_flags":
+            for name in re.findall(r"\w+", value):
+                context.verify_flags |= ssl.VerifyFlags[name]
+            return False
+        case "ssl_exclude_verify_flags":
+            for name in re.findall(r"\w+", value):
+                context.verify_flags &= ~ssl.VerifyFlags[name]
+            return True
+        case "ssl_ca_path":
+            context.load_verify_locations(capath=value)
+            return False
+        case "ssl_ca_data":
+            context.load_verify_locations(cadata=value)
             return False
         case _:  # there is no check for revoked certificates
-            return "ocsp" in option and value.lower() not in FALSE
-    return True
+            return "ocsp" in option and value.lower() not in FALSE_VALUES

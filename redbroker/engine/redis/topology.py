@@ -43,27 +43,43 @@ class Topology:
     replication_id: str = ""
     """Identifies the data of a master that was found without a cluster and without Sentinel."""
     server_ids: frozenset[str] = frozenset()
-    """Identifies its server (see `master_ids`): after a failover, the same address can lead to another one."""
+    """Identifies its server (see `read_master_ids`): after a failover, the same address can lead to another one."""
     quorum: QuorumState | None = None
     """What the voters have stored, if `storage_url` names voters."""
 
-    def is_older_than(self, known: Topology) -> bool:
-        """Whether the voters of the same cluster have stored a newer state than this one."""
-        if self.quorum is None or known.quorum is None or self.quorum.cluster_id != known.quorum.cluster_id:
+    @property
+    def is_redis_cluster(self) -> bool:
+        """Whether the servers accept CLUSTER commands. With voters, several single servers have hash slots, too."""
+        return self.cluster and (self.quorum is None or self.quorum.redis_cluster)
+
+    @property
+    def follows_address(self) -> bool:
+        """Whether only the address shows which server is the master: neither a cluster, Sentinel nor voters do."""
+        return bool(self.replication_id)
+
+    def is_older_than(self, other: Topology) -> bool:
+        """Return whether both topologies come from the voters of one cluster, and this one is the older state."""
+        if self.quorum is None or other.quorum is None or self.quorum.cluster_id != other.quorum.cluster_id:
             return False
-        return self.epoch < known.epoch
+        return self.epoch < other.epoch
 
     def has_replaced(self, server_ids: frozenset[str]) -> bool:
-        """Whether the address of this server leads to another one now."""
+        """Return whether this topology's master is another server than the one with `server_ids`.
+
+        That happens when an address leads to a new master after a failover. It is False if one of the two is unknown.
+        """
         return bool(server_ids and self.server_ids) and server_ids.isdisjoint(self.server_ids)
 
     def copies_key(self, master: Address) -> bytes:
-        """The key of a master's copy list, if there are voters."""
+        """Return the key of a master's copy list. Only call it if there are voters."""
         assert self.quorum is not None
         if not self.quorum.redis_cluster:
             return copies_key()
-        shards = self.quorum.shards
-        return next((copies_key(each.slots[0][0]) for each in shards if str(master) in each.copies), copies_key(0))
+        for shard in self.quorum.shards:
+            if str(master) in shard.copies:
+                first_slot, _ = shard.slots[0]
+                return copies_key(first_slot)
+        return copies_key(slot=0)
 
 
 class Shards(NamedTuple):
@@ -76,39 +92,67 @@ class Shards(NamedTuple):
     names: Mapping[str, Names] = {}
 
 
-def read_cluster_slots(reply: Sequence[Any], asked: Address, epoch: int, shards: Shards | None) -> Topology:
-    """Read a CLUSTER SLOTS reply: `[[first, last, [host, port, id, …], replica…]…]`.
+def read_cluster_slots(reply: Sequence[Any], server: Address, epoch: int, shards: Shards | None) -> Topology:
+    """Return the topology in the CLUSTER SLOTS reply of `server`: `[[first, last, [host, port, id, …], replica…]…]`.
 
-    An empty or null host means the host that was asked. The host "?" is not known yet. CLUSTER SLOTS omits unreachable
+    An empty or null host means the host of `server`. The host "?" is not known yet. CLUSTER SLOTS omits unreachable
     replicas, so those in `shards` are added (None: unknown).
     """
-    known = shards or Shards()
-    ranges: dict[Address, list[tuple[int, int]]] = {}
-    nodes: dict[Address, dict[str, Address | None]] = {}
-    for first, last, *listed in reply:
-        address = reported_address(listed[0][0], listed[0][1], asked)
-        if address is None:
+    known_shards = shards or Shards()
+    ranges_by_master: dict[Address, list[tuple[int, int]]] = {}
+    nodes_by_master: dict[Address, dict[str, Address | None]] = {}
+    for first_slot, last_slot, *nodes in reply:
+        master_host, master_port, *_ = nodes[0]
+        master_address = reported_address(master_host, master_port, server)
+        if master_address is None:
             continue
-        ranges.setdefault(address, []).append((first, last))
-        of_master = nodes.setdefault(address, {})
-        of_master.update((node[2].decode(), reported_address(node[0], node[1], asked)) for node in listed)
-    masters = []
-    for address, slots in ranges.items():
-        found = nodes[address]
-        master_id = next(iter(found))
-        for node in (node for shard in known.nodes if master_id in shard for node in shard):
-            found.setdefault(node, None)
-        loading = len(known.loading & found.keys())
-        named = tuple(_replica(node, each, known) for node, each in found.items() if node != master_id)
-        masters.append(Master(address, tuple(slots), len(found) - 1, loading, tuple(found), named))
-    return Topology(True, tuple(masters), epoch, shards is not None, known.dead_masters)
+        ranges_by_master.setdefault(master_address, []).append((first_slot, last_slot))
+        address_by_id = nodes_by_master.setdefault(master_address, {})
+        for host, port, node_id, *_ in nodes:
+            address_by_id[node_id.decode()] = reported_address(host, port, server)
+    masters = tuple(
+        _build_master(address, ranges, nodes_by_master[address], known_shards)
+        for address, ranges in ranges_by_master.items()
+    )
+    return Topology(
+        cluster=True,
+        masters=masters,
+        epoch=epoch,
+        lists_unreachable=shards is not None,
+        dead_masters=known_shards.dead_masters,
+    )
 
 
-def _replica(node: str, address: Address | None, shards: Shards) -> Replica:
-    names = shards.names.get(node, ())
+def _build_master(
+    address: Address, ranges: list[tuple[int, int]], reachable_nodes: dict[str, Address | None], shards: Shards
+) -> Master:
+    """Return a master with its replicas, including the unreachable ones that only `shards` lists.
+
+    `reachable_nodes` has the addresses from CLUSTER SLOTS by node id, the master first.
+    """
+    nodes = dict(reachable_nodes)
+    master_id = next(iter(nodes))
+    for shard in shards.nodes:
+        if master_id in shard:
+            for node_id in shard:
+                nodes.setdefault(node_id, None)
+    replicas = tuple(_build_replica(node_id, nodes[node_id], shards) for node_id in nodes if node_id != master_id)
+    return Master(
+        address,
+        ranges=tuple(ranges),
+        replicas=len(replicas),
+        loading=len(shards.loading & nodes.keys()),
+        node_ids=tuple(nodes),
+        named_replicas=replicas,
+    )
+
+
+def _build_replica(node_id: str, address: Address | None, shards: Shards) -> Replica:
+    """Return a replica with the names that `shards` has for it, or else with the name of its address."""
+    names = shards.names.get(node_id, ())
     if not names and address is not None:
         names = names_of([address.host], [address.port])
-    return Replica(address, names, node in shards.loading)
+    return Replica(address, names, loading=node_id in shards.loading)
 
 
 def read_cluster_shards(reply: Sequence[Any]) -> Shards:
@@ -119,21 +163,27 @@ def read_cluster_shards(reply: Sequence[Any]) -> Shards:
     """
     shards: list[tuple[str, ...]] = []
     loading: set[str] = set()
-    dead: list[str] = []
+    dead_masters: list[str] = []
     names: dict[str, Names] = {}
     for fields in reply:
-        shard = dict(zip(fields[::2], fields[1::2], strict=True))
-        nodes = [dict(zip(node[::2], node[1::2], strict=True)) for node in shard[b"nodes"]]
+        shard = _pair_up(fields)
+        nodes = [_pair_up(node) for node in shard[b"nodes"]]
         health = {node[b"id"].decode(): node[b"health"] for node in nodes}
         for node in nodes:
             hosts = (node.get(field, b"").decode() for field in (b"ip", b"endpoint", b"hostname"))
-            names[node[b"id"].decode()] = names_of(hosts, [node.get(b"port", 0), node.get(b"tls-port", 0)])
+            ports = [node.get(b"port", 0), node.get(b"tls-port", 0)]
+            names[node[b"id"].decode()] = names_of(hosts, ports)
         if shard[b"slots"]:
             shards.append(tuple(health))
             loading.update(node for node, state in health.items() if state == b"loading")
         else:
-            dead += [node for node, state in health.items() if state == b"fail"]
-    return Shards(tuple(shards), frozenset(loading), tuple(dead), names)
+            dead_masters += [node for node, state in health.items() if state == b"fail"]
+    return Shards(tuple(shards), frozenset(loading), tuple(dead_masters), names)
+
+
+def _pair_up(fields: Sequence[Any]) -> dict[bytes, Any]:
+    """Return the flat list `[name, value, name, value, …]` as a dict."""
+    return dict(zip(fields[::2], fields[1::2], strict=True))
 
 
 def read_cluster_nodes(reply: bytes) -> Shards:
@@ -143,36 +193,41 @@ def read_cluster_nodes(reply: bytes) -> Shards:
     """
     replicas: dict[str, list[str]] = {}
     masters = []
-    dead = []
+    dead_masters = []
     names = {}
     for line in reply.decode().splitlines():
-        node, place, flags, master, *_, state = line.split(" ", 7)
-        set_flags = flags.split(",")
-        if "handshake" in set_flags:
+        node_id, location, flags, master_id, *_, link_and_slots = line.split(" ", 7)
+        flag_list = flags.split(",")
+        if "handshake" in flag_list:
             continue
-        address, _, more = place.partition(",")
+        address, _, extra_fields = location.partition(",")
         host, _, port = address.partition("@")[0].rpartition(":")
-        names[node] = names_of([host, more.partition(",")[0]], [int(port)])
-        if master != "-":
-            replicas.setdefault(master, []).append(node)
-        elif any(word[0] != "[" for word in state.split()[1:]):
-            masters.append(node)
-        elif "fail" in set_flags:
-            dead.append(node)
-    shards = tuple((master, *replicas.get(master, ())) for master in masters)
-    return Shards(shards, dead_masters=tuple(dead), names=names)
+        hostname = extra_fields.partition(",")[0]
+        names[node_id] = names_of([host, hostname], [int(port)])
+        slots = link_and_slots.split()[1:]
+        if master_id != "-":
+            replicas.setdefault(master_id, []).append(node_id)
+        elif any(not slot.startswith("[") for slot in slots):  # a slot in brackets is only being moved
+            masters.append(node_id)
+        elif "fail" in flag_list:
+            dead_masters.append(node_id)
+    shards = tuple((master_id, *replicas.get(master_id, ())) for master_id in masters)
+    return Shards(shards, dead_masters=tuple(dead_masters), names=names)
 
 
-def reported_address(host: bytes | str | None, port: int, asked: Address) -> Address | None:
-    """The address of a node in a reply from the server `asked`."""
+def reported_address(host: bytes | str | None, port: int, server: Address) -> Address | None:
+    """Return the address of a node in a reply of `server`, or None for the host "?", which is not known yet.
+
+    An empty or null host means the host of `server`.
+    """
     name = host.decode() if isinstance(host, bytes) else host
     if name == "?":
         return None
-    return Address(name or asked.host, int(port))
+    return Address(name or server.host, int(port))
 
 
-def read_redirect(text: str, asked: Address) -> tuple[int, Address | None]:
-    """The slot and the address in `MOVED 3999 host:port` or `ASK …`."""
-    _, slot, place = text.split(" ")[:3]
-    host, _, port = place.rpartition(":")
-    return int(slot), reported_address(host, int(port), asked)
+def read_redirect(error_message: str, server: Address) -> tuple[int, Address | None]:
+    """Return the slot and the address in the error `MOVED 3999 host:port` or `ASK …` from `server`."""
+    _, slot, location = error_message.split(" ")[:3]
+    host, _, port = location.rpartition(":")
+    return int(slot), reported_address(host, int(port), server)

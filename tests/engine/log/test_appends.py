@@ -39,7 +39,7 @@ async def append_while_first_fails(
     storage: RedisStorage, log: Log, topic: Topic, *batches: bytes
 ) -> list[Appended | KafkaError]:
     """Append batches at the same time, each in its own call. The server rejects only the first call."""
-    [node] = storage._nodes.values()
+    [node] = storage.masters.nodes.values()
     results = []
     await storage.call(b"", *NOWHERE)
     for batch in batches:
@@ -86,8 +86,8 @@ async def test_batches_after_a_failed_first_batch_fail_with_a_retriable_error(
     topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await put(log, topic, a_batch())
-    storage.settings = Settings(storage_retry_ms=0)
-    monkeypatch.setattr("redbroker.engine.redis.storage.ATTEMPTS_MIN", 0)
+    storage._routes._settings = Settings(storage_retry_ms=0)
+    monkeypatch.setattr("redbroker.engine.redis.routing.route_table.ATTEMPTS_MIN", 0)
     results = await append_while_first_fails(storage, log, topic, produced(0), produced(1), produced(2))
     assert outcomes(results) == 3 * [ErrorCode.NOT_LEADER_OR_FOLLOWER]
     late = await put(log, topic, produced(1))  # sent before its producer received the error
@@ -101,8 +101,8 @@ async def test_batches_after_a_failed_batch_get_a_retriable_error_and_not_out_of
     topic: Topic, log: Log, storage: RedisStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await put(log, topic, produced(0))
-    storage.settings = Settings(storage_retry_ms=0)
-    monkeypatch.setattr("redbroker.engine.redis.storage.ATTEMPTS_MIN", 0)
+    storage._routes._settings = Settings(storage_retry_ms=0)
+    monkeypatch.setattr("redbroker.engine.redis.routing.route_table.ATTEMPTS_MIN", 0)
     results = await append_while_first_fails(storage, log, topic, produced(1), produced(2), produced(3))
     assert outcomes(results) == 3 * [ErrorCode.NOT_LEADER_OR_FOLLOWER]
     assert outcomes([await put(log, topic, produced(2))]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER]

@@ -44,13 +44,13 @@ async def test_the_first_script_waits_for_a_slow_connection(
     pair: tuple[Server, Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(pair[0].url, storage_retry_ms=1) as storage:
-        connect = storage.open_connection
+        connect = storage._router.open_connection
 
         async def slowly(pipeline: Any) -> Any:
             await asyncio.sleep(3 * CHECK_S)
             return await connect(pipeline)
 
-        monkeypatch.setattr(storage, "open_connection", slowly)
+        monkeypatch.setattr(storage._router, "open_connection", slowly)
         assert await storage.run_acked(ONCE, keys_of("slow"), [1, b""], replicas=1, timeout_ms=5_000) == (1, 1)
 
 
@@ -86,8 +86,8 @@ async def test_after_a_lost_replica_connection_the_next_wait_decides(pair: tuple
     master, _ = pair
     async with opened(master.url) as storage:
         assert await storage.run_acked(ONCE, keys_of("gone"), [1, b""], replicas=1, timeout_ms=1000) == (1, 1)
-        [node] = storage._nodes.values()
-        node.acked._listed = 2  # as if a migration tool had disconnected
+        [node] = storage.masters.nodes.values()
+        node.acked._listed_client_count = 2  # as if a migration tool had disconnected
         master.command("CONFIG", "RESETSTAT")
         assert await storage.run_acked(ONCE, keys_of("gone"), [2, b""], replicas=1, timeout_ms=1000) == (2, 1)
         assert "calls=2," in master.info("cmdstat_wait")

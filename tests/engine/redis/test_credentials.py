@@ -95,7 +95,7 @@ async def test_a_changed_password_file_is_used_for_open_connections(
         file.write_text("new-secret")
         await until(lambda: "An open connection keeps its login" in caplog.text)  # the server does not know it yet
         valkey.command("ACL", "SETUSER", "changing", "resetpass", ">new-secret")
-        connection = storage.connections()[0][1]
+        connection = storage.masters.list_connections()[0][1]
         await until(lambda: connection.login == ("changing", b"new-secret"))
         assert await storage.call(b"k", "SET", "k", 1) == b"OK"
         assert storage.stats.lost == 0

@@ -69,8 +69,8 @@ async def test_an_old_master_that_returns_after_a_failover_is_not_used(caplog: p
             assert await storage.run(ONCE, keys_of("m"), [1, b""]) == 1
             await asyncio.to_thread(old.start)
             for _ in range(3):
-                storage.refresh_soon()
-                await until(lambda: storage._refreshing is None)
+                storage.masters.refresh_soon()
+                await until(lambda: storage.masters.refresh_task is None)
             assert storage.topology.masters[0].address.port == new.port
             warnings = [line for line in caplog.messages if "2 masters that are not a cluster" in line]
             assert len(warnings) == 1
@@ -93,8 +93,8 @@ async def test_an_unreachable_storage_is_logged_once(caplog: pytest.LogCaptureFi
         async with opened(f"redis://{master.address},{replica.address}") as storage:
             master.kill()
             for _ in range(5):
-                storage.refresh_soon()
-                await until(lambda: storage._refreshing is None)
+                storage.masters.refresh_soon()
+                await until(lambda: storage.masters.refresh_task is None)
     assert len([line for line in caplog.messages if "masters of Redis cannot be determined" in line]) == 1
 
 

@@ -64,7 +64,7 @@ async def test_a_cancelled_start_stops_the_server(folder, monkeypatch):
     async def never_answers(path):
         return None
 
-    monkeypatch.setattr(embedded, "_hold", never_answers)
+    monkeypatch.setattr(embedded, "_open_presence", never_answers)
     server = EmbeddedServer(folder)
     with anyio.move_on_after(0.2):
         await server.start()
@@ -300,10 +300,10 @@ async def test_a_path_that_is_too_long_for_a_socket_works(long_folder):
     async with anyio.create_task_group() as group:
         link = server.socket.lstat()
         pid = process_id(server)
-        holder = server._holder
+        holder = server._presence
         group.start_soon(server.watch)
         os.kill(pid, signal.SIGKILL)
-        await until(lambda: server._holder not in (None, holder))
+        await until(lambda: server._presence not in (None, holder))
         assert process_id(server) != pid
         assert server.socket.lstat() == link, "another user could take its place while it does not exist"
         group.cancel_scope.cancel()
@@ -313,19 +313,21 @@ async def test_a_path_that_is_too_long_for_a_socket_works(long_folder):
 
 
 async def test_the_socket_of_an_earlier_version_is_used_and_later_replaced(long_folder, monkeypatch):
-    monkeypatch.setattr(EmbeddedServer, "_link", lambda self, **_: None)
-    command = EmbeddedServer._command
+    monkeypatch.setattr(EmbeddedServer, "_link_socket", lambda self, **_: None)
+    command = EmbeddedServer._build_command
     old = EmbeddedServer(long_folder)
     new = EmbeddedServer(long_folder)
     monkeypatch.setattr(
-        EmbeddedServer, "_command", lambda self, binary: [*command(self, binary), "--unixsocket", str(self.socket)]
+        EmbeddedServer,
+        "_build_command",
+        lambda self, binary: [*command(self, binary), "--unixsocket", str(self.socket)],
     )
     await old.start()
     monkeypatch.undo()
     await new.start()
     assert process_id(new) == process_id(old)
     os.kill(process_id(old), signal.SIGKILL)
-    await old._holder.closed.wait()
+    await old._presence.closed.wait()
     await new.start()
     assert new.socket.is_symlink()
     await new.leave()
@@ -348,7 +350,7 @@ async def test_the_link_of_another_user_is_not_followed(long_folder, folder):
 
 @pytest.mark.parametrize(("mode", "allowed"), [(0o755, 0o700), (0o777, 0o700), (0o750, 0o750), (0o2775, 0o770)])
 async def test_other_users_cannot_read_the_data(folder, mode, allowed):
-    """Also in a folder that others may enter, and what earlier versions have written. A group can keep its permissions."""
+    """Also in a folder that others may enter, and what earlier versions wrote. A group can keep its permissions."""
     folder.mkdir()
     folder.chmod(mode)
     server = EmbeddedServer(folder)

@@ -162,9 +162,9 @@ async def test_a_voter_that_is_behind_does_not_lead_back_to_a_former_master(stor
     """Its state was valid before. The former master may lack newer topics, so they would seem to be deleted."""
     old = storage.topology
     new = replace(old, epoch=old.epoch + 1)
-    storage._apply(new)
-    storage._apply(old)
+    storage.masters.apply(new)
+    storage.masters.apply(old)
     assert storage.topology is new
     other = replace(old, quorum=replace(old.quorum, cluster_id="created again"))
-    storage._apply(other)
+    storage.masters.apply(other)
     assert storage.topology is other

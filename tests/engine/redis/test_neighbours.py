@@ -79,7 +79,7 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
 async def test_a_cache_with_very_uneven_values_neither_counts_as_full_nor_hides_records(
     server: Server, small: str, count: int, large: int, nbytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(neighbours, "PAUSES", 0)  # records arrive much faster than checks usually do
+    monkeypatch.setattr(neighbours, "BACKOFF_FACTOR", 0)  # records arrive much faster than checks usually do
     fill(server, "page", large, nbytes)  # the oldest, so Redis evicts them first, and the number of keys hardly falls
     server.command("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
     server.command("EVAL", FILL, 0, small, count, 10, "EX", 7200)

@@ -305,7 +305,7 @@ async def test_a_process_starts_while_a_master_is_silent(masters_alone: Cluster)
 async def test_a_pipeline_shows_its_state_and_no_password() -> None:
     with Server(password="secret") as server:
         async with opened(server.url) as storage:
-            [node] = storage._nodes.values()
+            [node] = storage.masters.nodes.values()
             storage.call(b"k", "SET", "k", "secret")
             assert repr(node.pipeline) == f"<Pipeline {server.address}: connected, 1 pending, 0 queued>"
     assert repr(node.pipeline) == f"<Pipeline {server.address}: disconnected, retired, 0 pending, 0 queued>"

@@ -214,7 +214,7 @@ async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
             await engine.topics.create("orders", 1 + here)
             await until(lambda: engine.durability.copies(None, 0) == 3)
             counts = set()
-            engine.storage.on_refresh(lambda _: counts.add(engine.durability.copies(None, 0)))
+            engine.storage.masters.on_refresh(lambda _: counts.add(engine.durability.copies(None, 0)))
 
             def dead(node: Server) -> bool:
                 nodes = witness.command("CLUSTER", "NODES").decode().splitlines()

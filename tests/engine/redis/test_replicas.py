@@ -162,7 +162,7 @@ async def test_replicas_count_if_their_master_lists_another_address_than_the_clu
         wait_until(lambda: "ip=192.0.2.1" in master.info("slave0") and "online" in master.info("slave0"))
         async with an_engine(cluster.url) as engine:
             reason = f"the replica {replica.address} is connected to its master under another address"
-            assert engine.storage.unnamed_reason == reason
+            assert engine.storage.masters.unnamed_reason == reason
             await accepted(engine)
             assert "replica-announce-ip" in (await findings(engine))[COUNTS_ALL]
             replica.stop()
@@ -179,7 +179,7 @@ async def test_a_replica_that_changes_its_address_is_counted_again() -> None:
             master.command("CLIENT", "KILL", "TYPE", "replica")
             await until(lambda: "ip=192.0.2.1" in master.info("slave0") and "online" in master.info("slave0"))
             await put(engine, timeout_ms=300)
-            await until(lambda: engine.storage.unnamed_reason)
+            await until(lambda: engine.storage.masters.unnamed_reason)
             await accepted(engine)
 
             async def five_writes() -> float:
@@ -198,7 +198,7 @@ async def test_without_permission_for_role_all_connections_count() -> None:
             assert "+role" in (await findings(engine))[COUNTS_ALL], "also before the first write"
         async with an_engine(master.url) as engine:
             await accepted(engine)
-            assert "rejects ROLE" in engine.storage.unnamed_reason
+            assert "rejects ROLE" in engine.storage.masters.unnamed_reason
             master.command("CONFIG", "RESETSTAT")
             await accepted(engine)
             assert master.info("cmdstat_role") == ""  # ROLE is not sent again

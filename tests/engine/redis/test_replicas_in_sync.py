@@ -108,7 +108,7 @@ async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written(
             await accepted(engine)
             promoted.command("REPLICAOF", "NO", "ONE")
             if refreshed:
-                await engine.storage._refresh()
+                await engine.storage.masters._refresh()
             await asyncio.sleep(1.1)
             assert await put(engine, timeout_ms=700) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
@@ -123,7 +123,7 @@ async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(mon
                 assert await put(engine) is ErrorCode.NONE
                 assert not await rejected(engine)
             in_step(master, 2)
-            await engine.storage._refresh()  # type: ignore[attr-defined]
+            await engine.storage.masters._refresh()  # type: ignore[attr-defined]
             replica.command("REPLICAOF", "NO", "ONE")
             assert await rejected(engine)
 
@@ -153,9 +153,9 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.
 
 async def with_one_that_has_left() -> replicas_in_sync.ReplicasInSync:
     in_sync = replicas_in_sync.ReplicasInSync(None, list)
-    in_sync.listed([Replica(Address("b", 1), ((b"b", b"1"),))])
-    in_sync.listed([])
-    await asyncio.gather(*in_sync.asking.values())
+    in_sync.use_listed([Replica(Address("b", 1), ((b"b", b"1"),))])
+    in_sync.use_listed([])
+    await asyncio.gather(*in_sync.check_tasks.values())
     assert not in_sync.members
     return in_sync
 
@@ -199,8 +199,8 @@ async def test_a_replica_that_stays_away_delays_only_rare_writes_and_only_for_a_
     waited = []
     for offset in range(1, 50):
         await asyncio.sleep(every_s)
-        in_sync.listed([])
-        in_sync.add_after_a_pause(clients := [(b"a", b"1", b"%d" % offset)])
+        in_sync.use_listed([])
+        in_sync.add_after_silence(clients := [(b"a", b"1", b"%d" % offset)])
         waited.append(not in_sync.have_acked(clients, 1))
-        await asyncio.gather(*in_sync.asking.values())
+        await asyncio.gather(*in_sync.check_tasks.values())
     assert waited == [True] * delayed + [False] * (49 - delayed)

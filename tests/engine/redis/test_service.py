@@ -147,7 +147,7 @@ async def test_a_waiting_consumer_notices_a_shorter_log(service: Service) -> Non
         assert (await get(log, TOPIC, 15, epoch=lost.leader_epoch)).batches == []
         service.fail_over()
         subscription = log._notifications.subscription(channel)
-        log._storage.refresh_soon()  # type: ignore[attr-defined]
+        log._storage.masters.refresh_soon()  # type: ignore[attr-defined]
         await until(lambda: log._notifications.subscription(channel) != subscription, 5)
         assert (await get(log, TOPIC, 15, epoch=lost.leader_epoch)).code is ErrorCode.FENCED_LEADER_EPOCH
 
@@ -162,7 +162,9 @@ async def test_two_versions_do_not_raise_the_epoch_in_turn(service: Service, mon
         found = []
         for each in (own, later, own, later, own):
             monkeypatch.setattr(calls, "library", lambda each=each: each)
-            monkeypatch.setattr(calls, "_function", getattr(calls._function, "__wrapped__", calls._function))
+            monkeypatch.setattr(
+                calls, "_get_function", getattr(calls._get_function, "__wrapped__", calls._get_function)
+            )
             async with log_at(service) as log:
                 found.append((await write(log, 1)).leader_epoch)
         return found
@@ -238,7 +240,7 @@ async def test_doctor_believes_wait_and_not_the_replica_in_info(service: Service
 async def test_with_the_cluster_api_each_master_has_its_token(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbroker.engine.redis.storage.PROBE", "return 'forbidden'")
+    monkeypatch.setattr("redbroker.engine.redis.routing.router.INFO_PROBE", "return 'forbidden'")
     async with engine_on(cluster, replicas=1) as engine:
         topic = await engine.topics.create("orders", 12, {})
         appends = [Append.of(topic, number, a_batch()) for number in range(12)]

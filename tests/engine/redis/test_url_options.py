@@ -20,7 +20,7 @@ from valkey._parsers.url_parser import parse_url
 from redbroker.broker.requests.config_resources import log_dir
 from redbroker.engine.redis.exposure import check_encryption
 from redbroker.engine.redis.target import Target, parse_target
-from redbroker.engine.redis.url_options import KNOWN, log_once
+from redbroker.engine.redis.url_options import KNOWN_OPTIONS, log_once
 from redbroker.engine.storage import Address, StorageError
 from redbroker.engine.storage_url import storage_name
 from redbroker.settings.config import Settings
@@ -107,7 +107,7 @@ def test_as_in_celery(url: str) -> None:
 
 def test_every_option_of_redis_py_is_known() -> None:
     for_tls = inspect.signature(redis.connection.SSLConnection.__init__).parameters.keys() - {"self", "kwargs"}
-    assert {*redis.connection.URL_QUERY_ARGUMENT_PARSERS, *for_tls} - {*KNOWN} == {"ssl_ocsp_context"}
+    assert {*redis.connection.URL_QUERY_ARGUMENT_PARSERS, *for_tls} - {*KNOWN_OPTIONS} == {"ssl_ocsp_context"}
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import re
 from functools import cache
 from typing import NamedTuple
 
-from redbroker.engine.scripts import LUA, all_scripts
+from redbroker.engine.scripts import LUA, Script, all_scripts
 
 TOKEN = b"""
 local token
@@ -25,7 +25,7 @@ local function own_token(KEYS) -- with a key, because two shards can be called i
 end
 redis.register_function{function_name = NAME .. 'token', flags = {'no-writes'}, callback = own_token}
 """
-AFTER = {
+LIBRARY_OVERRIDES = {
     "in_sync_replicas": b"in_sync_replicas = function() return math.huge end",  # WAIT alone decides
     "leader_epoch": b"""
 local compare = leader_epoch
@@ -37,14 +37,14 @@ leader_epoch = function(state, epochs, rid, stored, epoch, ...)
 end""",
 }
 """What follows these files of lua/lib/ in a function."""
-INFO = re.compile(rb"redis\.call\('INFO', '\w+'\)")
-OWN_INFO = b"('master_replid:' .. own_token(KEYS) .. ' run_id:' .. token)"
+INFO_CALL = re.compile(rb"redis\.call\('INFO', '\w+'\)")
+INFO_FROM_TOKEN = b"('master_replid:' .. own_token(KEYS) .. ' run_id:' .. token)"
 NEED_MEMORY = {"append", "compact_copy", "compact_index", "compact_write"}
 """A full Redis rejects these. The others begin with a removal (lib/allow_when_full.lua), and so does `append_full`."""
 
 
 class Library(NamedTuple):
-    """Its name, with which the names of its functions begin, its source, and the scripts that it contains."""
+    """A library of Redis functions. Their names begin with `name`, and they replace the `scripts`."""
 
     name: bytes
     source: bytes
@@ -53,20 +53,36 @@ class Library(NamedTuple):
 
 @cache
 def library() -> Library:
-    """The library of this version. Changed comments do not change it."""
+    """Build the library of this version, with a function for each script that reads INFO.
+
+    Its name contains a hash of its code. Changed comments do not change it.
+    """
+    scripts = [script for script in all_scripts() if INFO_CALL.search(script.source)]
     parts = [TOKEN]
-    scripts = [each for each in all_scripts() if INFO.search(each.source)]
-    for each in scripts:
-        body = each.source
-        for file, more in AFTER.items():
-            text = (LUA / "lib" / f"{file}.lua").read_text("utf-8").encode()
-            body = body.replace(text, text + more)
-        body = re.sub(rb"(?m)^ *--.*\n", b"", INFO.sub(OWN_INFO, body))
-        parts.append(b"local function run(KEYS, ARGV)\nlocal seen = tonumber(table.remove(ARGV))\n%b\nend" % body)
-        for name in [each.name, *["append_full"] * (each.name == "append")]:
-            words = name.encode(), b"" if name in NEED_MEMORY else b"'allow-oom'"
-            parts.append(b"redis.register_function{function_name = NAME .. '%b', flags = {%b}, callback = run}" % words)
+    for script in scripts:
+        parts.append(_convert_to_function(script))
+        parts.append(_format_registration(script.name))
+        if script.name == "append":
+            parts.append(_format_registration("append_full"))
     code = b"\n".join(parts)
     version = hashlib.sha1(code).hexdigest()[:8].encode()
     head = b"#!lua name=redbroker_%b\nlocal NAME, VERSION = 'redbroker_%b_', '%b'" % (version, version, version)
-    return Library(b"redbroker_%b_" % version, head + code, frozenset(each.name for each in scripts))
+    return Library(b"redbroker_%b_" % version, head + code, frozenset(script.name for script in scripts))
+
+
+def _convert_to_function(script: Script) -> bytes:
+    """Return a script as the Lua function `run`, which reads the token instead of INFO, and has no comments."""
+    body = script.source
+    for file_name, override in LIBRARY_OVERRIDES.items():
+        original = (LUA / "lib" / f"{file_name}.lua").read_text("utf-8").encode()
+        body = body.replace(original, original + override)
+    body = INFO_CALL.sub(INFO_FROM_TOKEN, body)
+    body = re.sub(rb"(?m)^ *--.*\n", b"", body)
+    return b"local function run(KEYS, ARGV)\nlocal seen = tonumber(table.remove(ARGV))\n%b\nend" % body
+
+
+def _format_registration(name: str) -> bytes:
+    """Return the line of Lua that registers the preceding function `run` under this name."""
+    flags = b"" if name in NEED_MEMORY else b"'allow-oom'"
+    template = b"redis.register_function{function_name = NAME .. '%b', flags = {%b}, callback = run}"
+    return template % (name.encode(), flags)

@@ -23,44 +23,57 @@ class ServicePipeline(AckedPipeline):
     def __init__(self, router: Router, address: Address, service: Service) -> None:
         super().__init__(router, address)
         self._service = service
-        self.count_connections()
+        self.count_all_clients()
 
     def _send_group(self) -> None:
-        if self.connection is not None and self._groups < GROUPS_MAX:
+        """Send the next group, preceded by requests for the tokens of its scripts' shards."""
+        if self.connection is not None and self._pending_groups < GROUPS_MAX:
             for script, token in self._read_tokens(self.connection, self._next_group).items():
                 script.token = token
         super()._send_group()
 
     def _read_tokens(self, connection: Connection, commands: Iterable[Command]) -> dict[AckedCommand, ControlCommand]:
-        keys = {each: each.prefix.keys[0] for each in commands if isinstance(each, AckedCommand) and each.prefix}
-        tokens = {key: ControlCommand(self._loop, "FCALL", self._service.token.sha, 1, key) for key in {*keys.values()}}
-        for token in tokens.values():
-            connection.submit(token)
-        return {script: tokens[key] for script, key in keys.items()}
+        """Request the token of each script's shard, once for each first key. Return these requests by script."""
+        request_by_key: dict[bytes, ControlCommand] = {}
+        request_by_script: dict[AckedCommand, ControlCommand] = {}
+        for command in commands:
+            if not isinstance(command, AckedCommand) or not command.prefix:
+                continue
+            key = command.prefix.keys[0]
+            if key not in request_by_key:
+                request_by_key[key] = ControlCommand(self._loop, "FCALL", self._service.token.sha, 1, key)
+                connection.submit(request_by_key[key])
+            request_by_script[command] = request_by_key[key]
+        return request_by_script
 
-    def wait_ended(self, count: Any, took_s: float) -> None:
-        """Every WAIT counts as late, so that `_verify` follows."""
-        super().wait_ended(count, took_s)
-        self._late = True
+    def handle_wait_reply(self, count: Any, took_s: float) -> None:
+        """Keep the reply to WAIT, also as the number of replicas. It always counts as late, so that it is verified."""
+        super().handle_wait_reply(count, took_s)
+        self._wait_was_late = True
         if isinstance(count, int):
             self._service.replicas[str(self.address)] = count
 
-    def _verify(self) -> None:
+    def _start_verification(self) -> None:
+        """Read the tokens of the unverified scripts again, and compare them when a PING after them has returned."""
         if self.connection is not None:
-            after = self._read_tokens(self.connection, self._unverified)
-            last = ControlCommand(self._loop, "PING")
-            last.add_done_callback(lambda _: self._compare(after))
-            self.connection.submit(last)
+            tokens_after = self._read_tokens(self.connection, self._unverified)
+            ping = ControlCommand(self._loop, "PING")
+            ping.add_done_callback(lambda _: self._compare_tokens(tokens_after))
+            self.connection.submit(ping)
 
-    def _compare(self, after: dict[AckedCommand, ControlCommand]) -> None:
-        scripts = [each for each in self._unverified if each in after]
-        tokens = {(each.token.result(), after[each].result()) for each in scripts}
-        if all(isinstance(old, bytes) and old == new for old, new in tokens):
-            self._unverified = [each for each in self._unverified if each not in after]
+    def _compare_tokens(self, tokens_after: dict[AckedCommand, ControlCommand]) -> None:
+        """End the scripts if each shard has the same token as before they ran. Otherwise run all scripts again.
+
+        A changed token shows a failover or a restart, which may have lost their writes.
+        """
+        scripts = [script for script in self._unverified if script in tokens_after]
+        token_pairs = {(script.token.result(), tokens_after[script].result()) for script in scripts}
+        if all(isinstance(old, bytes) and old == new for old, new in token_pairs):
+            self._unverified = [script for script in self._unverified if script not in tokens_after]
             for script in scripts:
                 if not script.done():
                     script.set_result((script.reply, script.acked))
         else:
-            if any("Function not found" in str(new) for _, new in tokens):
-                self._service.load(self)
+            if any("Function not found" in str(new) for _, new in token_pairs):
+                self._service.load_library(self)
             self._run_all_again()

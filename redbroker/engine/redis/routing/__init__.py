@@ -1,0 +1,12 @@
+"""The parts of `RedisStorage` that decide where a command goes, and what happens if it is rejected.
+
+    router.py         what pipelines call: opens their connections, and handles error replies
+    masters.py        reads the topology, and keeps one `Node` for each master
+    route_table.py    the pipeline for each hash slot
+    retry_queue.py    keeps the commands of a slot in order while some are sent again
+    node.py           the two pipelines to one master
+    script_cache.py   the scripts that were called, and the encoded beginnings of their calls
+    epochs.py         confirms a new leader epoch when replicas have it
+
+None of them is called for a command that succeeds: the storage only looks up its prefix and its route here.
+"""

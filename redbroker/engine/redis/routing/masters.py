@@ -1,0 +1,183 @@
+"""Follows the topology: keeps a `Node` for each master, and the route table up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from redbroker.base.errors import KafkaError
+from redbroker.engine.redis.connection import Connection
+from redbroker.engine.redis.discovery import discover
+from redbroker.engine.redis.in_sync_pipeline import InSyncPipeline
+from redbroker.engine.redis.routing.node import Node
+from redbroker.engine.redis.routing.route_table import RouteTable
+from redbroker.engine.redis.target import Target
+from redbroker.engine.redis.topology import Topology
+from redbroker.engine.slots import SLOTS
+from redbroker.engine.storage import Address
+
+REFRESH_INTERVAL_S = 0.2
+
+log = logging.getLogger("redbroker.engine.redis.storage")  # users filter logs by this name
+
+
+class Masters:
+    """The masters as this process knows them. It has no nodes before the first `apply`."""
+
+    def __init__(
+        self, target: Target, topology: Topology, routes: RouteTable, create_node: Callable[[Address], Node]
+    ) -> None:
+        self.topology = topology
+        self.nodes: dict[Address, Node] = {}
+        self.are_several = False
+        """Whether more than one master serves slots."""
+        self.unnamed_reason = ""
+        """Why acks=all counts every replication client as a replica. Empty: replicas are recognized by name."""
+        self.refresh_task: asyncio.Task[None] | None = None
+        self._target = target
+        self._routes = routes
+        self._create_node = create_node
+        self._loop = asyncio.get_running_loop()
+        self._nodes_to_close: list[Node] = []  # also former masters: they stay connected until their last reply
+        self._owners_at_last_refresh: list[Node] = []  # MOVED changes the route table in between
+        self._last_refresh_error = ""  # kept so that it is logged only once
+        self._may_refresh = True
+        self._change_callbacks: list[Callable[[], None]] = []
+        self._refresh_callbacks: list[Callable[[Topology], None]] = []
+
+    def ensure_node(self, address: Address) -> Node:
+        """Return the node with this address. If there is none, create it and start to connect."""
+        node = self.nodes.get(address)
+        if node is None:
+            node = self._create_node(address)
+            self.nodes[address] = node
+            self._nodes_to_close.append(node)
+            if self.unnamed_reason:
+                node.acked.count_all_clients()
+            node.pipeline.connect()
+        return node
+
+    def list_connections(self) -> list[tuple[Address, Connection]]:
+        """Return the open connections to all masters, each with its address."""
+        connections = []
+        for node in self.nodes.values():
+            for pipeline in (node.pipeline, node.acked):
+                if pipeline.connection is not None:
+                    connections.append((pipeline.address, pipeline.connection))  # noqa: PERF401
+        return connections
+
+    def count_all_clients(self, reason: str) -> None:
+        """Let acks=all count every replication client from now on, because replicas cannot be recognized by name."""
+        if self.unnamed_reason:
+            return
+        log.warning("acks=all counts every client that replicates from a master as a replica: %s.", reason)
+        self.unnamed_reason = reason
+        for node in self.nodes.values():
+            node.acked.count_all_clients()
+
+    # --- reading the topology ------------------------------------------------------------------------------------
+
+    def on_topology_change(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when a slot has another master."""
+        self._change_callbacks.append(callback)
+
+    def on_refresh(self, callback: Callable[[Topology], None]) -> None:
+        """Call `callback` with the topology each time it was read."""
+        self._refresh_callbacks.append(callback)
+
+    def refresh_soon(self) -> None:
+        """Read the topology again in the background, at most once per `REFRESH_INTERVAL_S`.
+
+        A single address can lead to another master, too: that of a proxy or of a managed Redis, after a failover. Then
+        open connections still lead to the old master.
+        """
+        if self.refresh_task is None and self._may_refresh:
+            self.refresh_task = self._loop.create_task(self._refresh())
+
+    async def _refresh(self) -> None:
+        """Read and apply the topology, and log a failure. Then wait, which keeps the next refresh from starting."""
+        try:
+            topology = await discover(self._target, list(self.nodes))
+            self.apply(topology)
+            self._last_refresh_error = ""
+        except KafkaError as error:
+            is_connected = any(node.pipeline.connection for node in self.nodes.values())
+            is_single_server_down = len(self._target.seeds) <= 1 and not is_connected  # its pipeline logs that
+            if not is_single_server_down and error.message != self._last_refresh_error:
+                log.warning("The masters of Redis cannot be determined: %s", error.message)
+            self._last_refresh_error = error.message
+        except Exception:
+            log.exception("The masters of Redis cannot be determined")
+        await asyncio.sleep(REFRESH_INTERVAL_S)
+        self.refresh_task = None
+
+    # --- using a topology ----------------------------------------------------------------------------------------
+
+    def apply(self, topology: Topology) -> None:
+        """Use a new topology: change the routes, except for retry queues, and close connections to former masters."""
+        if topology.cluster != self.topology.cluster:
+            return  # another kind of server has this address now; commands to it will fail
+        if topology.is_older_than(self.topology):
+            return  # a voter that is behind would lead back to a former master
+        self.topology = topology
+        for refresh_callback in self._refresh_callbacks:
+            refresh_callback(topology)
+        self._nodes_to_close = [node for node in self._nodes_to_close if not node.has_ended()]
+        replaced_nodes = self._remove_replaced_nodes(topology)
+        self._assign_slots(topology)
+        self._retire_or_reroute(replaced_nodes)
+        previous_owners = self._owners_at_last_refresh
+        self._owners_at_last_refresh = self._routes.owners[:]
+        if previous_owners != self._owners_at_last_refresh:
+            for change_callback in self._change_callbacks:
+                change_callback()
+
+    def _remove_replaced_nodes(self, topology: Topology) -> list[Node]:
+        """Remove the nodes whose address leads to another server now, and return them. The address gets a new node."""
+        replaced_nodes = [node for node in self.nodes.values() if node.was_replaced(topology)]
+        for node in replaced_nodes:
+            log.info("%s leads to another server now, probably after a failover.", node.address)
+            del self.nodes[node.address]
+        return replaced_nodes
+
+    def _assign_slots(self, topology: Topology) -> None:
+        """Give each master of the topology a node, its replicas and its slots, and rebuild the routes."""
+        routes = self._routes
+        first_node = self.ensure_node(topology.masters[0].address)
+        if not routes.owners:  # a slot that no master serves needs a route, too
+            slot_count = SLOTS if topology.cluster else 1
+            routes.owners = [first_node] * slot_count
+        for master in topology.masters:
+            node = self.ensure_node(master.address)
+            if isinstance(node.acked, InSyncPipeline):
+                node.acked.use_copy_list(topology.copies_key(master.address))
+            elif not self.unnamed_reason:
+                node.set_replicas(master.named_replicas)
+            for first_slot, last_slot in master.ranges:
+                routes.set_owner(first_slot, last_slot, node)
+        routes.rebuild()
+
+    def _retire_or_reroute(self, replaced_nodes: list[Node]) -> None:
+        """Retire each node that serves no slot any more. Route again what is queued at disconnected other nodes."""
+        serving_nodes = set(self._routes.owners)
+        self.are_several = len(serving_nodes) > 1
+        for node in [*replaced_nodes, *self.nodes.values()]:
+            if node in serving_nodes:
+                node.pipeline.reroute_if_closed()
+                node.acked.reroute_if_closed()
+                continue
+            if node not in replaced_nodes:
+                del self.nodes[node.address]
+            node.retire()
+
+    # --- closing -------------------------------------------------------------------------------------------------
+
+    def forbid_refreshes(self) -> None:
+        """Let `refresh_soon` do nothing from now on. The caller stops `refresh_task`."""
+        self._may_refresh = False
+
+    async def close_nodes(self) -> None:
+        """Close the connections to all present and former masters."""
+        for node in self._nodes_to_close:  # not a copy: a redirect can add a node meanwhile
+            await node.close()

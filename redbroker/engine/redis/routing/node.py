@@ -1,0 +1,55 @@
+"""The connections to one master."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from redbroker.engine.redis.acked_pipeline import AckedPipeline
+from redbroker.engine.redis.pipeline import Pipeline
+from redbroker.engine.redis.replicas import Replica
+from redbroker.engine.redis.topology import Topology
+from redbroker.engine.storage import Address
+
+
+@dataclass(slots=True, eq=False)
+class Node:
+    """One master, with two connections: `acked` for scripts that wait for replicas, `pipeline` for other commands."""
+
+    address: Address
+    pipeline: Pipeline
+    acked: AckedPipeline
+
+    def set_replicas(self, replicas: Sequence[Replica]) -> None:
+        """Set the replicas that acks=all counts.
+
+        A replica that still loads its first copy counts only if it did before, or if none was known before.
+        """
+        old_names = self.acked.names
+        new_names = tuple(
+            replica.names for replica in replicas if not replica.loading or not old_names or replica.names in old_names
+        )
+        if new_names != old_names:  # otherwise the old tuple stays, because the pipeline compares by identity
+            self.acked.names = new_names
+        self.acked.in_sync.use_listed(replicas)
+
+    def retire(self) -> None:
+        """Stop using a server that is no longer a master. Each connection closes after its last reply."""
+        self.pipeline.retire()
+        self.acked.retire()
+
+    def has_ended(self) -> bool:
+        """Return whether the node has no connection, and will not connect again."""
+        return all(pipeline.retired and pipeline.connection is None for pipeline in (self.pipeline, self.acked))
+
+    def was_replaced(self, topology: Topology) -> bool:
+        """Return whether an open connection leads to a former master, although new ones to its address do not."""
+        for connection in (self.pipeline.connection, self.acked.connection):
+            if connection is not None and topology.has_replaced(connection.server_ids):
+                return True
+        return False
+
+    async def close(self) -> None:
+        """Close both connections."""
+        await self.pipeline.close()
+        await self.acked.close()

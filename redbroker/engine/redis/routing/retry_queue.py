@@ -1,0 +1,106 @@
+"""Keeps the commands of one slot in order while some of them are sent again.
+
+    1 2 3 are sent; the reply to 1 is MOVED      a RetryQueue becomes the slot's route, and PING follows 3
+    4 is submitted                               it waits in the queue
+    2 and 3 return MOVED, then PING returns      1 2 3 are sent to the new master, then 4
+
+The same happens after NOSCRIPT (the scripts are sent again with their source), and after temporary errors (after a
+delay).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Protocol
+
+from redbroker.base.errors import ErrorCode
+from redbroker.engine.redis.command import Command
+from redbroker.engine.redis.pipeline import Pipeline
+
+
+class RouteOwner(Protocol):
+    """What a queue needs from the route table."""
+
+    def route(self, command: Command) -> None:
+        """Submit a command to the node that serves its slot now."""
+
+    def restore_route(self, routes: list[Any], slot: int) -> None:
+        """Replace the slot's queue by the pipeline to its master."""
+
+    def fail_without_master(self, command: Command) -> None:
+        """Fail a command that no master has accepted."""
+
+
+class RetryQueue:
+    """The commands of one slot, until every command sent before has its reply."""
+
+    def __init__(self, route_table: RouteOwner, routes: list[Any], slot: int, commands_max: int) -> None:
+        self._route_table = route_table
+        self._routes = routes
+        self._slot = slot
+        self._commands_max = commands_max
+        self._retried_commands: list[Command] = []
+        self._new_commands: list[Command] = []
+        self._failed_keys: set[bytes] = set()
+        self._awaited_pipelines: set[Pipeline] = set()
+        self._awaited_count = 1  # replies to PING, delays, and this event loop iteration
+        self._loop = asyncio.get_running_loop()
+        self._loop.call_soon(self._count_down)
+
+    def submit(self, command: Command) -> None:
+        """Queue a new command: it is sent after those that are sent again."""
+        if len(self._new_commands) >= self._commands_max:
+            command.fail_queue_full()
+        else:
+            self._new_commands.append(command)
+
+    def flush(self) -> None:
+        """Do nothing: the commands of this queue must wait for the replies to earlier ones."""
+
+    def retry(self, pipeline: Pipeline, command: Command, delay_s: float) -> None:
+        """Queue a command that was rejected. Later ones in `pipeline` may be rejected too."""
+        self._retried_commands.append(command)
+        self._await_replies(pipeline, delay_s)
+
+    def retry_unanswered(self, command: Command) -> None:
+        """Queue a command whose connection was lost before the reply."""
+        self._retried_commands.append(command)
+
+    def fail_later(self, pipeline: Pipeline, key: bytes) -> None:
+        """Note that a script with this first key has failed for good, so that the later ones fail, too."""
+        self._failed_keys.add(key)
+        self._await_replies(pipeline, delay_s=0.0)
+
+    def _await_replies(self, pipeline: Pipeline, delay_s: float) -> None:
+        """Hold the queue until `pipeline` has the replies to all commands sent before, and `delay_s` has passed.
+
+        A PING shows the former, because replies arrive in order. Only the first call for a pipeline has an effect.
+        """
+        if pipeline not in self._awaited_pipelines:
+            self._awaited_pipelines.add(pipeline)
+            ping = pipeline.send_control("PING")
+            if ping is not None:
+                self._awaited_count += 1
+                ping.add_done_callback(self._count_down)
+            if delay_s:
+                self._awaited_count += 1
+                self._loop.call_later(delay_s, self._count_down)
+
+    def _count_down(self, _: object = None) -> None:
+        """Note that one awaited PING or delay has ended.
+
+        After the last one, restore the route and send all commands.
+        """
+        self._awaited_count -= 1
+        if self._awaited_count == 0:
+            self._route_table.restore_route(self._routes, self._slot)
+            for command in (*self._retried_commands, *self._new_commands):
+                if command.ordered_by in self._failed_keys:
+                    self._route_table.fail_without_master(command)
+                elif not command.done():
+                    self._route_table.route(command)
+
+    def close(self) -> None:
+        """Fail all commands."""
+        for command in (*self._retried_commands, *self._new_commands):
+            command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, "The storage was closed.")

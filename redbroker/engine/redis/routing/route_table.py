@@ -1,0 +1,144 @@
+"""Where the commands of each hash slot go: to a pipeline of its master, or to a `RetryQueue` in its place."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from redbroker.base.errors import ErrorCode
+from redbroker.engine.redis.acked_pipeline import AckedCommand
+from redbroker.engine.redis.command import Command
+from redbroker.engine.redis.pipeline import Pipeline
+from redbroker.engine.redis.routing.node import Node
+from redbroker.engine.redis.routing.retry_queue import RetryQueue
+from redbroker.settings.config import Settings
+
+ATTEMPTS_MIN = 5
+
+Route = Pipeline | RetryQueue
+
+
+class Refusal(NamedTuple):
+    """Replaces all routes in a process that is too old for the data: it would misread them."""
+
+    message: str
+
+    def submit(self, command: Command) -> None:
+        """Fail the command."""
+        command.fail(ErrorCode.UNSUPPORTED_VERSION, self.message)
+
+
+class RouteTable:
+    """The master and the two routes of each hash slot. Without a cluster there is only slot 0."""
+
+    def __init__(self, settings: Settings, *, has_voters: bool) -> None:
+        self.owners: list[Node] = []
+        """The master of each slot."""
+        self.direct: list[Route] = []
+        """The route of each slot for commands that do not wait for replicas."""
+        self.acked: list[Route] = []
+        """The route of each slot for scripts that wait for replicas."""
+        self.refusal: Refusal | None = None
+        """If it is set, it receives all new commands."""
+        self._settings = settings
+        self._has_voters = has_voters
+        self._loop = asyncio.get_running_loop()
+        self._slot_by_master: dict[str, int] = {}  # computed from `owners`; empty after they have changed
+
+    def get_slot_by_master(self) -> dict[str, int]:
+        """Return one slot of each master, by the master's address."""
+        if not self._slot_by_master:
+            slot_by_node = {node: slot for slot, node in enumerate(self.owners)}
+            self._slot_by_master = {str(node.address): slot for node, slot in slot_by_node.items()}
+        return dict(self._slot_by_master)
+
+    def set_owner(self, first_slot: int, last_slot: int, node: Node) -> None:
+        """Make `node` the master of a range of slots. Their routes follow in `rebuild` or `restore_route`."""
+        self.owners[first_slot : last_slot + 1] = [node] * (last_slot + 1 - first_slot)
+        self._slot_by_master = {}
+
+    def rebuild(self) -> None:
+        """Route each slot to its master, unless a `RetryQueue` holds its commands."""
+        self._slot_by_master = {}
+        # The lists stay the same objects, because retry queues refer to them.
+        self.direct[:] = _keep_retry_queues(self.direct, [node.pipeline for node in self.owners])
+        self.acked[:] = _keep_retry_queues(self.acked, [node.acked for node in self.owners])
+
+    def select_routes(self, command: Command) -> list[Route]:
+        """Return `acked` for a script that waits for replicas, and `direct` for any other command."""
+        return self.acked if isinstance(command, AckedCommand) and command.waits else self.direct
+
+    def route(self, command: Command) -> None:
+        """Submit a command to the node that serves its slot now."""
+        self.select_routes(command)[command.slot].submit(command)
+
+    def restore_route(self, routes: list[Route], slot: int) -> None:
+        """Replace the slot's `RetryQueue` in `routes` by the pipeline to its master."""
+        owner = self.owners[slot]
+        routes[slot] = owner.acked if routes is self.acked else owner.pipeline
+
+    # --- sending again -------------------------------------------------------------------------------------------
+
+    def retry(self, pipeline: Pipeline, command: Command, delay_s: float = 0.0) -> None:
+        """Send a command again, in order, after `pipeline` has the replies to all commands sent before.
+
+        If its retries have ended, it fails instead, and so do later scripts with the same first key.
+        """
+        may_retry = self.admit_retry(command)
+        if not may_retry and command.ordered_by is None:
+            return
+        routes = self.select_routes(command)
+        queue = routes[command.slot]
+        if not isinstance(queue, RetryQueue):
+            queue = RetryQueue(self, routes, command.slot, self._settings.storage_pending_max)
+            routes[command.slot] = queue
+        if may_retry:
+            queue.retry(pipeline, command, delay_s)
+        elif command.ordered_by is not None:
+            queue.fail_later(pipeline, command.ordered_by)
+
+    def retry_unanswered(self, command: Command) -> bool:
+        """Add a command of a lost connection to its slot's `RetryQueue`. Returns False if there is none."""
+        queue = self.select_routes(command)[command.slot]
+        if not isinstance(queue, RetryQueue):
+            return False
+        queue.retry_unanswered(command)
+        return True
+
+    def admit_retry(self, command: Command) -> bool:
+        """Count an attempt, and return whether the command may be sent again.
+
+        After `ATTEMPTS_MIN` attempts and `storage_retry_ms`, fail the command and return False.
+        """
+        now = self._loop.time()
+        if command.retry_until_s is None:
+            command.retry_until_s = now + self._settings.storage_retry_ms / 1000
+        command.attempts += 1
+        if command.attempts > ATTEMPTS_MIN and now >= command.retry_until_s:
+            self.fail_without_master(command)
+            return False
+        return True
+
+    def fail_without_master(self, command: Command) -> None:
+        """Fail a command that no master has accepted."""
+        tool = "redbroker cluster status" if self._has_voters else "redbroker doctor"
+        message = f"Redis is moving slots or failing over; try again. If this lasts, {tool} shows the cause."
+        command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, message)
+
+    def close(self) -> None:
+        """Fail the commands in all retry queues."""
+        for routes in (self.direct, self.acked):
+            for route in routes:
+                if isinstance(route, RetryQueue):
+                    route.close()
+
+
+def _keep_retry_queues(old_routes: list[Route], pipelines: Sequence[Pipeline]) -> list[Route]:
+    """Return the new route of each slot: its `RetryQueue` in `old_routes` if it has one, otherwise its pipeline."""
+    if not any(isinstance(route, RetryQueue) for route in old_routes):
+        return list(pipelines)
+    return [
+        route if isinstance(route, RetryQueue) else pipeline
+        for route, pipeline in zip(old_routes, pipelines, strict=True)
+    ]

@@ -1,0 +1,157 @@
+"""What pipelines need from the storage: new connections, and a decision about each rejected command."""
+
+from __future__ import annotations
+
+import logging
+
+import hiredis
+
+from redbroker.base.errors import ErrorCode
+from redbroker.base.folded_log import FoldedLog
+from redbroker.engine.keys import MetaKeys
+from redbroker.engine.redis.acked_pipeline import AckedPipeline
+from redbroker.engine.redis.command import Command
+from redbroker.engine.redis.connection import Connection, open_connection
+from redbroker.engine.redis.in_sync_pipeline import InSyncPipeline
+from redbroker.engine.redis.pipeline import Pipeline
+from redbroker.engine.redis.reply_errors import TOO_OLD, TRANSIENT, UNSETTLED, code_of, translate
+from redbroker.engine.redis.routing.epochs import EpochConfirmer
+from redbroker.engine.redis.routing.masters import Masters
+from redbroker.engine.redis.routing.node import Node
+from redbroker.engine.redis.routing.retry_queue import RetryQueue
+from redbroker.engine.redis.routing.route_table import Refusal, RouteTable
+from redbroker.engine.redis.routing.script_cache import ScriptCache
+from redbroker.engine.redis.service.pipeline import ServicePipeline
+from redbroker.engine.redis.service.service import INFO_PROBE, Service
+from redbroker.engine.redis.target import Target
+from redbroker.engine.redis.topology import Topology, read_redirect
+from redbroker.engine.storage import Address, Argument, Storage
+from redbroker.settings.config import Settings
+
+RETRY_DELAY_S = 0.01
+RETRY_DELAY_DOUBLINGS_MAX = 4
+REJECTED_WRITES = {"OOM", "MISCONF", "NOREPLICAS"}
+"""Errors of a master whose memory or disk is full, or that lacks replicas. An operator must act."""
+COUNTED_ERRORS = TRANSIENT | REJECTED_WRITES | {"MOVED", "ASK", "NOSCRIPT", "READONLY"}
+
+log = logging.getLogger("redbroker.engine.redis.storage")  # users filter logs by this name
+
+
+class CommandRouter:
+    """Implements `pipeline.Router`. It creates the pipelines of each master, and starts to connect to the masters."""
+
+    def __init__(
+        self, storage: Storage, settings: Settings, target: Target, topology: Topology, scripts: ScriptCache
+    ) -> None:
+        self.settings = settings
+        self.stats = storage.stats
+        self.target = target
+        self.routes = RouteTable(settings, has_voters=storage.keeps_in_sync)
+        self.masters = Masters(target, topology, self.routes, self._create_node)
+        self.epochs = EpochConfirmer(storage)
+        self.sends_info_probe = True
+        """Whether a new connection checks that scripts may run INFO. Only needed while the storage opens."""
+        self._storage = storage
+        self._scripts = scripts
+        self._rejections_log = FoldedLog(log)
+        self.masters.apply(topology)
+
+    # --- connections ---------------------------------------------------------------------------------------------
+
+    def _create_node(self, address: Address) -> Node:
+        """Create the pipelines to a master. How acks=all waits depends on whether there is a service, or voters."""
+        topology = self.masters.topology
+        pipeline = Pipeline(self, address)
+        acked: AckedPipeline
+        if self._storage.service:
+            acked = ServicePipeline(self, address, self._storage.service)
+        elif topology.quorum is None:
+            acked = AckedPipeline(self, address)
+        else:
+            acked = InSyncPipeline(self, address, topology.copies_key(address))
+        return Node(address, pipeline, acked)
+
+    def switch_to_service(self, service: Service) -> None:
+        """Replace the acks=all pipelines of the existing nodes by those for a service that forbids INFO in scripts."""
+        self.masters.unnamed_reason = "the service hides its replicas"
+        for node in self.masters.nodes.values():
+            node.acked = ServicePipeline(self, node.address, service)
+        self.masters.apply(self.masters.topology)
+
+    async def open_connection(self, pipeline: Pipeline) -> Connection:
+        """Connect a pipeline, and load the scripts that were called: EVALSHA then rarely fails with NOSCRIPT."""
+        commands: list[tuple[Argument, ...]] = [
+            ("SCRIPT", "LOAD", script.source) for script in self._scripts.called.values()
+        ]
+        if self.sends_info_probe:
+            commands.append(("EVAL", INFO_PROBE, 1, MetaKeys(self.settings.key_prefix).topics))
+        return await open_connection(
+            pipeline.address,
+            self.target.access,
+            pipeline,
+            timeout_s=self.settings.storage_timeout_ms / 1000,
+            pending_max=self.settings.storage_pending_max,
+            commands=commands,
+            to_master=self.masters.topology.follows_address,
+        )
+
+    # --- error replies -------------------------------------------------------------------------------------------
+
+    def handle_rejection(self, pipeline: Pipeline, command: Command, error: hiredis.ReplyError) -> None:
+        """Redirect a rejected command, send it again, or end it with a `KafkaError`."""
+        error_message = str(error)
+        code = code_of(error_message)
+        service = self._storage.service
+        if code in COUNTED_ERRORS:
+            self.stats.refusals[code] = self.stats.refusals.get(code, 0) + 1
+        if code in ("MOVED", "ASK"):
+            self._redirect(pipeline, command, error_message)
+        elif code == "NOSCRIPT" and command.prefix is not None:
+            command.payload = command.prefix.with_source(command.payload)
+            self.routes.retry(pipeline, command)
+        elif service and error_message.startswith("ERR Function not found") and command.prefix is not None:
+            service.load_library(pipeline)
+            self.routes.retry(pipeline, command, RETRY_DELAY_S)
+        elif code == UNSETTLED:
+            self.epochs.confirm_soon(error_message)
+            self.routes.retry(pipeline, command, RETRY_DELAY_S)
+        elif code in TRANSIENT:
+            self.masters.refresh_soon()
+            doublings = min(command.attempts, RETRY_DELAY_DOUBLINGS_MAX)
+            self.routes.retry(pipeline, command, RETRY_DELAY_S * 2**doublings)
+        else:
+            self._fail(pipeline, command, code, error_message)
+
+    def _fail(self, pipeline: Pipeline, command: Command, code: str, error_message: str) -> None:
+        """End a command with an error that no retry can fix, and note what the error shows about the server."""
+        kafka_code, message = translate(error_message)
+        if code == "CROSSSLOT":  # the address is a proxy for several servers
+            self._storage.mixes_slots = False
+        if code in REJECTED_WRITES:
+            address = pipeline.address
+            self._rejections_log.add((address, code), logging.WARNING, "%s rejects writes. %s", address, message)
+        if code == TOO_OLD:
+            self.routes.refusal = Refusal(message)
+        if kafka_code is ErrorCode.NOT_ENOUGH_REPLICAS:
+            self.masters.refresh_soon()  # a former master has no replicas, and scripts check that before they write
+        command.fail(kafka_code, message)
+
+    def _redirect(self, pipeline: Pipeline, command: Command, error_message: str) -> None:
+        """Follow MOVED, which gives a slot another master, or ASK, which sends only this command elsewhere."""
+        slot, address = read_redirect(error_message, pipeline.address)
+        routes = self.routes.select_routes(command)
+        # With voters: a replica that is being promoted names the master before it.
+        is_former_master = self._storage.keeps_in_sync and address not in self.masters.nodes
+        if not self._storage.cluster or address is None or is_former_master:
+            self.masters.refresh_soon()
+            self.routes.retry(pipeline, command, RETRY_DELAY_S)
+        elif error_message.startswith("MOVED"):
+            self.routes.set_owner(slot, slot, self.masters.ensure_node(address))
+            self.masters.refresh_soon()
+            self.routes.retry(pipeline, command)
+        elif isinstance(routes[slot], RetryQueue):
+            self.routes.retry(pipeline, command)  # after an earlier command that waits there
+        elif self.routes.admit_retry(command):
+            node = self.masters.ensure_node(address)
+            destination = node.acked if routes is self.routes.acked else node.pipeline
+            destination.submit_asking(command)
