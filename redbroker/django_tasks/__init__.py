@@ -24,8 +24,11 @@ class NoBackendError(SettingsError, AttributeError):
 
 
 def __getattr__(alias: str) -> RedBroker:
+    """Return the app of the backend with this alias in TASKS, for `redbroker run`. Raises NoBackendError."""
     if not settings.configured:
         raise NoBackendError("Django has no settings. Fix: set DJANGO_SETTINGS_MODULE, as manage.py does.")
-    if alias in tasks.task_backends and isinstance(found := tasks.task_backends[alias], Backend):
-        return found.app
+    if alias in tasks.task_backends:
+        backend = tasks.task_backends[alias]
+        if isinstance(backend, Backend):
+            return backend.app
     raise NoBackendError(f'TASKS has no {alias!r} with "BACKEND": "{__name__}.Backend". Fix: add it to the settings.')

@@ -25,22 +25,23 @@ from redbroker.app.retries import Retry
 from redbroker.base.error_text import traceback_of
 from redbroker.base.errors import KafkaError
 from redbroker.django_tasks.framework import backends, base, checks, exceptions, import_tasks, now, signals
-from redbroker.django_tasks.results import result_of
+from redbroker.django_tasks.results import build_task_result
 from redbroker.engine.storage_url import is_kafka
+from redbroker.jobs.records import Priority
 from redbroker.settings.config import SettingsError
 
-OF_QUEUES = ("concurrency", "drain_s", "lock", "retry", "keep", "partitions")
+QUEUE_OPTION_NAMES = ("concurrency", "drain_s", "lock", "retry", "keep", "partitions")
 DEFAULTS = {"result": "1d", "retry": Retry(on=()), "delivery_timeout_ms": 5_000, "max_block_ms": 2_000}
 """As in Django, an exception is final. A web request waits for each send."""
 TRACEBACK_BYTES_MAX = 10_000
 TASKS: dict[str, Any] = {}
-"""All that this process has declared, by their paths."""
+"""All tasks that this process has declared, by their paths."""
 APPS: dict[str, RedBroker] = {}
-"""By their settings. Django creates a backend for each thread, and these share one app."""
+"""The apps by their settings. Django creates a backend for each thread, and these share one app."""
 
 
 class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
-    """For `BACKEND` in the setting TASKS."""
+    """Runs Django's tasks as jobs of RedBroker. Name it as `BACKEND` in the setting TASKS."""
 
     supports_defer = True
     supports_async_task = True
@@ -49,39 +50,49 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
 
     @property
     def app(self) -> RedBroker:
-        """The app that runs the tasks of the project: for `redbroker run`, hooks and `app.test()`."""
-        _find_tasks()
-        for queue in map(self._app.queues.__getitem__, self.queues):
-            worker = queue._functions  # `queue.function` would fail after the first send, as in `AppConfig.ready`
+        """The app that runs the tasks of the project: for `redbroker run`, hooks and `app.test()`.
+
+        Reading it imports the project's tasks, and adds each new one to all queues as a function.
+        """
+        _discover_tasks()
+        for name in self.queues:
+            queue = self._app.queues[name]
+            # `queue.function` would fail after the first send, as in `AppConfig.ready`.
+            worker = queue._functions_worker
             for path in TASKS.keys() - worker.targets.keys():
-                run = partial(self._run, TASKS[path], queue.name)
-                worker.targets[path] = Target(run, queue.options.retry, None, Signature(run, path), has_result=True)
+                run = partial(self._run_task, TASKS[path], queue.name)
+                worker.targets[path] = Target(
+                    run, queue.options.retry, timeout_s=None, signature=Signature(run, path), has_result=True
+                )
             queue.workers[:] = [worker]
         return self._app
 
     def check(self, **_: Any) -> Iterator[Any]:
-        """For `manage.py check`. It does not connect."""
+        """Yield an error for `manage.py check` if the options of this backend are wrong. It does not connect."""
         try:
-            self._new_app()
+            self._create_app()
         except SettingsError as error:
             yield checks.Error(str(error), id="redbroker.E001")
 
     def validate_task(self, task: Any) -> None:
-        """Django calls this for each task that is declared or changed."""
+        """Check a task as Django does, and remember it. Django calls this for each task that is declared or changed."""
         is_delay = isinstance(task.run_after, timedelta)  # Django documents it, but its own check fails on it
         super().validate_task(replace(task, run_after=None) if is_delay else task)
         TASKS.setdefault(task.module_path, task)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Store a job, and return its `TaskResult`. Raises KafkaError if that fails."""
+        """Store a job for a task, send the signal `task_enqueued`, and return the `TaskResult`.
+
+        Raises KafkaError if the job cannot be stored, and ValueError if it is too large for a `kafka://` URL.
+        """
         self.validate_task(task)
         sent_at = now()
-        due = sent_at + task.run_after if isinstance(task.run_after, timedelta) else task.run_after
+        due_at = sent_at + task.run_after if isinstance(task.run_after, timedelta) else task.run_after
         call = {
             "args": base.normalize_json(args),
             "kwargs": base.normalize_json(kwargs),
             "priority": int(task.priority),
-            "run_after": due and due.isoformat(),
+            "run_after": None if due_at is None else due_at.isoformat(),
             "enqueued_at": sent_at.isoformat(),
         }
         job = {"function": task.module_path, "arguments": call}
@@ -90,60 +101,77 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             raise ValueError(f"With kafka://, a task has at most {PROGRESS_BYTES_MAX:,} bytes. Fix: pass an id.")
         sent = self._app.queues[task.queue_name].blocking.send(
             value,
-            at=due and due.astimezone(),
+            at=None if due_at is None else due_at.astimezone(),
             result=(DEFAULTS | self.options)["result"],
-            priority="high" if task.priority > 0 else "low" if task.priority < 0 else "normal",
+            priority=_to_queue_priority(task.priority),
         )
-        result = result_of(task, self.alias, call, JobStatus(sent.id, task.queue_name, task.module_path, "waiting"))
+        status = JobStatus(sent.id, task.queue_name, task.module_path, "waiting")
+        result = build_task_result(task, self.alias, call, status)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> Any:
-        """Return the `TaskResult` of a task that any process has enqueued."""
+        """Return the `TaskResult` of a task that any process has enqueued.
+
+        Raises TaskResultDoesNotExist if it is unknown or has expired, or if this process does not have the task.
+        """
         job = self._app.job(result_id)
-        if (status := job.blocking.status()) is None or not job._call or status.queue not in self.queues:
+        status = job.blocking.status()  # this also loads `_call`, the value of the job
+        if status is None or not job._call or status.queue not in self.queues:
             raise exceptions.TaskResultDoesNotExist(result_id)
         call = json.loads(job._call)
-        if (path := call["function"]) not in TASKS:
-            _find_tasks()
+        path = call["function"]
+        if path not in TASKS:
+            _discover_tasks()
         if path not in TASKS:
             raise exceptions.TaskResultDoesNotExist(f"{result_id}: this process has no task {path}. Fix: import it.")
-        return result_of(TASKS[path], self.alias, call["arguments"], status)
+        return build_task_result(TASKS[path], self.alias, call["arguments"], status)
 
     @cached_property
     def _app(self) -> RedBroker:
+        """The app that all backends with these settings share. It can send tasks; `app` also lets it run them."""
         key = repr((self.alias, sorted(self.queues), self.options))
-        return APPS.get(key) or APPS.setdefault(key, self._new_app())
+        return APPS.get(key) or APPS.setdefault(key, self._create_app())
 
-    def _new_app(self) -> RedBroker:
+    def _create_app(self) -> RedBroker:
+        """Create an app with the queues of this backend, without connecting. Raises SettingsError."""
         options = DEFAULTS | self.options
-        of_queues = {name: options.pop(name) for name in OF_QUEUES if name in options}
+        queue_options = {name: options.pop(name) for name in QUEUE_OPTION_NAMES if name in options}
         try:
             if not self.queues:
                 raise ValueError("QUEUES is empty, so no process would know what to run. Fix: list all queues.")
-            result_keep_ms(options.pop("result"))
+            result_keep_ms(options.pop("result"))  # raises if it is a wrong duration
             app = RedBroker(**options)
             for name in sorted(self.queues):
-                app.queue(name, priorities=True, **of_queues)._stores_calls = True
+                queue = app.queue(name, priorities=True, **queue_options)
+                queue._stores_calls = True
         except (TypeError, ValueError, KafkaError) as error:
             raise SettingsError(f"TASKS[{self.alias!r}]: {error}") from None
         return app
 
-    def _run(self, task: Any, queue: str, job: Job, **call: Any) -> str:
-        """One attempt, in a thread."""
+    def _run_task(self, task: Any, queue: str, job: Job, **call: Any) -> str:
+        """Run one attempt at a task, send Django's signals for its start and end, and return its value as JSON.
+
+        This runs in a thread. The times, the process and the exception of the attempt are stored as the job's progress.
+        """
         attempt: dict[str, Any] = {"started_at": now().isoformat(), "worker": f"{socket.gethostname()}:{os.getpid()}"}
 
-        def announce(signal: Any, state: Any, value: str | None = None) -> Any:
+        def publish_state(signal: Any, state: Any, value: str | None = None) -> Any:
+            """Report the attempt as progress, send a signal with the task's current result, and return that."""
             job.report_progress(attempt)
-            result = result_of(task, self.alias, call, JobStatus(job.id, queue, "", state, job.attempt, attempt, value))
+            status = JobStatus(
+                job.id, queue, function="", state=state, attempt=job.attempt, progress=attempt, result=value
+            )
+            result = build_task_result(task, self.alias, call, status)
             signal.send_robust(type(self), task_result=result)  # an error of a receiver is logged
             return result
 
-        result = announce(signals.task_started, "running")
+        result = publish_state(signals.task_started, "running")
         context = [base.TaskContext(task_result=result)] if task.takes_context else []
         try:
-            value = json.dumps(base.normalize_json(task.call(*context, *result.args, **result.kwargs)))
-            if encode_result(value, str).startswith(b"!"):
+            return_value = task.call(*context, *result.args, **result.kwargs)
+            value = json.dumps(base.normalize_json(return_value))
+            if encode_result(value, str).startswith(b"!"):  # an error would be stored instead
                 raise ValueError("The return value has more than 1 MiB. Fix: store it, and return its id.")
         except BaseException as error:
             path = f"{type(error).__module__}.{type(error).__qualname__}"
@@ -151,16 +179,28 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             attempt["error"] = {"exception_class_path": path, "traceback": traceback_of(error, TRACEBACK_BYTES_MAX)}
             attempt["finished_at"] = now().isoformat()
             failure = error if isinstance(error, Exception) else RuntimeError(f"The task has raised {error!r}.")
-            again = job.attempt < retry.attempts if isinstance(error, TryAgain) else retry.again(job.attempt, failure)
-            announce(signals.task_finished, "retrying" if again else "failed")
+            if isinstance(error, TryAgain):
+                will_retry = job.attempt < retry.attempts
+            else:
+                will_retry = retry.again(job.attempt, failure)
+            publish_state(signals.task_finished, "retrying" if will_retry else "failed")
             raise failure  # noqa: B904
         attempt["finished_at"] = now().isoformat()
-        announce(signals.task_finished, "succeeded", value)
+        publish_state(signals.task_finished, "succeeded", value)
         return value
 
 
-def _find_tasks() -> None:
-    """Also those of other backends, for `task.using(backend=…)`."""
-    for each in import_tasks():
-        if issubclass(type(each), base.Task):  # `isinstance` would load lazy objects
-            TASKS.setdefault(each.module_path, each)
+def _to_queue_priority(task_priority: int) -> Priority:
+    """Convert the priority of a Django task, a number around 0, to that of a job."""
+    if task_priority > 0:
+        return "high"
+    if task_priority < 0:
+        return "low"
+    return "normal"
+
+
+def _discover_tasks() -> None:
+    """Import the project's tasks into `TASKS`: also those of other backends, for `task.using(backend=…)`."""
+    for candidate in import_tasks():
+        if issubclass(type(candidate), base.Task):  # `isinstance` would load lazy objects
+            TASKS.setdefault(candidate.module_path, candidate)

@@ -10,9 +10,10 @@ settings = import_module("django.conf").settings
 IS_BACKPORT = not find_spec("django.tasks") or (settings.configured and "django_tasks" in settings.INSTALLED_APPS)
 
 tasks = import_module("django_tasks" if IS_BACKPORT else "django.tasks")
-base, backends, exceptions, signals = (
-    import_module(f"{tasks.__name__}.{each}") for each in ("base", "backends.base", "exceptions", "signals")
-)
+base = import_module(f"{tasks.__name__}.base")
+backends = import_module(f"{tasks.__name__}.backends.base")
+exceptions = import_module(f"{tasks.__name__}.exceptions")
+signals = import_module(f"{tasks.__name__}.signals")
 now = import_module("django.utils.timezone").now
 checks = import_module("django.core.checks")
 
@@ -22,5 +23,10 @@ def import_tasks() -> list[Any]:
     has_module = import_module("django.utils.module_loading").module_has_submodule
     if urls := getattr(settings, "ROOT_URLCONF", None):
         import_module(urls)
-    apps = [each for each in import_module("django.apps").apps.get_app_configs() if has_module(each.module, "tasks")]
-    return [each for app in apps for each in vars(import_module(f"{app.name}.tasks")).values()]
+    app_configs = import_module("django.apps").apps.get_app_configs()
+    apps_with_tasks = [app for app in app_configs if has_module(app.module, "tasks")]
+    members: list[Any] = []
+    for app in apps_with_tasks:
+        module = import_module(f"{app.name}.tasks")
+        members += vars(module).values()
+    return members

@@ -2,7 +2,7 @@
 
 the call       the task, its arguments and its options. The sender also stores it with the state of the job
 the progress   the times, the process and the exception of the last attempt
-the result     the return value, as the text that `json.dumps` makes of it
+the result     the return value, as the string that `json.dumps` makes of it
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from redbroker.app.jobs.sent_job import JobStatus
 from redbroker.django_tasks.framework import base
 
 STATES = {"running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILED"}
-"""All others are READY."""
+"""Django's status for each state of a job. All others are READY."""
 
 
-def result_of(task: Any, alias: str, call: Mapping[str, Any], job: JobStatus) -> Any:
-    """The result of a job of this task. `call` has the arguments of the job."""
+def build_task_result(task: Any, alias: str, call: Mapping[str, Any], job: JobStatus) -> Any:
+    """Return Django's `TaskResult` for a job of a task. `call` has its arguments, and `alias` names the backend."""
     attempt = job.progress or {}
     state = STATES.get(job.state, "READY")
     if state == "RUNNING" and not attempt:  # its first report follows at once
@@ -29,8 +29,12 @@ def result_of(task: Any, alias: str, call: Mapping[str, Any], job: JobStatus) ->
     errors = [base.TaskError(**attempt["error"])] if "error" in attempt else []
     if state == "FAILED" and not errors:
         errors = [base.TaskError(exception_class_path="redbroker.JobError", traceback=job.error or "It was cancelled.")]
-    options = {"priority": call["priority"], "run_after": _time(call["run_after"]), "queue_name": job.queue}
-    started = _time(attempt.get("started_at"))
+    options = {"priority": call["priority"], "run_after": _parse_time(call["run_after"]), "queue_name": job.queue}
+    started_at = _parse_time(attempt.get("started_at"))
+    worker_ids = []  # one for each attempt; only that of the last one is stored
+    if job.attempt:
+        worker_ids = ["unknown"] * (job.attempt - 1)
+        worker_ids.append(attempt.get("worker", "unknown"))
     result = base.TaskResult(
         task=replace(task, backend=alias, **options),
         id=job.id,
@@ -39,15 +43,15 @@ def result_of(task: Any, alias: str, call: Mapping[str, Any], job: JobStatus) ->
         args=call["args"],
         kwargs=call["kwargs"],
         errors=errors,
-        enqueued_at=_time(call["enqueued_at"]),
-        started_at=started,
-        last_attempted_at=started,
-        finished_at=_time(attempt.get("finished_at")) if job.has_ended else None,
-        worker_ids=[*["unknown"] * (job.attempt - 1), attempt.get("worker", "unknown")] if job.attempt else [],
+        enqueued_at=_parse_time(call["enqueued_at"]),
+        started_at=started_at,
+        last_attempted_at=started_at,
+        finished_at=_parse_time(attempt.get("finished_at")) if job.has_ended else None,
+        worker_ids=worker_ids,
     )
     object.__setattr__(result, "_return_value", json.loads(job.result or "null"))  # as Django's own backends do
     return result
 
 
-def _time(text: str | None) -> datetime | None:
-    return None if text is None else datetime.fromisoformat(text)
+def _parse_time(iso_time: str | None) -> datetime | None:
+    return None if iso_time is None else datetime.fromisoformat(iso_time)

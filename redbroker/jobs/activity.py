@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
@@ -27,6 +28,7 @@ FUNCTIONS_MAX = 2_000
 PERIOD_MS = 300_000
 HOUR_MS = 3_600_000
 RATE_MS_MIN = 10_000
+"""A rate is computed over at least this time, so that a few early jobs do not make it very high."""
 
 
 class Period(NamedTuple):
@@ -48,52 +50,81 @@ class Running(NamedTuple):
     jobs: dict[str, float]
 
 
-def record_key(topic: Topic, number: int, offset: int) -> str:
-    """The name of a job's record here. A topic that is created again has other ones."""
-    return f"{topic.hex.decode()[:12]}:{number}@{offset}"
+@dataclass
+class FunctionTotals:
+    """The sums of the periods of one function. `recent` counts the attempts in the last two periods."""
+
+    recent: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    total_s: float = 0
+    longest_s: float = 0
+
+    def add(self, period: Period, *, is_recent: bool) -> None:
+        """Add the attempts of a period."""
+        if is_recent:
+            self.recent += period.succeeded + period.failed
+        self.succeeded += period.succeeded
+        self.failed += period.failed
+        self.total_s += period.total_s
+        self.longest_s = max(period.longest_s, self.longest_s)
+
+
+def record_key(topic: Topic, partition: int, offset: int) -> str:
+    """Return the key of a job in these reports. It has the topic's id, so a topic that is created again has others."""
+    return f"{topic.hex.decode()[:12]}:{partition}@{offset}"
 
 
 async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
-    """The attempts of the last hour by function. `per_minute` is for the last five to ten minutes."""
-    first_ms = now_ms = await engine.activity.now_ms(queue)
-    recent_ms = now_ms - now_ms % PERIOD_MS - PERIOD_MS
-    sums = defaultdict[str, defaultdict[str, float]](lambda: defaultdict(int))
-    for report in (await engine.activity.read(queue, "functions")).values():
-        if len(sums) > FUNCTIONS_MAX:
+    """Load the reports of all processes, and return a row for each function with its attempts of the last hour.
+
+    `per_minute` is the rate of the last five to ten minutes.
+    """
+    now_ms = await engine.activity.now_ms(queue)
+    first_attempt_ms = now_ms
+    previous_period_ms = now_ms - now_ms % PERIOD_MS - PERIOD_MS
+    cutoff_ms = now_ms - HOUR_MS - PERIOD_MS
+    totals_by_function = defaultdict[str, FunctionTotals](FunctionTotals)
+    reports = await engine.activity.read(queue, "functions")
+    for report in reports.values():
+        if len(totals_by_function) > FUNCTIONS_MAX:
             log.warning("Queue %r has more than %d functions, so some attempts are not counted", queue, FUNCTIONS_MAX)
             break
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # reports can be large, so let other tasks run
         for row in orjson.loads(report.text):
-            if (each := Period(*row[: len(Period._fields)])).start_ms > now_ms - HOUR_MS - PERIOD_MS:
-                first_ms = min(first_ms, each.first_ms)
-                total = sums[each.function]
-                total["recent"] += each.succeeded + each.failed if each.start_ms >= recent_ms else 0
-                total["succeeded"] += each.succeeded
-                total["failed"] += each.failed
-                total["seconds"] += each.total_s
-                total["longest_s"] = max(each.longest_s, total["longest_s"])
-    minutes = max(RATE_MS_MIN, now_ms - max(recent_ms, first_ms)) / 60_000
+            period = Period(*row[: len(Period._fields)])  # a later version may have added items
+            if period.start_ms > cutoff_ms:
+                first_attempt_ms = min(first_attempt_ms, period.first_ms)
+                totals_by_function[period.function].add(period, is_recent=period.start_ms >= previous_period_ms)
+    rate_start_ms = max(previous_period_ms, first_attempt_ms)
+    minutes = max(RATE_MS_MIN, now_ms - rate_start_ms) / 60_000
     return [
         {
             "function": name,
-            "per_minute": total["recent"] / minutes,
-            "succeeded": total["succeeded"],
-            "failed": total["failed"],
-            "mean_s": total["seconds"] / (total["succeeded"] + total["failed"]),
-            "longest_s": total["longest_s"],
+            "per_minute": totals.recent / minutes,
+            "succeeded": totals.succeeded,
+            "failed": totals.failed,
+            "mean_s": totals.total_s / (totals.succeeded + totals.failed),
+            "longest_s": totals.longest_s,
         }
-        for name, total in sorted(sums.items())
+        for name, totals in sorted(totals_by_function.items())
     ]
 
 
 async def running_of(engine: Engine, queue: str, members: Iterable[str]) -> dict[str, Running]:
-    """What these members have last said that they run. Name only those that hold locks: others may be dead."""
-    found = await engine.activity.read(queue, "running", list(members))
-    now_ms = await engine.activity.now_ms(queue) if found else 0
+    """Load which jobs these members have last reported as running, by member id.
+
+    Name only members that hold locks: others may be dead, and their reports out of date.
+    """
+    reports = await engine.activity.read(queue, "running", list(members))
+    if not reports:
+        return {}
+    now_ms = await engine.activity.now_ms(queue)
     running = dict[str, Running]()
-    for member, (time_ms, text) in found.items():
-        await asyncio.sleep(0)
-        report = orjson.loads(text)
-        jobs = {key: max(0, now_ms - time_ms + ms) / 1000 for key, ms in report["jobs"].items()}
-        running[member] = Running(report["process"], jobs)
+    for member_id, (reported_ms, encoded) in reports.items():
+        await asyncio.sleep(0)  # reports can be large, so let other tasks run
+        report = orjson.loads(encoded)
+        report_age_ms = now_ms - reported_ms
+        durations_s = {key: max(0, report_age_ms + duration_ms) / 1000 for key, duration_ms in report["jobs"].items()}
+        running[member_id] = Running(report["process"], durations_s)
     return running

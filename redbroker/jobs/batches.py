@@ -16,35 +16,41 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Read, StoredBatch
 
 HEADERS_MAX = 1_000
-"""Of a job that a worker stores beside the log."""
+"""The most headers of a job that a worker stores beside the log."""
 ITEMS_MAX = 250_000
+"""The most records and headers, together, of a batch that a worker decodes."""
 BYTES_MAX = 2 << 20
 """Twice as much as the largest batch of Kafka's clients, with their defaults."""
 
 
-def jobs_in(
+def decode_job_batches(
     engine: Engine, read: Read, batches: Iterable[StoredBatch]
 ) -> Iterator[tuple[StoredBatch, list[ConsumerRecord] | KafkaError]]:
-    """The first batches with their jobs, until they have `BYTES_MAX` after decompression.
+    """Yield the first batches, each with its decoded jobs, until they have `BYTES_MAX` after decompression.
 
-    What is decoded counts as loaded, because a small batch can have very many headers.
+    A batch that is broken or too large is yielded with a KafkaError instead, and is the last one. What is decoded
+    counts as loaded for the current request, because a small batch can have very many headers.
     """
     is_worker = engine.workers.node_id >= 0
-    most = BYTES_MAX if is_worker else engine.settings.frame_bytes_max
-    left = BYTES_MAX
+    batch_bytes_max = BYTES_MAX if is_worker else engine.settings.frame_bytes_max
+    remaining_bytes = BYTES_MAX
     for stored in batches:
         shape = ConsumerRecord, (read.topic.name, read.partition), (stored.leader_epoch,)
         try:
-            payload, append_ms = read_payload(stored.batch, header := read_header(stored.batch), most)
-            if (items := header.count + count_headers(payload)) > ITEMS_MAX and is_worker:
-                raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The batch has {items:,} records and headers.")
-            count_load(len(payload) * bool(header.codec) + ITEM_BYTES * items)
+            header = read_header(stored.batch)
+            payload, append_ms = read_payload(stored.batch, header, batch_bytes_max)
+            item_count = header.count + count_headers(payload)
+            if is_worker and item_count > ITEMS_MAX:
+                raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The batch has {item_count:,} records and headers.")
+            decompressed_bytes = len(payload) if header.codec else 0
+            count_load(decompressed_bytes + ITEM_BYTES * item_count)
             jobs = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
         except KafkaError as error:
             count_load(BYTES_MAX)
             hint = " If it is too large for a worker, use --storage." if is_worker else ""
             yield stored, KafkaError(error.code, f"{error.message.rstrip('.')}.{hint}")
             return
-        yield stored, [] if header.control else jobs
-        if (left := left - len(payload)) <= 0:
+        yield stored, [] if header.control else jobs  # the marker of a transaction is no job
+        remaining_bytes -= len(payload)
+        if remaining_bytes <= 0:
             return

@@ -12,14 +12,17 @@ from redbroker.jobs.store import Calls
 
 CALLS_MAX = 200
 JSON_BYTES_MAX = 4 << 20
-"""Of one request."""
+"""The most calls, and the most bytes of JSON, in one request."""
 CONSUMING = ("read", "find", "scheduled", "cancel", "cancel_unique")
 """The calls that count for the quota to consume."""
 CONFIG = ConfigDict(val_json_bytes="base64", ser_json_bytes="base64", extra="forbid")
 
 
 class Format(NamedTuple):
-    """`types` has all parameters in order. `arguments` lacks `topic` and `data`, which have fields of their own."""
+    """How the arguments and the result of one call are encoded.
+
+    `types` has all parameters in order. `arguments` lacks `topic` and `data`, which have fields of their own.
+    """
 
     types: dict[str, Any]
     arguments: type[BaseModel]
@@ -28,13 +31,13 @@ class Format(NamedTuple):
 
 @functools.cache
 def format_of(call: str) -> Format:
-    """That of a method of `Calls`."""
+    """Return the format of the method of `Calls` with this name, built from its annotations."""
     method = getattr(Calls, call)
     types = get_type_hints(method, include_extras=True)
     result = TypeAdapter(types.pop("return"), config=CONFIG)
-    fields: dict[str, Any] = {
-        name: (types[name], ... if each.default is each.empty else each.default)
-        for name, each in inspect.signature(method).parameters.items()
-        if name not in ("self", "topic", "data")
-    }
+    fields: dict[str, Any] = {}
+    for name, parameter in inspect.signature(method).parameters.items():
+        if name not in ("self", "topic", "data"):
+            default = ... if parameter.default is parameter.empty else parameter.default  # `...` means required
+            fields[name] = (types[name], default)
     return Format(types, create_model(call, __config__=CONFIG, **fields), result)

@@ -1,6 +1,9 @@
-"""Cancels jobs, or lets them start now. All that belongs to a job changes: its record, its unique text, its result.
+"""Cancels jobs, or lets them start now. All that belongs to a job changes: its record, its unique key, its result.
 
-An operator names a job by its unique text, by its id, or by its record: `mails:0:42`. A schedule has its own name.
+An operator names a job by its unique key, by its id, or by its record: `mails:0:42`. A schedule has its own name.
+
+A job that was sent with a delay or a unique key first waits beside the log, among the delayed records, and has no
+offset there. It is appended to the log when it is due and a process has room for it.
 """
 
 from __future__ import annotations
@@ -19,14 +22,15 @@ from redbroker.engine.loads import check_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import NEXT_BYTES, DelayedRecord, Place, new_id, own_key
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.jobs.batches import jobs_in
-from redbroker.jobs.origin import Origin, no_result
+from redbroker.jobs.batches import decode_job_batches
+from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import (
     ID,
+    NO_OFFSET,
     OWN_ID,
     UNIQUE_PARTITION,
-    id_of,
     level_names,
+    read_job_id,
     result_ms,
     unique_of,
     wants_result,
@@ -42,8 +46,11 @@ if TYPE_CHECKING:
 
 STORE_S = 60.0
 """Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
-RECORD = re.compile(r"(.+):(\d{1,9}):(\d{1,18})", re.ASCII)
-AT_ONCE = 200
+RECORD_NAME = re.compile(r"(.+):(\d{1,9}):(\d{1,18})", re.ASCII)
+"""The topic, partition and offset in a name such as `mails:0:42`."""
+ANY_ID = ""
+"""The id in the `Place` of a job that is named by its record."""
+CHUNK_SIZE = 200
 CLIENT_BYTES_MAX = 300_000
 """The batches of the SDK are smaller, unless they have one large job."""
 
@@ -53,7 +60,10 @@ Changed = Literal["done", "running", "unknown"]
 
 
 class FoundJob(NamedTuple):
-    """A job in the log, read in `leader_epoch`. With the offset -1, it waits for its time, in `batch`."""
+    """An unfinished job. If it is in the log, it was read in `leader_epoch`.
+
+    If it waits beside the log, its record has `NO_OFFSET`, and `batch` is what is stored there.
+    """
 
     topic: Topic
     record: ConsumerRecord
@@ -61,15 +71,18 @@ class FoundJob(NamedTuple):
     batch: bytes = b""
 
     @property
-    def key(self) -> str:
-        """Its key among the delayed records."""
-        return unique_of(self.record) or (own_key(id_of(self.record)) if wants_result(self.record) else "")
+    def delayed_key(self) -> str:
+        """Its key among the delayed records: its unique key, or else one from its id if it has `result=`; or empty."""
+        if unique := unique_of(self.record):
+            return unique
+        return own_key(read_job_id(self.record)) if wants_result(self.record) else ""
 
 
 class QueueChanges:
-    """Those of one queue. `timeout_s`: for so long, a call to Redis is repeated. All methods raise KafkaError.
+    """Cancels the jobs of one queue, or lets them start now. All methods raise KafkaError.
 
-    `results`: as a client of a worker sees them.
+    timeout_s   for so long, a failed call to Redis is repeated
+    results     the results as one client of a worker may see them. Default: those of the engine
     """
 
     def __init__(self, engine: Engine, queue: str, timeout_s: float = STORE_S, results: Results | None = None) -> None:
@@ -80,196 +93,275 @@ class QueueChanges:
 
     @property
     def topics(self) -> list[Topic]:
-        """The topics of its priorities that exist."""
-        found = filter(None, map(self._engine.topics.get, level_names(self._queue)))
-        return [each for each in found if self._engine.topics.configs.is_level(each.name, self._queue)]
+        """The existing topics of the queue's priorities, the highest first."""
+        topics = []
+        for name in level_names(self._queue):
+            topic = self._engine.topics.get(name)
+            if topic is not None and self._engine.topics.configs.is_level(topic.name, self._queue):
+                topics.append(topic)
+        return topics
 
     # --- cancel --------------------------------------------------------------------------------------------------
 
     async def cancel(self, name: str) -> Changed:
-        """Cancel the jobs, and delete the schedule, that an operator has named. Each priority has its own texts."""
+        """Cancel the jobs, and delete the schedule, that an operator has named by a unique key, an id or a record.
+
+        There can be several jobs, because each priority has its own unique keys.
+        """
         was_waiting = await self.cancel_unique(name, self.topics)
-        outcomes = [await self._cancel(job) async for job in self._find(name)]
-        return "done" if was_waiting else best_of(outcomes)
+        outcomes = []
+        async for job in self._find_jobs(name):
+            outcome = await self._cancel_job(job)
+            outcomes.append(outcome)
+        return "done" if was_waiting else summarize_outcomes(outcomes)
 
-    async def _cancel(self, job: FoundJob) -> Outcome:
-        id = id_of(job.record)
+    async def _cancel_job(self, job: FoundJob) -> Outcome:
+        """Cancel one job: through its state if it has `result=`, else among the delayed records, else in the log."""
         record = job.record
-        if wants_result(record) and OWN_ID.fullmatch(id) and self.is_own(await self._state(id)):
-            await self._results.note(id, queue=self._queue)  # its sender may not have stored that yet
-            place = Place(job.topic, record.partition, id, record.offset, unique_of(record))
-            return "done" if await self.cancel_by_id(id, result_ms(record), place) else "finished"
-        if (job.key or record.offset < 0) and await self._take_out(job.topic, record.partition, job.key, id):
+        job_id = read_job_id(record)
+        if wants_result(record) and OWN_ID.fullmatch(job_id) and self.belongs_to_queue(await self._load_state(job_id)):
+            await self._results.note(job_id, queue=self._queue)  # its sender may not have stored its state yet
+            place = Place(job.topic, record.partition, job_id, record.offset, unique_of(record))
+            was_cancelled = await self.cancel_by_id(job_id, result_ms(record), place)
+            return "done" if was_cancelled else "finished"
+        is_in_log = record.offset >= 0
+        may_be_delayed = job.delayed_key or not is_in_log
+        if may_be_delayed and await self._cancel_unstarted(job.topic, record.partition, job.delayed_key, job_id):
             return "done"
-        return "finished" if record.offset < 0 else await self._change("cancel", job)
+        if not is_in_log:
+            return "finished"
+        return await self._change_record("cancel", job)
 
-    async def _state(self, id: str) -> StoredJob | None:
-        return await self._results.read(id, brief=True, queue=self._queue)
+    async def _load_state(self, job_id: str) -> StoredJob | None:
+        """Load the state of a job without its result and progress. Return None if nothing is stored."""
+        return await self._results.read(job_id, brief=True, queue=self._queue)
 
-    def is_own(self, stored: StoredJob | None) -> bool:
-        """False for the state of a job of another queue: any producer can write its id into a header.
+    def belongs_to_queue(self, state: StoredJob | None) -> bool:
+        """Return False if this is the state of a job of another queue: any producer can write its id into a header.
 
         Versions up to 0.3 store results without a queue. A worker gives these to no client.
         """
-        return stored is None or stored.queue == self._queue or (not stored.queue and self._engine.workers.node_id < 0)
+        if state is None or state.queue == self._queue:
+            return True
+        is_worker = self._engine.workers.node_id >= 0
+        return not state.queue and not is_worker
 
     async def cancel_unique(self, unique: str, topics: Iterable[Topic]) -> bool:
-        """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
-        found = False
+        """Cancel the waiting jobs and delete the schedules with this key in `topics`. Return whether there was one."""
+        delayed = self._engine.delayed
+        has_cancelled = False
         for topic in topics:
-            if id := await repeated(
-                partial(self._engine.delayed.holder, topic, UNIQUE_PARTITION, unique), self._timeout_s
-            ):
-                found |= await self._take_out(topic, UNIQUE_PARTITION, unique, id)
-            unschedule = partial(self._engine.delayed.unschedule, topic, unique, id=new_id())
-            found |= await repeated(unschedule, self._timeout_s)
-        return found
+            job_id = await repeated(partial(delayed.holder, topic, UNIQUE_PARTITION, unique), self._timeout_s)
+            if job_id:
+                has_cancelled |= await self._cancel_unstarted(topic, UNIQUE_PARTITION, unique, job_id)
+            unschedule = partial(delayed.unschedule, topic, unique, id=new_id())
+            has_cancelled |= await repeated(unschedule, self._timeout_s)
+        return has_cancelled
 
-    async def cancel_by_id(self, id: str, keep_ms: int, place: Place | None) -> bool:
-        """Cancel a job with `result=`, or notify its process. False if it has ended. It can be repeated.
+    async def cancel_by_id(self, job_id: str, keep_ms: int, place: Place | None) -> bool:
+        """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended.
 
-        The mark in its result has no expiry until no process can get the job any more.
+        First its state is marked as cancelled. Then, if its `place` is known, the job is removed from there. The mark
+        has no expiry until no process can get the job any more. The call can be repeated.
         """
         results = self._results
-        cancelled = no_result(id, self._queue, "cancelled")
-        level = self._queue if place is None else place.topic.name
-        if not await results.cancel(id, cancelled, topic=level, queue=self._queue):
+        cancelled_error = encode_no_result(job_id, self._queue, "cancelled")
+        topic_name = self._queue if place is None else place.topic.name
+        if not await results.cancel(job_id, cancelled_error, topic=topic_name, queue=self._queue):
             return False
         if place is None:
             return True
-        topic, number, _, offset, unique = place
-        if (offset < 0 or unique) and await self._take_out(topic, number, unique or own_key(id), id):
+        topic, partition, _, offset, unique = place
+        is_in_log = offset >= 0
+        may_be_delayed = unique or not is_in_log
+        if may_be_delayed and await self._cancel_unstarted(topic, partition, unique or own_key(job_id), job_id):
             return True
-        if offset >= 0 and await self._skip(topic, number, offset, id):
-            await results.store(id, cancelled, max(keep_ms, TTL_MS), cancelled=True, queue=self._queue)
+        if is_in_log and await self._skip_record(topic, partition, offset, job_id):
+            await results.store(job_id, cancelled_error, max(keep_ms, TTL_MS), cancelled=True, queue=self._queue)
         return True
 
-    async def remove_delayed(self, topic: Topic, number: int) -> int:
-        """Cancel some jobs of a partition that are not in its log yet, and return how many there were.
+    async def remove_delayed(self, topic: Topic, partition: int) -> int:
+        """Cancel the next chunk of the jobs of a partition that are not in its log yet, and return their number.
 
         Repeat it until that is 0. Schedules stay.
         """
         check_loads()
-        found = await self._engine.delayed.next(topic, number, AT_ONCE, max_bytes=NEXT_BYTES)
-        await asyncio.gather(*(self._take_out(topic, number, each.key, each.id) for each in found))
-        return len(found)
+        jobs = await self._engine.delayed.next(topic, partition, CHUNK_SIZE, max_bytes=NEXT_BYTES)
+        await asyncio.gather(*(self._cancel_unstarted(topic, partition, job.key, job.id) for job in jobs))
+        return len(jobs)
 
-    async def _take_out(self, topic: Topic, number: int, key: str, id: str) -> bool:
-        """Cancel a job that was sent with a delay or a unique text, unless it has begun. Its text is free at once."""
-        engine = self._engine
-        cancel = partial(engine.delayed.cancel, topic, number, self._queue, key, id=new_id(), only=id)
-        if (gone := await repeated(cancel, self._timeout_s)) is None:
+    async def _cancel_unstarted(self, topic: Topic, partition: int, key: str, job_id: str) -> bool:
+        """Cancel a job that was sent with a delay or a unique key. Return False if it is gone or has begun.
+
+        `key` is its key among the delayed records, which is free at once. If the job has reached the log, its record is
+        skipped. If it has `result=`, the cancellation is stored as its result.
+        """
+        cancel = partial(self._engine.delayed.cancel, topic, partition, self._queue, key, id=new_id(), only=job_id)
+        cancelled = await repeated(cancel, self._timeout_s)
+        if cancelled is None:
             return False
 
-        async def finish() -> None:
-            is_out = gone.offset < 0 or await self._skip(topic, number, gone.offset, id)
-            needs_mark = gone.offset >= 0 and key == own_key(id)  # without a text, a process looks only at the result
-            if (needs_mark and not is_out) or (gone.batch and not any(map(wants_result, iter_records(gone.batch)))):
+        async def skip_and_store_result() -> None:
+            is_in_log = cancelled.offset >= 0
+            is_unreachable = not is_in_log or await self._skip_record(topic, partition, cancelled.offset, job_id)
+            # Without a unique key, a process that gets the record looks only at the mark in the job's state.
+            needs_mark = is_in_log and key == own_key(job_id)
+            if needs_mark and not is_unreachable:  # storing a result would let the mark expire
                 return
-            if not self.is_own(stored := await self._state(id)):
+            if cancelled.batch and not any(map(wants_result, iter_records(cancelled.batch))):
                 return
-            keep_ms = TTL_MS if stored is None else Origin.of(stored).keep_ms
-            cancelled = no_result(id, self._queue, "cancelled")
-            keep_ms = max(keep_ms, TTL_MS * needs_mark)
-            await self._results.store(id, cancelled, keep_ms, cancelled=True, topic=topic.name, queue=self._queue)
+            state = await self._load_state(job_id)
+            if not self.belongs_to_queue(state):
+                return
+            keep_ms = TTL_MS if state is None else Origin.of(state).keep_ms
+            if needs_mark:
+                keep_ms = max(keep_ms, TTL_MS)
+            error = encode_no_result(job_id, self._queue, "cancelled")
+            await self._results.store(job_id, error, keep_ms, cancelled=True, topic=topic.name, queue=self._queue)
 
-        with contextlib.suppress(KafkaError):  # then counts are right, and its sender learns it, a little later
-            await repeated(finish, self._timeout_s)
+        # The job is cancelled already. If the rest fails, the counts become correct, and its sender learns it, later.
+        with contextlib.suppress(KafkaError):
+            await repeated(skip_and_store_result, self._timeout_s)
         return True
 
-    async def _skip(self, topic: Topic, number: int, offset: int, id: str) -> bool:
-        """Let no process get the record of this job. False if one has it."""
-        job = await self._read(topic, number, offset)
-        return job is not None and id_of(job.record) == id and await self._change("cancel", job) == "done"
+    async def _skip_record(self, topic: Topic, partition: int, offset: int, job_id: str) -> bool:
+        """Let no process get the record of this job. Return False if one has it, or if it is not at this offset."""
+        job = await self._read_job(topic, partition, offset)
+        if job is None or read_job_id(job.record) != job_id:
+            return False
+        return await self._change_record("cancel", job) == "done"
 
     # --- run now -------------------------------------------------------------------------------------------------
 
     async def run_now(self, name: str) -> Changed:
-        """End the delay of a job, or the pause before its next attempt. A schedule sends one more job."""
-        engine = self._engine
+        """End the delay of the jobs with this name, or their backoff before a retry. A schedule sends one more job."""
+        delayed = self._engine.delayed
         for topic in self.topics:
-            while (schedule := await engine.delayed.find_schedule(topic, name)) is not None:
-                batch = with_time(schedule.batch, await engine.delayed.now_ms(topic))
-                if await engine.delayed.fire(topic, name, schedule, schedule.next_ms, batch):
+            # `fire` fails if another process has changed the schedule since it was read. Then it is read again.
+            while schedule := await delayed.find_schedule(topic, name):
+                batch = replace_timestamp(schedule.batch, await delayed.now_ms(topic))
+                if await delayed.fire(topic, name, schedule, schedule.next_ms, batch):
                     return "done"
                 check_loads()
-        return best_of([await self._run_now(job) async for job in self._find(name)])
+        outcomes = []
+        async for job in self._find_jobs(name):
+            outcome = await self._run_job_now(job)
+            outcomes.append(outcome)
+        return summarize_outcomes(outcomes)
 
-    async def _run_now(self, job: FoundJob) -> Outcome:
-        engine = self._engine
-        id = id_of(job.record)
+    async def _run_job_now(self, job: FoundJob) -> Outcome:
+        """End the backoff of a job in the log, or make a delayed job due now and update the time in its state."""
+        delayed = self._engine.delayed
         record = job.record
+        job_id = read_job_id(record)
         if record.offset >= 0:
-            return await self._change("run", job)
-        batch = with_time(job.batch, min(record.timestamp_ms, await engine.delayed.now_ms(job.topic)))
-        await engine.delayed.advance(job.topic, record.partition, DelayedRecord(0, id, job.key, batch))
-        if (stored := await self._state(id)) is not None and stored.sent and self.is_own(stored):
-            await self._results.note(id, self._queue, sent=dataclasses.replace(Origin.of(stored), due_ms=0).pack())
+            return await self._change_record("run", job)
+        now_ms = await delayed.now_ms(job.topic)
+        batch = replace_timestamp(job.batch, min(record.timestamp_ms, now_ms))
+        due_ms = 0  # at once
+        await delayed.advance(job.topic, record.partition, DelayedRecord(due_ms, job_id, job.delayed_key, batch))
+        state = await self._load_state(job_id)
+        if state is not None and state.sent and self.belongs_to_queue(state):
+            origin = dataclasses.replace(Origin.of(state), due_ms=due_ms)
+            await self._results.note(job_id, self._queue, sent=origin.pack())
         return "done"
 
     # --- find ----------------------------------------------------------------------------------------------------
 
-    async def _find(self, name: str) -> AsyncIterator[FoundJob]:
-        """The unfinished jobs with this name. Any sender can use an id again, so they are loaded one by one."""
-        for place in await self._places(name):
+    async def _find_jobs(self, name: str) -> AsyncIterator[FoundJob]:
+        """Yield the unfinished jobs with this name. Any sender can use an id again, so they are loaded one by one."""
+        for place in await self._find_places(name):
             check_loads()
-            if job := await self._unfinished(place):
+            if job := await self._load_unfinished(place):
                 yield job
 
-    async def _places(self, name: str) -> list[Place]:
-        """Where they can be."""
-        engine = self._engine
+    async def _find_places(self, name: str) -> list[Place]:
+        """Return all positions where a job can be, if `name` is its unique key, the name of its record, or its id."""
         topics = {topic.name: topic for topic in self.topics}
-        holders = [(topic, await engine.delayed.holder(topic, UNIQUE_PARTITION, name)) for topic in topics.values()]
-        places = [Place(topic, UNIQUE_PARTITION, id, unique=name) for topic, id in holders if id]
-        if (named := RECORD.fullmatch(name)) and named[1] in topics and int(named[2]) < topics[named[1]].partitions:
-            places.append(Place(topics[named[1]], int(named[2]), "", int(named[3])))
-        if not OWN_ID.fullmatch(name):
-            return places
-        stored = await self._state(name)
-        origin = Origin() if stored is None else Origin.of(stored)
-        if (known := topics.get(origin.topic)) is not None and str(known.id) == origin.topic_id:
-            return [*places, Place(known, origin.partition, name, origin.offset, origin.unique)]
-        return places + [Place(topic, number, name) for topic in topics.values() for number in range(topic.partitions)]
+        places = []
+        for topic in topics.values():
+            job_id = await self._engine.delayed.holder(topic, UNIQUE_PARTITION, name)
+            if job_id:
+                places.append(Place(topic, UNIQUE_PARTITION, job_id, unique=name))
+        if match := RECORD_NAME.fullmatch(name):
+            topic_name, partition, offset = match.groups()
+            if topic_name in topics and int(partition) < topics[topic_name].partitions:
+                places.append(Place(topics[topic_name], int(partition), ANY_ID, int(offset)))
+        if OWN_ID.fullmatch(name):
+            places += await self._find_places_by_id(name, topics)
+        return places
 
-    async def _unfinished(self, place: Place) -> FoundJob | None:
-        """It looks among the delayed jobs first: from there, a job moves to the log."""
-        topic, number, id, offset, _ = place
-        if offset < 0 and (batch := await self._engine.delayed.waiting_batch(place)):
-            _, time_ms, key, value, headers = next(iter_records(batch))
-            headers = [*(each for each in headers if each[0] != ID), (ID, id.encode())]
-            return FoundJob(topic, ConsumerRecord(topic.name, number, -1, time_ms, key, value, headers), batch=batch)
-        found, offset = await self._engine.delayed.find(place, self._queue)
-        job = await self._read(topic, number, offset) if found == "unfinished" else None
-        return job if job is not None and id in ("", id_of(job.record)) else None
+    async def _find_places_by_id(self, job_id: str, topics: dict[str, Topic]) -> list[Place]:
+        """Return the position in the state of a job. Without one, return all partitions: it may be delayed in any."""
+        state = await self._load_state(job_id)
+        origin = Origin() if state is None else Origin.of(state)
+        origin_topic = topics.get(origin.topic)
+        if origin_topic is not None and str(origin_topic.id) == origin.topic_id:
+            return [Place(origin_topic, origin.partition, job_id, origin.offset, origin.unique)]
+        places = []
+        for topic in topics.values():
+            places += [Place(topic, partition, job_id) for partition in range(topic.partitions)]
+        return places
 
-    async def _read(self, topic: Topic, number: int, offset: int) -> FoundJob | None:
-        """The job at an offset. None if there is none."""
-        [result] = await self._engine.log.read([read := Read(topic, number, offset, 1)], max_bytes=1)
-        if isinstance(result, KafkaError) and result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
+    async def _load_unfinished(self, place: Place) -> FoundJob | None:
+        """Return the job at a position, or None if there is none or it is finished.
+
+        It looks among the delayed jobs first, because a job moves from there to the log.
+        """
+        topic, partition, job_id, offset, _ = place
+        batch = await self._engine.delayed.waiting_batch(place) if offset < 0 else None
+        if batch:
+            _, timestamp_ms, key, value, headers = next(iter_records(batch))
+            other_headers = [header for header in headers if header[0] != ID]
+            headers = [*other_headers, (ID, job_id.encode())]
+            record = ConsumerRecord(
+                topic.name, partition, NO_OFFSET, timestamp_ms, key=key, value=value, headers=headers
+            )
+            return FoundJob(topic, record, batch=batch)
+        status, offset = await self._engine.delayed.find(place, self._queue)
+        if status != "unfinished":
             return None
-        batches = raised(result).batches[:1]
-        if batches and self._results is not self._engine.results:  # a request of a client can have many such calls
+        job = await self._read_job(topic, partition, offset)
+        if job is None or job_id not in (ANY_ID, read_job_id(job.record)):
+            return None
+        return job
+
+    async def _read_job(self, topic: Topic, partition: int, offset: int) -> FoundJob | None:
+        """Read the job at an offset. Return None if there is none, or its batch is too large for a client."""
+        one_batch_bytes = 1  # a read returns its first batch, however large it is
+        read = Read(topic, partition, offset, one_batch_bytes)
+        [result_or_error] = await self._engine.log.read([read], max_bytes=one_batch_bytes)
+        if isinstance(result_or_error, KafkaError) and result_or_error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
+            return None
+        result = raised(result_or_error)
+        batches = result.batches[:1]
+        is_for_client = self._results is not self._engine.results
+        if batches and is_for_client:  # one request of a client can have many such calls
             try:
                 read_payload(batches[0].batch, read_header(batches[0].batch), CLIENT_BYTES_MAX)
             except KafkaError:
                 return None  # the mark in its result stops the job when it begins
-        for _, jobs in jobs_in(self._engine, read, batches):
+        for _, jobs in decode_job_batches(self._engine, read, batches):
             for record in raised(jobs):
                 if record.offset == offset:
-                    return FoundJob(topic, record, raised(result).leader_epoch)
+                    return FoundJob(topic, record, result.leader_epoch)
         return None
 
-    async def _change(self, action: Literal["cancel", "run"], job: FoundJob) -> Outcome:
+    async def _change_record(self, action: Literal["cancel", "run"], job: FoundJob) -> Outcome:
+        """Cancel a job in the log that no process has locked, or end its backoff."""
         share = self._engine.shares.of(job.topic, job.record.partition, self._queue)
         return await repeated(partial(share.change, action, job.record.offset, job.leader_epoch), self._timeout_s)
 
 
-def best_of(outcomes: Collection[Outcome]) -> Changed:
-    """What a change of some jobs has done."""
-    return "done" if "done" in outcomes else "running" if "running" in outcomes else "unknown"
+def summarize_outcomes(outcomes: Collection[Outcome]) -> Changed:
+    """Return "done" if any job was changed, else "running" if any runs, else "unknown"."""
+    if "done" in outcomes:
+        return "done"
+    if "running" in outcomes:
+        return "running"
+    return "unknown"
 
 
-def with_time(batch: bytes, time_ms: int) -> bytes:
-    """The same batch with another time."""
+def replace_timestamp(batch: bytes, time_ms: int) -> bytes:
+    """Return a copy of a batch in which all records have this timestamp."""
     return build_batch([record._replace(timestamp=time_ms) for record in iter_records(batch)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -11,43 +12,81 @@ from redbroker.engine.loads import check_loads
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import divide
 from redbroker.engine.shares.shares import AT_ONCE, Acknowledgement, ShareLimits
-from redbroker.jobs.removed import end_results, ids_in, offsets_in
+from redbroker.jobs.removed import end_results, iter_offsets, load_result_ids
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.shares import SharePartition
 
-STEP = 2_000
+CHUNK_OFFSETS = 2_000
 LIMITS = ShareLimits(attempts_max=2**31, in_flight_max=2**31, dead_letters=True)
+"""With these, no limit of the group keeps a job from being locked."""
 
 
-async def skip_waiting(engine: Engine, topic: Topic, number: int, queue: str) -> int:
-    """Finish the new jobs of a partition as a member would, and cancel those in a pause. Returns their number."""
-    share = engine.shares.of(topic, number, queue)
-    member = new_id()
-    removed = 0
-    [log] = map(raised, await engine.log.bounds([(topic, number)]))
-    at = max(log.log_start_offset, (await share.describe()).next_offset)
-    held = await share.all_held()
-    while at < log.high_watermark:
+async def skip_waiting(engine: Engine, topic: Topic, partition: int, queue: str) -> int:
+    """Remove the jobs in the log of a partition that do not run, and return their number.
+
+    New jobs are locked and accepted, as a member would do it. Those that wait for a retry are cancelled. Jobs that are
+    sent meanwhile stay.
+    """
+    share = engine.shares.of(topic, partition, queue)
+    member_id = new_id()
+    [bounds_or_error] = await engine.log.bounds([(topic, partition)])
+    bounds = raised(bounds_or_error)
+    state = await share.describe()
+    chunk_end = max(bounds.log_start_offset, state.next_offset)
+    in_flight_ranges = await share.all_held()
+    removed_count = 0
+    while chunk_end < bounds.high_watermark:
         check_loads()
-        at = min(at + STEP, log.high_watermark)
-        got = await share.acquire(member, LIMITS, end=at, most=STEP, begin=0, new_first=True)
-        earlier, later = divide(sorted(each for each in got.ranges if not each.dead), [(0, log.high_watermark)])
-        if later:  # retries of jobs that were sent meanwhile
-            await share.acknowledge(member, LIMITS, [Acknowledgement("return", *each[:2]) for each in later])
-        if own := [each[:2] for each in earlier]:
-            await end_results(engine, queue, await ids_in(engine, topic, number, [*offsets_in(own)]), "cancelled")
-            await share.acknowledge(member, LIMITS, [Acknowledgement("accept", *each) for each in own])
-        counted = await engine.status.count([(topic, number, first, last + 1) for first, last in own])  # no markers
-        removed += sum(
-            each.records if each else last - first + 1 for (first, last), each in zip(own, counted, strict=True)
+        chunk_end = min(chunk_end + CHUNK_OFFSETS, bounds.high_watermark)
+        removed_count += await _accept_chunk(
+            engine, share, queue, member_id=member_id, chunk_end=chunk_end, log_end=bounds.high_watermark
         )
-    offsets = offsets_in(held)
-    while some := [*islice(offsets, AT_ONCE)]:
+    removed_count += await _cancel_in_flight(engine, share, queue, in_flight_ranges, bounds.leader_epoch)
+    return removed_count
+
+
+async def _accept_chunk(
+    engine: Engine, share: SharePartition, queue: str, *, member_id: str, chunk_end: int, log_end: int
+) -> int:
+    """Lock the new jobs before `chunk_end`, store that they were cancelled, and accept them. Return their number.
+
+    `log_end` is where the log ended when the removal began.
+    """
+    topic, partition = share.topic_partition
+    acquired = await share.acquire(member_id, LIMITS, end=chunk_end, most=CHUNK_OFFSETS, begin=0, new_first=True)
+    locked_ranges = sorted(locked for locked in acquired.ranges if not locked.dead)
+    old_ranges, later_ranges = divide(locked_ranges, [(0, log_end)])
+    if later_ranges:  # retries of jobs that were sent meanwhile
+        returns = [Acknowledgement("return", later.first_offset, later.last_offset) for later in later_ranges]
+        await share.acknowledge(member_id, LIMITS, returns)
+    spans = [(old.first_offset, old.last_offset) for old in old_ranges]
+    if spans:
+        job_ids = await load_result_ids(engine, topic, partition, list(iter_offsets(spans)))
+        await end_results(engine, queue, job_ids, "cancelled")
+        await share.acknowledge(member_id, LIMITS, [Acknowledgement("accept", first, last) for first, last in spans])
+    # Count the records, because the markers of transactions have offsets, too.
+    counts = await engine.status.count([(topic, partition, first, last + 1) for first, last in spans])
+    job_count = 0
+    for (first, last), count in zip(spans, counts, strict=True):
+        job_count += count.records if count else last - first + 1
+    return job_count
+
+
+async def _cancel_in_flight(
+    engine: Engine, share: SharePartition, queue: str, ranges: Iterable[tuple[int, int]], leader_epoch: int
+) -> int:
+    """Cancel the jobs in these ranges of offsets that no process has locked, and return their number."""
+    topic, partition = share.topic_partition
+    offsets = iter_offsets(ranges)
+    cancelled_count = 0
+    while chunk := list(islice(offsets, AT_ONCE)):
         check_loads()
-        outcomes = await asyncio.gather(*(share.change("cancel", offset, log.leader_epoch) for offset in some))
-        done = [offset for offset, outcome in zip(some, outcomes, strict=True) if outcome == "done"]
-        await end_results(engine, queue, await ids_in(engine, topic, number, done), "cancelled")
-        removed += len(done)
-    return removed
+        outcomes = await asyncio.gather(*(share.change("cancel", offset, leader_epoch) for offset in chunk))
+        cancelled_offsets = [offset for offset, outcome in zip(chunk, outcomes, strict=True) if outcome == "done"]
+        job_ids = await load_result_ids(engine, topic, partition, cancelled_offsets)
+        await end_results(engine, queue, job_ids, "cancelled")
+        cancelled_count += len(cancelled_offsets)
+    return cancelled_count

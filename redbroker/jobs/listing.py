@@ -3,7 +3,7 @@
     in the log      by priority, partition and offset    the cursor is the next record, `mails:0:42`
     beside the log  by their time                        the cursor is the last job, `<due ms>-<id>`
 
-Jobs that wait can be in both places: one with a delay or a unique text is appended when a process has room for it.
+Jobs that wait can be in both: one with a delay or a unique key is appended when a process has room for it.
 
     row  {name, id, unique, function, arguments, priority, record, state, sent_ms, due_ms, attempt, process,
           running_s, error}
@@ -31,35 +31,40 @@ from redbroker.engine.shares.delayed import APPENDED, Place
 from redbroker.engine.shares.reader import is_hidden
 from redbroker.engine.shares.shares import HeldRange
 from redbroker.jobs.activity import record_key, running_of
-from redbroker.jobs.batches import BYTES_MAX, jobs_in
-from redbroker.jobs.changes import RECORD, QueueChanges
-from redbroker.jobs.records import ID, OWN_ID, PRIORITIES, id_of, level_names, unique_of
+from redbroker.jobs.batches import BYTES_MAX, decode_job_batches
+from redbroker.jobs.changes import RECORD_NAME, QueueChanges
+from redbroker.jobs.records import ID, NO_OFFSET, OWN_ID, PRIORITIES, level_names, read_job_id, unique_of
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import SharePartition
 
 STATES = ("waiting", "running", "retrying", "delayed")
 LIMIT_MAX = 1_000
-ARGUMENTS_SHOWN = 1_000
-NAME_SHOWN = 200
+ARGUMENTS_CHARACTERS_MAX = 1_000
+NAME_CHARACTERS_MAX = 200
 READ_BYTES = 65_536
 RANGES_AT_ONCE = 1_000
-AT_ONCE = 10
+PARTITIONS_AT_ONCE = 10
 PAGE_BYTES = 64 << 20
 """A page ends early when so many bytes were read for it."""
 SEARCHES_MAX = 50
 """A page ends early after so many calls that find no job."""
-DELAYED = re.compile(r"(\d{1,16})-([0-9a-f]*)", re.ASCII)
-OFFSET = attrgetter("offset")
-NEW = HeldRange(0, 0, 0, 0, None)
+DELAYED_CURSOR = re.compile(r"(\d{1,16})-([0-9a-f]*)", re.ASCII)
+get_offset = attrgetter("offset")
+NEVER_LOCKED = HeldRange(first_offset=0, last_offset=0, attempts=0, due_ms=0, member=None)
+"""The state of jobs that no process has locked yet."""
 
 Row = dict[str, Any]
 
 
-class Found(NamedTuple):
-    """A job, or without `row`, a place up to which there is none. The list continues at `cursor`."""
+class Entry(NamedTuple):
+    """A job in the list; or, without `row`, a position up to which no job was found. The list continues at `cursor`.
+
+    `key` is the job's `record_key`, and `member` the id of the member that runs it. Both can be empty.
+    """
 
     cursor: str
     row: Row | None = None
@@ -67,164 +72,257 @@ class Found(NamedTuple):
     member: str = ""
 
 
-async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", limit: int = 50) -> dict[str, Any]:
-    """{jobs, next}: rows, and the `after` of the next page, or None. Raises KafkaError and UsageError.
+class DecodedRange(NamedTuple):
+    """The records at some `offsets` of a partition, sorted by offset."""
 
-    If jobs are large, or very many in another state come first, a page can be short or empty, and have a next one.
+    share: SharePartition
+    offsets: range
+    records: list[ConsumerRecord]
+
+
+class DelayedJob(NamedTuple):
+    """A job beside the log. These tuples sort in the order of the list."""
+
+    due_ms: int
+    id: str
+    partition_index: int  # in the partitions of all priorities
+
+
+async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", limit: int = 50) -> dict[str, Any]:
+    """Return one page of the jobs in a state, as `{"jobs": rows, "next": cursor}`. Raises KafkaError and UsageError.
+
+    Pass the cursor as `after` for the next page. It is None on the last one. If jobs are large, or very many in another
+    state come first, a page can be short or empty, and still have a next one.
     """
     if state not in STATES:
         raise UsageError(f"there is no state {state}; a job is {', '.join(STATES[:-1])} or {STATES[-1]}")
     if not 1 <= limit <= LIMIT_MAX:
         raise UsageError(f"a page has 1 to {LIMIT_MAX:,} jobs, not {limit:,}")
     listing = Listing(engine, queue, state, limit)
-    jobs = list[Found]()
-    searches = 0
+    jobs = list[Entry]()
+    empty_searches = 0
     cursor: str | None = after
     with counting_loads() as loads:
-        async with contextlib.aclosing(listing.after(after)) as found:
-            async for each in found:
-                if len(jobs) == limit or searches == SEARCHES_MAX or (cursor != after and loads.nbytes > PAGE_BYTES):
+        async with contextlib.aclosing(listing.iter_after(after)) as entries:
+            async for entry in entries:
+                has_read_enough = cursor != after and loads.nbytes > PAGE_BYTES  # each page must advance the cursor
+                if len(jobs) == limit or empty_searches == SEARCHES_MAX or has_read_enough:
                     break
-                cursor = each.cursor
-                searches = searches + (each.row is None)
-                jobs += [each] if each.row else []
+                cursor = entry.cursor
+                if entry.row is None:
+                    empty_searches += 1
+                else:
+                    jobs.append(entry)
             else:
-                cursor = None
-    return {"jobs": await with_activity(engine, queue, jobs), "next": cursor}
+                cursor = None  # the list has ended
+    rows = await add_activity(engine, queue, jobs)
+    return {"jobs": rows, "next": cursor}
 
 
 class Listing:
-    """Finds the jobs in one state."""
+    """Finds the jobs of a queue that are in one state, for a page of up to `limit` jobs."""
 
     def __init__(self, engine: Engine, queue: str, state: str, limit: int) -> None:
         self._engine = engine
         self._queue = queue
         self._state = state
         self._limit = limit
-        self._levels = level_names(queue)
-        topics = QueueChanges(engine, queue).topics
-        self._partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
-        self._read: tuple[SharePartition, range, list[ConsumerRecord]] | None = None
+        self._priority_topics = level_names(queue)
+        self._partitions: list[tuple[Topic, int]] = []
+        for topic in QueueChanges(engine, queue).topics:
+            self._partitions += [(topic, partition) for partition in range(topic.partitions)]
+        self._last_decoded: DecodedRange | None = None
 
-    async def after(self, cursor: str) -> AsyncGenerator[Found, None]:
-        """The jobs after a cursor."""
-        record = RECORD.fullmatch(cursor)
-        delayed = DELAYED.fullmatch(cursor)
-        if cursor and not delayed and not (record and record[1] in self._levels):
-            raise UsageError(f"{cursor} is no place in the jobs of queue {self._queue}; begin at the first page")
-        start = (self._levels.index(record[1]), int(record[2])) if record else (0, 0)
-        for topic, number in () if delayed or self._state == "delayed" else self._partitions:
-            if (here := (self._levels.index(topic.name), number)) >= start:
-                share = self._engine.shares.of(topic, number, self._queue)
-                async for each in self._in_log(share, int(record[3]) if record and here == start else 0):
-                    yield each
-        if self._state in ("waiting", "delayed") and self._partitions:
-            async for each in self._beside_log(*((int(delayed[1]), delayed[2]) if delayed else (0, ""))):
-                yield each
+    async def iter_after(self, cursor: str) -> AsyncGenerator[Entry, None]:
+        """Yield the entries after a cursor: first those in the log, then those beside it.
 
-    async def _in_log(self, share: SharePartition, offset: int) -> AsyncIterator[Found]:
-        topic, number = share.topic_partition
-        state = await share.describe()
-        locked = sum(state.locked.values())
-        wanted = {"waiting": state.unbegun, "running": locked, "retrying": state.in_flight - locked}[self._state]
-        now_ms = await self._engine.delayed.now_ms(topic) if wanted else 0
-        offset = max(offset, state.first_offset)
-        while wanted and (ranges := await share.held(offset, RANGES_AT_ONCE)):
-            for held in ranges:
-                is_locked = held.member is not None and held.due_ms > now_ms
-                if self._state == ("running" if is_locked else "retrying" if held.attempts else "waiting"):
-                    async for each in self._records(share, max(offset, held.first_offset), held.last_offset + 1, held):
-                        yield each
-            if len(ranges) < RANGES_AT_ONCE:
-                break
-            offset = ranges[-1].last_offset + 1
-            yield Found(record_name(topic.name, number, offset))
-        if self._state == "waiting":
-            bounds = raised(*await self._engine.log.bounds([(topic, number)]))
-            first = max(offset, state.next_offset, bounds.log_start_offset)
-            async for each in self._records(share, first, bounds.high_watermark, NEW, state.cancelled > 0):
-                yield each
+        An empty cursor is the beginning. Raises UsageError for one that is not from this queue.
+        """
+        log_cursor = RECORD_NAME.fullmatch(cursor)
+        delayed_cursor = DELAYED_CURSOR.fullmatch(cursor)
+        start_level = 0
+        start_partition = 0
+        start_offset = 0
+        if log_cursor and log_cursor[1] in self._priority_topics:
+            start_level = self._priority_topics.index(log_cursor[1])
+            start_partition = int(log_cursor[2])
+            start_offset = int(log_cursor[3])
+        elif cursor and not delayed_cursor:
+            raise UsageError(f"{cursor} is no position in the jobs of queue {self._queue}; begin at the first page")
 
-    async def _records(
-        self, share: SharePartition, offset: int, end: int, held: HeldRange, has_cancelled: bool = False
-    ) -> AsyncIterator[Found]:
-        """The jobs from an offset up to `end`, which are in the same state."""
-        topic, number = share.topic_partition
-        while offset < end and (read := await self._around(share, offset)) is not None:
-            until = min(end, read[0].stop)
-            cancelled = await share.cancelled(offset, until - 1) if has_cancelled else ()
-            low, high = (bisect_left(read[1], each, key=OFFSET) for each in (offset, until))
-            records = [each for each in read[1][low:high] if each.offset not in cancelled]
-            for record in records:
-                row = self._row(record, held.attempts, held.due_ms if self._state == "retrying" else 0)
-                after = record_name(topic.name, number, record.offset + 1)
-                key = record_key(topic, number, record.offset)
-                yield Found(after, row, key, (held.member or "") if self._state == "running" else "")
-            if not records:
-                yield Found(record_name(topic.name, number, until))
-            offset = until
-
-    async def _around(self, share: SharePartition, offset: int) -> tuple[range, list[ConsumerRecord]] | None:
-        """Some offsets with this one, and their records. None if the log does not have it."""
-        if self._read is None or self._read[0] is not share or offset not in self._read[1]:
-            read = Read(*share.topic_partition, offset, READ_BYTES, committed=True)
-            [result] = await self._engine.log.read([read], max_bytes=READ_BYTES)
-            if isinstance(result, KafkaError) and result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
-                return None
-            if not (batches := (found := raised(result)).batches):
-                return None
-            records = dict[int, ConsumerRecord]()
-            for stored, jobs in jobs_in(self._engine, read, batches):
-                end = stored.next_offset
-                if is_hidden(stored, found.aborted):
+        if not delayed_cursor and self._state != "delayed":
+            start = (start_level, start_partition)
+            for topic, partition in self._partitions:
+                position = (self._priority_topics.index(topic.name), partition)
+                if position < start:
                     continue
-                if isinstance(jobs, KafkaError):
-                    first = max(offset, stored.base_offset)
-                    text = f"Its batch cannot be read: {jobs}".encode()
-                    for at in range(first, end := min(end, first + LIMIT_MAX)):
-                        records[at] = ConsumerRecord(read.topic.name, read.partition, at, -1, None, text)
-                else:
-                    records |= {each.offset: each for each in jobs}
-            self._read = share, range(offset, end), sorted(records.values(), key=OFFSET)
-        return self._read[1:]
+                share = self._engine.shares.of(topic, partition, self._queue)
+                async for entry in self._iter_log(share, offset=start_offset if position == start else 0):
+                    yield entry
 
-    async def _beside_log(self, after_ms: int, after_id: str) -> AsyncIterator[Found]:
+        if self._state in ("waiting", "delayed") and self._partitions:
+            after_ms = int(delayed_cursor[1]) if delayed_cursor else 0
+            after_id = delayed_cursor[2] if delayed_cursor else ""
+            async for entry in self._iter_beside_log(after_ms, after_id):
+                yield entry
+
+    async def _iter_log(self, share: SharePartition, offset: int) -> AsyncIterator[Entry]:
+        """Yield the jobs in the log of a partition from `offset` on: first those in flight, then the new ones.
+
+        A job is in flight if a process has locked it before, and it is not finished.
+        """
+        topic, partition = share.topic_partition
+        progress = await share.describe()
+        locked_count = sum(progress.locked.values())
+        in_flight_counts = {
+            "waiting": progress.unbegun,
+            "running": locked_count,
+            "retrying": progress.in_flight - locked_count,
+        }
+        offset = max(offset, progress.first_offset)
+        if in_flight_counts[self._state]:
+            now_ms = await self._engine.delayed.now_ms(topic)
+            while ranges := await share.held(offset, RANGES_AT_ONCE):
+                for held in ranges:
+                    if classify_in_flight(held, now_ms) == self._state:
+                        first_offset = max(offset, held.first_offset)
+                        async for entry in self._iter_range(share, first_offset, held.last_offset + 1, held):
+                            yield entry
+                if len(ranges) < RANGES_AT_ONCE:
+                    break
+                offset = ranges[-1].last_offset + 1
+                yield Entry(record_name(topic.name, partition, offset))
+        if self._state == "waiting":
+            [bounds_or_error] = await self._engine.log.bounds([(topic, partition)])
+            bounds = raised(bounds_or_error)
+            first_offset = max(offset, progress.next_offset, bounds.log_start_offset)
+            async for entry in self._iter_range(
+                share, first_offset, bounds.high_watermark, NEVER_LOCKED, has_cancelled=progress.cancelled > 0
+            ):
+                yield entry
+
+    async def _iter_range(
+        self, share: SharePartition, offset: int, end_offset: int, held: HeldRange, *, has_cancelled: bool = False
+    ) -> AsyncIterator[Entry]:
+        """Yield the jobs from `offset` to before `end_offset`, which all have the attempts, time and member of `held`.
+
+        With `has_cancelled`, some of them may be cancelled, and those are left out.
+        """
+        topic, partition = share.topic_partition
+        due_ms = held.due_ms if self._state == "retrying" else 0
+        member_id = held.member if self._state == "running" else None
+        while offset < end_offset:
+            decoded = await self._load_records(share, offset)
+            if decoded is None:
+                return
+            chunk_end = min(end_offset, decoded.offsets.stop)
+            cancelled_offsets = await share.cancelled(offset, chunk_end - 1) if has_cancelled else ()
+            start_index = bisect_left(decoded.records, offset, key=get_offset)
+            end_index = bisect_left(decoded.records, chunk_end, key=get_offset)
+            chunk = decoded.records[start_index:end_index]
+            records = [record for record in chunk if record.offset not in cancelled_offsets]
+            for record in records:
+                yield Entry(
+                    cursor=record_name(topic.name, partition, record.offset + 1),
+                    row=self._build_row(record, held.attempts, due_ms),
+                    key=record_key(topic, partition, record.offset),
+                    member=member_id or "",
+                )
+            if not records:
+                yield Entry(record_name(topic.name, partition, chunk_end))
+            offset = chunk_end
+
+    async def _load_records(self, share: SharePartition, offset: int) -> DecodedRange | None:
+        """Return the records of a range that contains `offset`, or None if the log does not have it.
+
+        The last range is reused if it has the offset. Jobs of aborted transactions are left out. Those of a batch that
+        cannot be decoded get the error as their value.
+        """
+        cached = self._last_decoded
+        if cached is not None and cached.share is share and offset in cached.offsets:
+            return cached
+        topic, partition = share.topic_partition
+        read = Read(topic, partition, offset, READ_BYTES, committed=True)
+        [result_or_error] = await self._engine.log.read([read], max_bytes=READ_BYTES)
+        if isinstance(result_or_error, KafkaError) and result_or_error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
+            return None
+        result = raised(result_or_error)
+        if not result.batches:
+            return None
+        records_by_offset = dict[int, ConsumerRecord]()
+        for stored, jobs in decode_job_batches(self._engine, read, result.batches):
+            end_offset = stored.next_offset
+            if is_hidden(stored, result.aborted):
+                continue
+            if isinstance(jobs, KafkaError):
+                first_offset = max(offset, stored.base_offset)
+                end_offset = min(end_offset, first_offset + LIMIT_MAX)
+                message = f"Its batch cannot be read: {jobs}".encode()
+                for broken_offset in range(first_offset, end_offset):
+                    records_by_offset[broken_offset] = ConsumerRecord(
+                        topic.name, partition, broken_offset, timestamp_ms=-1, key=None, value=message
+                    )
+            else:
+                records_by_offset |= {job.offset: job for job in jobs}
+        records = sorted(records_by_offset.values(), key=get_offset)
+        self._last_decoded = DecodedRange(share, range(offset, end_offset), records)
+        return self._last_decoded
+
+    async def _iter_beside_log(self, after_ms: int, after_id: str) -> AsyncIterator[Entry]:
+        """Yield the jobs beside the log that follow this due time and id. Those that are due count as waiting."""
         delayed = self._engine.delayed
-        now_ms = await delayed.now_ms(self._partitions[0][0])
+        first_topic, _ = self._partitions[0]
+        now_ms = await delayed.now_ms(first_topic)
         if self._state == "delayed" and after_ms <= now_ms:
             after_ms = now_ms + 1
             after_id = ""
-        end_ms = now_ms if self._state == "waiting" else APPENDED
-        first = list[tuple[int, str, int]]()
-        for some in split_into_chunks(list(enumerate(self._partitions)), AT_ONCE):
-            found = await asyncio.gather(
-                *(delayed.after(*each, after_ms, after_id, self._limit + 1) for _, each in some)
-            )
-            first += [(*each, at) for (at, _), jobs in zip(some, found, strict=True) for each in jobs]
-            first = sorted(each for each in first if each[0] <= end_ms)[: self._limit + 1]
-        for due_ms, id, at in first:  # one by one, because jobs can be large
-            batch = await delayed.waiting_batch(place := Place(*self._partitions[at], id))
+        until_ms = now_ms if self._state == "waiting" else APPENDED
+        jobs = await self._find_first_delayed(after_ms, after_id, until_ms)
+        for job in jobs:  # one by one, because jobs can be large
+            topic, partition = self._partitions[job.partition_index]
+            batch = await delayed.waiting_batch(Place(topic, partition, job.id))
             row = None
-            for _, time_ms, key, value, headers in iter_records(batch) if batch else ():
-                record = ConsumerRecord(place.topic.name, place.number, -1, time_ms, key, value, headers)
-                row = self._row(record, 0, due_ms, id) | ({"sent_ms": None} if due_ms > now_ms else {})
-            yield Found(f"{due_ms}-{id}", row)
-        if len(first) > self._limit:  # some were appended meanwhile, and had no row
-            async for each in self._beside_log(*first[-1][:2]):
-                yield each
+            if batch:  # otherwise, it was appended or cancelled meanwhile
+                for _, timestamp_ms, key, value, headers in iter_records(batch):
+                    record = ConsumerRecord(
+                        topic.name, partition, NO_OFFSET, timestamp_ms, key=key, value=value, headers=headers
+                    )
+                    row = self._build_row(record, attempt=0, due_ms=job.due_ms, delayed_id=job.id)
+                    if job.due_ms > now_ms:
+                        row["sent_ms"] = None  # its timestamp is the time when it is due
+            yield Entry(f"{job.due_ms}-{job.id}", row)
+        if len(jobs) > self._limit:  # the page is not full although there were enough jobs, so some had no row
+            async for entry in self._iter_beside_log(jobs[-1].due_ms, jobs[-1].id):
+                yield entry
 
-    def _row(self, record: ConsumerRecord, attempt: int, due_ms: int, own_id: str = "") -> Row:
-        function, arguments = call_of(record.value)
-        place = record_name(record.topic, record.partition, record.offset) if record.offset >= 0 else None
-        id = id_of(record) if any(name == ID for name, _ in record.headers) else own_id or place or ""
+    async def _find_first_delayed(self, after_ms: int, after_id: str, until_ms: int) -> list[DelayedJob]:
+        """Return the first `limit` + 1 jobs beside the logs of all partitions, after a job and due by `until_ms`."""
+        delayed = self._engine.delayed
+        count = self._limit + 1
+        jobs = list[DelayedJob]()
+        for indexes in split_into_chunks(list(range(len(self._partitions))), PARTITIONS_AT_ONCE):
+            reads = [delayed.after(*self._partitions[index], after_ms, after_id, count) for index in indexes]
+            results = await asyncio.gather(*reads)
+            for index, times_and_ids in zip(indexes, results, strict=True):
+                jobs += [DelayedJob(due_ms, job_id, index) for due_ms, job_id in times_and_ids if due_ms <= until_ms]
+            jobs = sorted(jobs)[:count]
+        return jobs
+
+    def _build_row(self, record: ConsumerRecord, attempt: int, due_ms: int, delayed_id: str = "") -> Row:
+        """Return the row of a job. `due_ms` is 0 if it has no such time. A job beside the log has a `delayed_id`."""
+        function, arguments = describe_call(record.value)
+        position = record_name(record.topic, record.partition, record.offset) if record.offset >= 0 else None
+        name = position or delayed_id
+        has_id_header = any(header_name == ID for header_name, _ in record.headers)
+        job_id = read_job_id(record) if has_id_header else name
         return {
-            "name": place or own_id,
-            "id": id if OWN_ID.fullmatch(id) else place or own_id,
-            "unique": unique_of(record)[:ARGUMENTS_SHOWN] or None,
+            "name": name,
+            "id": job_id if OWN_ID.fullmatch(job_id) else name,
+            "unique": unique_of(record)[:ARGUMENTS_CHARACTERS_MAX] or None,
             "function": function,
             "arguments": arguments,
-            "priority": PRIORITIES[self._levels.index(record.topic)],
-            "record": place,
+            "priority": PRIORITIES[self._priority_topics.index(record.topic)],
+            "record": position,
             "state": self._state,
             "sent_ms": record.timestamp_ms if record.timestamp_ms >= 0 else None,
             "due_ms": due_ms or None,
@@ -235,32 +333,51 @@ class Listing:
         }
 
 
-def call_of(value: bytes | None) -> tuple[str | None, str | None]:
-    """The function of a job and its arguments as text; in a queue with one worker, None and the value."""
+def classify_in_flight(held: HeldRange, now_ms: int) -> str:
+    """Return the state of a range of jobs in flight: running, retrying, or waiting if they were only returned."""
+    if held.member is not None and held.due_ms > now_ms:
+        return "running"
+    return "retrying" if held.attempts else "waiting"
+
+
+def describe_call(value: bytes | None) -> tuple[str | None, str | None]:
+    """Return the name of a job's function and its arguments as JSON, both shortened for display.
+
+    If the value is no such call, as in a queue with one worker, return None and the value as a string.
+    """
+    if value is None:
+        return None, None
     function = None
+    arguments = value
     with contextlib.suppress(ValueError, TypeError, KeyError):
-        is_object = value and len(value) <= BYTES_MAX and value.lstrip()[:1] == b"{"
-        if value and is_object and isinstance((call := from_json(value))["function"], str):
-            function, value = call["function"][:NAME_SHOWN], to_json(call["arguments"])
-    text = None if value is None else value[: 4 * ARGUMENTS_SHOWN + 4].decode(errors="backslashreplace")
-    return function, text if text is None or len(text) <= ARGUMENTS_SHOWN else text[: ARGUMENTS_SHOWN - 1] + "…"
+        if len(value) <= BYTES_MAX and value.lstrip()[:1] == b"{":
+            call = from_json(value)
+            if isinstance(call["function"], str):
+                arguments = to_json(call["arguments"])
+                function = call["function"][:NAME_CHARACTERS_MAX]
+    # A character has up to 4 bytes. One more character shows whether the string must be cut.
+    shortened = arguments[: 4 * (ARGUMENTS_CHARACTERS_MAX + 1)].decode(errors="backslashreplace")
+    if len(shortened) > ARGUMENTS_CHARACTERS_MAX:
+        shortened = shortened[: ARGUMENTS_CHARACTERS_MAX - 1] + "…"
+    return function, shortened
 
 
-async def with_activity(engine: Engine, queue: str, jobs: list[Found]) -> list[Row]:
-    """The rows, with what the processes have reported about these jobs."""
-    errors = await engine.activity.read(queue, "errors", [each.key for each in jobs if each.key])
-    members = {each.member for each in jobs if each.member}
-    running = await running_of(engine, queue, members)
-    group = await engine.groups.get(queue) if members else None
+async def add_activity(engine: Engine, queue: str, jobs: list[Entry]) -> list[Row]:
+    """Fill in `error`, `process` and `running_s` from the reports of the processes, and return the rows of the jobs."""
+    errors = await engine.activity.read(queue, "errors", [job.key for job in jobs if job.key])
+    member_ids = {job.member for job in jobs if job.member}
+    running = await running_of(engine, queue, member_ids)
+    group = await engine.groups.get(queue) if member_ids else None
     rows = []
-    for _, row, key, member in jobs:
+    for _, row, key, member_id in jobs:
         assert row is not None
         if key in errors:
             row["error"] = errors[key].text.decode(errors="replace")
-        if member in running:
-            row["process"], row["running_s"] = running[member].process, running[member].jobs.get(key)
-        elif member:
-            known = None if group is None else group.members.get(member)
-            row["process"] = member if known is None else f"{known.client_id}@{known.client_host}"
+        if member_id in running:
+            row["process"] = running[member_id].process
+            row["running_s"] = running[member_id].jobs.get(key)
+        elif member_id:  # it has reported nothing, as with Kafka's clients
+            member = None if group is None else group.members.get(member_id)
+            row["process"] = member_id if member is None else f"{member.client_id}@{member.client_host}"
         rows.append(row)
     return rows

@@ -1,6 +1,6 @@
 """The next time of a cron line, by the clock of a time zone that is changed twice a year.
 
-Each time of the line happens once, as in Debian's cron, from which people know these texts:
+Each time of the line happens once, as in Debian's cron, from which people know these lines:
 
     in autumn, an hour repeats      its times count in the first pass only. If the line has `*` or `*/…` for the minutes
                                     or the hours, or names all hours, they count in both, so that no hour is left out
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, tzinfo
+from typing import NamedTuple
 
 from cronsim import CronSim
 
@@ -22,60 +23,79 @@ EPOCH = datetime(1970, 1, 1)
 HOURS = 24
 
 
-def next_time(line: str, zone: tzinfo, after: int) -> int:
-    """The first time after another one, both in seconds since 1970.
+class Passes(NamedTuple):
+    """When a clock shows a wall time first, and when again, in seconds since 1970."""
+
+    first_pass: int
+    second_pass: int
+
+
+def find_next_time(line: str, zone: tzinfo, after: int) -> int:
+    """Return the first time of a cron line in a time zone that is later than `after`. Both are seconds since 1970.
 
     Raises CronSimError if the line is wrong, and StopIteration if there is no time in 50 years.
     """
-    here = datetime.fromtimestamp(after, UTC).astimezone(zone)
-    clock = here.replace(tzinfo=None, fold=0)
-    is_second_pass = here.fold == 1
-    times = CronSim(line, clock)
-    all_hours = len(times.hours) == HOURS
-    first, second = both_passes(clock, zone)
-    if first < second:  # the clock shows this time twice
-        change = change_between(first, second, zone)
-        begin = clock_at(change, zone)
-        end = clock_at(change - 1, zone) + SECOND
-        if not is_second_pass and (found := next(times)) < end:
-            return both_passes(found, zone)[0]
-        if all_hours or any(part.startswith("*") for part in times.parts[:3]):  # seconds, minutes, hours
-            found = next(CronSim(line, clock if is_second_pass else begin - SECOND))
-            if found < end:
-                return both_passes(found, zone)[1]
-        times = CronSim(line, end - SECOND)
-    found = next(times)
-    first, second = both_passes(found, zone)
-    if first <= second:
-        return first
-    change = change_between(second, first, zone)  # the clock never shows this time
-    return both_passes(next(CronSim(line, clock_at(change, zone) - SECOND)), zone)[0] if all_hours else change
+    # CronSim only gets wall times: what a clock in the zone shows, without the zone.
+    local_after = datetime.fromtimestamp(after, UTC).astimezone(zone)
+    wall_after = local_after.replace(tzinfo=None, fold=0)
+    is_second_pass = local_after.fold == 1
+    wall_times = CronSim(line, wall_after)
+    has_all_hours = len(wall_times.hours) == HOURS
+
+    first_pass, second_pass = to_timestamps(wall_after, zone)
+    if first_pass < second_pass:  # `after` is in the hour that repeats in autumn
+        clock_change = find_clock_change(first_pass, second_pass, zone)
+        repeated_start = to_wall_time(clock_change, zone)
+        repeated_end = to_wall_time(clock_change - 1, zone) + SECOND
+        if not is_second_pass:
+            wall_time = next(wall_times)
+            if wall_time < repeated_end:
+                return to_timestamps(wall_time, zone).first_pass
+        has_wildcard = any(part.startswith("*") for part in wall_times.parts[:3])  # seconds, minutes, hours
+        if has_all_hours or has_wildcard:  # such a line also counts in the second pass
+            wall_time = next(CronSim(line, wall_after if is_second_pass else repeated_start - SECOND))
+            if wall_time < repeated_end:
+                return to_timestamps(wall_time, zone).second_pass
+        wall_times = CronSim(line, repeated_end - SECOND)
+
+    first_pass, second_pass = to_timestamps(next(wall_times), zone)
+    if first_pass <= second_pass:
+        return first_pass
+    # The next time is in the hour that is missing in spring.
+    clock_change = find_clock_change(second_pass, first_pass, zone)
+    if not has_all_hours:
+        return clock_change
+    wall_time = next(CronSim(line, to_wall_time(clock_change, zone) - SECOND))
+    return to_timestamps(wall_time, zone).first_pass
 
 
-def both_passes(clock: datetime, zone: tzinfo) -> tuple[int, int]:
-    """When a clock shows this time first, and when again.
+def to_timestamps(wall_time: datetime, zone: tzinfo) -> Passes:
+    """Return when a clock in the zone shows this time first, and when again.
 
     Usually, both are the same. If the clock never shows it, the second one is earlier, and the change is between them.
     """
-    first, second = (clock - offset(clock.replace(tzinfo=zone, fold=fold)) - EPOCH for fold in (0, 1))
-    return first // SECOND, second // SECOND
+    first_utc = wall_time - get_utc_offset(wall_time.replace(tzinfo=zone, fold=0))
+    second_utc = wall_time - get_utc_offset(wall_time.replace(tzinfo=zone, fold=1))
+    return Passes((first_utc - EPOCH) // SECOND, (second_utc - EPOCH) // SECOND)
 
 
-def change_between(low: int, high: int, zone: tzinfo) -> int:
-    """The first second after a change of the clock, which is after `low` and not after `high`."""
-    new = offset(datetime.fromtimestamp(high, zone))
-    return low + bisect_left(
-        range(low, high + 1), True, key=lambda time: offset(datetime.fromtimestamp(time, zone)) == new
-    )
+def find_clock_change(low: int, high: int, zone: tzinfo) -> int:
+    """Return the first second with the new UTC offset. The zone must change it after `low`, and not after `high`."""
+    new_offset = get_utc_offset(datetime.fromtimestamp(high, zone))
+
+    def has_changed(timestamp: int) -> bool:
+        return get_utc_offset(datetime.fromtimestamp(timestamp, zone)) == new_offset
+
+    return low + bisect_left(range(low, high + 1), True, key=has_changed)
 
 
-def clock_at(time: int, zone: tzinfo) -> datetime:
-    """What a clock shows."""
-    return datetime.fromtimestamp(time, zone).replace(tzinfo=None, fold=0)
+def to_wall_time(timestamp: int, zone: tzinfo) -> datetime:
+    """Return what a clock in the zone shows at a time in seconds since 1970."""
+    return datetime.fromtimestamp(timestamp, zone).replace(tzinfo=None, fold=0)
 
 
-def offset(time: datetime) -> timedelta:
-    """How far the clock of a time zone is ahead of UTC."""
-    found = time.utcoffset()
-    assert found is not None
-    return found
+def get_utc_offset(time: datetime) -> timedelta:
+    """Return how far the time zone of a datetime is ahead of UTC at that time."""
+    utc_offset = time.utcoffset()
+    assert utc_offset is not None
+    return utc_offset

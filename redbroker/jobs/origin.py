@@ -21,14 +21,17 @@ REASONS = {
     ),
     "lost": "has no result: its topic was deleted, or Redis has lost its data.",
     "unwanted": (
-        "was there already, with the same unique text, and stores no result. Fix: send it with result=True, too."
+        "was there already, with the same unique key, and stores no result. Fix: send it with result=True, too."
     ),
 }
 
 
 @dataclass(frozen=True)
 class Origin:
-    """Where a job is. Without `topic`, its place is unknown, as in a transaction."""
+    """What the sender of a job with `result=` stores of it: its function and times, and where it is.
+
+    Without `topic`, its position is unknown, as in a transaction. `due_ms` is 0 if it can start at once.
+    """
 
     function: str = ""
     keep_ms: int = TTL_MS
@@ -41,21 +44,26 @@ class Origin:
     call: str = ""  # the value of the job, for the results of Django's tasks
 
     def at(self, place: Place) -> Origin:
-        """The same job at a place."""
-        topic, number, _, offset, unique = place
-        return replace(self, topic=topic.name, topic_id=str(topic.id), partition=number, offset=offset, unique=unique)
+        """Return a copy with the topic, partition, offset and unique key of `place`."""
+        topic, partition, _, offset, unique = place
+        return replace(
+            self, topic=topic.name, topic_id=str(topic.id), partition=partition, offset=offset, unique=unique
+        )
 
     def pack(self) -> bytes:
-        """The stored value."""
-        return orjson.dumps({name: value for name, value in asdict(self).items() if value or name != "call"})
+        """Return the JSON that is stored. It has `call` only if there is one."""
+        fields = asdict(self)
+        if not self.call:
+            del fields["call"]
+        return orjson.dumps(fields)
 
     @classmethod
     def of(cls, job: StoredJob) -> Origin:
-        """What `pack` has stored, without the fields of later versions."""
-        found = orjson.loads(job.sent or b"{}")
-        return cls(**{name: found[name] for name in cls.__dataclass_fields__ if name in found})
+        """Parse the origin in the state of a job, ignoring the fields of later versions. Without one, use defaults."""
+        stored_fields = orjson.loads(job.sent or b"{}")
+        return cls(**{name: stored_fields[name] for name in cls.__dataclass_fields__ if name in stored_fields})
 
 
-def no_result(id: str, queue: str, reason: str) -> bytes:
-    """The stored error of a job, for one of `REASONS`."""
-    return f"!Job {id} of queue {queue} {REASONS[reason]}".encode(errors="replace")
+def encode_no_result(job_id: str, queue: str, reason: str) -> bytes:
+    """Return the encoded error that a job gets instead of a result. `reason` is a key of `REASONS`."""
+    return f"!Job {job_id} of queue {queue} {REASONS[reason]}".encode(errors="replace")

@@ -13,62 +13,77 @@ from redbroker.engine.shares.delayed import ID_CHARACTERS
 from redbroker.engine.shares.results import TTL_MS, digest
 from redbroker.wire.records import Record
 
-HEADERS = ID, RESULT, UNIQUE = "job-id", "job-result", "job-unique"
-"""The id of a job that got one before it was in the log, whether and for how many ms its result is stored, and
-`unique`."""
+ID = "job-id"
+"""The header with the id of a job that got one before it was in the log."""
+RESULT = "job-result"
+"""The header of a job with `result=`. It says for how many ms the result is stored, and is empty for the default."""
+UNIQUE = "job-unique"
+"""The header with the argument `unique=`."""
+HEADERS = (ID, RESULT, UNIQUE)
 OWN_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
+"""The form of the ids that the SDK generates."""
+NO_OFFSET = -1
+"""The offset of a job that is not in the log, or not known to be."""
 UNIQUE_PARTITION = 0
-"""The partition of the jobs with a unique text, however many the topic has."""
+"""The partition of the jobs with a unique key, however many the topic has."""
 
 Priority = Literal["high", "normal", "low"]
 PRIORITIES: tuple[Priority, ...] = ("high", "normal", "low")
 
 
 def level_names(queue: str) -> list[str]:
-    """The names of the topics for the priorities of a queue."""
-    return [queue if each == "normal" else f"{queue}.{each}" for each in PRIORITIES]
+    """Return the names of the topics for the priorities of a queue, the highest first."""
+    return [queue if priority == "normal" else f"{queue}.{priority}" for priority in PRIORITIES]
 
 
-def id_of(record: ConsumerRecord) -> str:
-    """The id of a job."""
+def read_job_id(record: ConsumerRecord) -> str:
+    """Return the id of a job: that in its header, or else the name of its record, such as `mails:0:42`."""
     for name, value in record.headers:
         if name == ID and value is not None:
             return value.decode(errors="replace")
     return record_name(record.topic, record.partition, record.offset)
 
 
-def state_id(id: str) -> str:
-    """The id for the state of a job. If another producer has chosen `id`, no app can ask for this state."""
-    return id if OWN_ID.fullmatch(id) else digest("header " + id)
+def state_id(job_id: str) -> str:
+    """Return the id under which the state of a job is stored.
+
+    That is the job's id if the SDK could have generated it. Another producer's id is hashed, so no app can ask for it.
+    """
+    return job_id if OWN_ID.fullmatch(job_id) else digest("header " + job_id)
 
 
 def wants_result(record: ConsumerRecord | Record) -> bool:
-    """Whether the sender can ask for the result."""
+    """Return whether a job was sent with `result=`."""
     return any(name == RESULT for name, _ in record.headers)
 
 
 def result_ms(record: ConsumerRecord | Record) -> int:
-    """How long the result of a job is stored."""
-    text = next((value for name, value in record.headers if name == RESULT), None) or b""
-    return min(MAX_MS, int(text) or TTL_MS) if text.isdigit() and len(text) < 20 else TTL_MS
+    """Return for how long the result of a job is stored. If its header is empty or invalid, return the default."""
+    header = next((value for name, value in record.headers if name == RESULT), None)
+    if not header or not header.isdigit() or len(header) >= 20:
+        return TTL_MS
+    return min(MAX_MS, int(header) or TTL_MS)
 
 
 def is_unique(record: ConsumerRecord) -> bool:
-    """Whether a job has a `unique` text."""
+    """Return whether a job was sent with `unique=`."""
     return any(name == UNIQUE for name, _ in record.headers)
 
 
 def unique_of(record: ConsumerRecord | Record) -> str:
-    """This text; empty without one."""
-    return next((bytes(value or b"") for name, value in record.headers if name == UNIQUE), b"").decode(errors="replace")
+    """Return the unique key of a job, or an empty string if it has none."""
+    for name, value in record.headers:
+        if name == UNIQUE:
+            return bytes(value or b"").decode(errors="replace")
+    return ""
 
 
 def function_of(value: bytes | None) -> str:
-    """The name of the function that a job calls. Raises ValueError if it is no such job."""
+    """Return the name of the function that a job with this value calls. Raises ValueError if it is no such call."""
     try:
-        found = from_json(value or b"")["function"]
+        name = from_json(value or b"")["function"]
     except (ValueError, TypeError, KeyError):
-        found = None
-    if not isinstance(found, str):
+        name = None
+    if not isinstance(name, str):
         raise ValueError('The queue has functions, so a job is JSON such as {"function": "name", "arguments": {}}.')
-    return found
+    return name

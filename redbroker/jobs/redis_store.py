@@ -17,10 +17,11 @@ from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX
-from redbroker.jobs.changes import STORE_S, QueueChanges, with_time
-from redbroker.jobs.origin import Origin, no_result
-from redbroker.jobs.records import function_of, level_names, wants_result
+from redbroker.jobs.changes import STORE_S, QueueChanges, replace_timestamp
+from redbroker.jobs.origin import Origin, encode_no_result
+from redbroker.jobs.records import NO_OFFSET, function_of, level_names, wants_result
 from redbroker.jobs.repeated import repeated
+from redbroker.jobs.store import KEEP_LOCK
 from redbroker.jobs.timetable import next_ms, times_of
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, iter_records, read_header
@@ -35,14 +36,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name("redbroker.app.jobs.scheduler"))
 
-SCHEDULES_S = 60.0
+SCHEDULES_POLL_S = 60.0
 """How often schedules are read without a notification, because pub/sub may lose messages."""
-UNUSABLE_MS = 600_000
+UNUSABLE_RETRY_MS = 600_000
 """After this time, a schedule that this version cannot read is due again."""
 
 
 class RedisStore:
-    """`timeout_s` and `results`: see `QueueChanges`."""
+    """The store of one queue in Redis. `Calls` and `QueueStore` describe its methods in full.
+
+    timeout_s   for so long, a failed call to Redis is repeated within a change that has several steps
+    results     the results as one client of a worker may see them. Default: those of the engine
+    """
 
     is_plain = False
 
@@ -55,12 +60,14 @@ class RedisStore:
         self._changes = QueueChanges(engine, queue, timeout_s, results)
 
     async def create(self, priorities: bool) -> None:
-        await self._engine.share_offsets.create(self._queue, level_names(self._queue) if priorities else [self._queue])
+        """Create the share group, unless there is a group with its name."""
+        topics = level_names(self._queue) if priorities else [self._queue]
+        await self._engine.share_offsets.create(self._queue, topics)
 
-    async def configs(self) -> Mapping[str, str]:
+    async def load_configs(self) -> Mapping[str, str]:
         return self._engine.topics.configs.of_group(self._queue)
 
-    async def configure(self, configs: Mapping[str, str]) -> None:
+    async def set_configs(self, configs: Mapping[str, str]) -> None:
         await self._engine.topics.configs.change_group(self._queue, configs)
 
     # --- senders -------------------------------------------------------------------------------------------------
@@ -68,7 +75,12 @@ class RedisStore:
     async def add(
         self, topic: Topic, number: int, id: str, data: bytes, due_ms: int, delay_ms: int, unique: str, findable: bool
     ) -> str:
-        store = partial(
+        """Store a job beside the log until it is due. Return its id, or that of an unfinished job with its `unique`.
+
+        A job keeps its unique key until it is acknowledged. If its result is stored already, this job takes the key
+        over.
+        """
+        store_job = partial(
             self._delayed.add,
             topic,
             number,
@@ -80,16 +92,25 @@ class RedisStore:
             unique=unique,
             findable=findable,
         )
-        stored = await store()
-        if (other := await self._state(id, stored)) and other.has_ended and self._changes.is_own(other):
-            if other.cancel:  # the process that cancels it needs its text to find it
-                await self.cancel(topic, number, stored, -1, unique, Origin.of(other).keep_ms)
-            other = await self._state(id, stored := await store(ended=stored))
-        return stored if self._changes.is_own(other) else second_id(stored, self._queue)
+        stored_id = await store_job()
+        other_job = await self._load_other_job(id, stored_id)
+        if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
+            if other_job.cancel:  # finish that first: the process that cancels the job needs the key to find it
+                keep_ms = Origin.of(other_job).keep_ms
+                await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=unique, keep_ms=keep_ms)
+            stored_id = await store_job(ended=stored_id)
+            other_job = await self._load_other_job(id, stored_id)
+        if self._changes.belongs_to_queue(other_job):
+            return stored_id
+        return second_id(
+            stored_id, self._queue
+        )  # a job of another queue has this id, so the state is under another one
 
-    async def _state(self, id: str, stored: str) -> StoredJob | None:
-        """The state of the job that has a unique text, unless that is the new job."""
-        return None if stored == id else await self._results.read(stored, brief=True)
+    async def _load_other_job(self, new_job_id: str, stored_id: str) -> StoredJob | None:
+        """Load the state of the job `stored_id`, which has the unique key. Return None if that is the new job."""
+        if stored_id == new_job_id:
+            return None
+        return await self._results.read(stored_id, brief=True)
 
     async def register(
         self,
@@ -106,139 +127,202 @@ class RedisStore:
         durable: bool,
         data: bytes = b"",
     ) -> None:
+        """Store the first state of a job with `result=`. With `durable`, wait for as many copies as its topic has."""
         origin = Origin(function, keep_ms, due_ms, call=data.decode(errors="replace"))
-        origin = origin if topic is None else origin.at(Place(topic, number, id, offset, unique))
+        if topic is not None:
+            origin = origin.at(Place(topic, number, id, offset, unique))
         await self._results.register(id, self._queue, origin.pack(), delay_ms, topic=origin.topic if durable else "")
 
     async def read(self, id: str) -> StoredJob | None:
         return await self._results.read(id)
 
-    async def wait(self, id: str, timeout_s: float, instead: Callable[[], Awaitable[bytes | None]]) -> bytes | None:
-        return await self._results.wait(id, timeout_s, instead)
+    async def wait_for_result(
+        self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]
+    ) -> bytes | None:
+        """Return the encoded result of a job, or an error that `find_error` returns first; None after `timeout_s`."""
+        return await self._results.wait(job_id, timeout_s, find_error)
 
     async def find(self, topic: Topic, number: int, id: str, offset: int, unique: str, *, is_known: bool) -> str:
+        """Return why a job can get no result, as a key of `REASONS`, or an empty string if one can still come.
+
+        `is_known` says that the job was sent with `result=`, so that need not be checked.
+        """
         place = Place(topic, number, id, offset, unique)
-        found, offset = await self._delayed.find(place, self._queue)
-        if found not in ("waiting", "unfinished"):
-            return found
-        return "" if is_known or await self._stores_result(place, offset) else "unwanted"
+        status, offset = await self._delayed.find(place, self._queue)
+        if status not in ("waiting", "unfinished"):
+            return status
+        if is_known or await self._stores_result(place, offset):
+            return ""
+        return "unwanted"
 
     async def _stores_result(self, place: Place, offset: int) -> bool:
-        """Whether the worker will store a result. Jobs with a unique text have a batch of their own."""
+        """Return whether a job with a unique key was sent with `result=`. If that is unclear, return True."""
         if offset < 0:
             batch = await self._delayed.waiting_batch(place)
         else:
-            result = raised(*await self._engine.log.read([Read(place.topic, place.number, offset, 1)], max_bytes=1))
-            batch = result.batches[0].batch if result.batches else None
-        if batch is None or (header := read_header(batch)).count > 1 or header.codec:
-            return True  # it has just ended or moved, or is no such job
-        return count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX or any(map(wants_result, iter_records(batch)))
+            one_batch_bytes = 1  # a read returns its first batch, however large it is
+            read = Read(place.topic, place.number, offset, one_batch_bytes)
+            [result] = await self._engine.log.read([read], max_bytes=one_batch_bytes)
+            batches = raised(result).batches
+            batch = batches[0].batch if batches else None
+        if batch is None:
+            return True  # it has just ended or moved
+        header = read_header(batch)
+        # A job with a unique key has a small, uncompressed batch of its own. Others are not worth decoding.
+        if header.count > 1 or header.codec or count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:
+            return True
+        return any(map(wants_result, iter_records(batch)))
 
     async def cancel(self, topic: Topic | None, number: int, id: str, offset: int, unique: str, keep_ms: int) -> bool:
+        """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended."""
         place = None if topic is None else Place(topic, number, id, offset, unique)
         return await self._changes.cancel_by_id(id, keep_ms, place)
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
+        """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one."""
         return await self._changes.cancel_unique(unique, [topic])
 
     # --- schedules -----------------------------------------------------------------------------------------------
 
     async def schedule(self, topic: Topic, name: str, text: str, data: bytes) -> bool:
-        """If the earlier one has the same times, its next one remains.
+        """Store a schedule that sends the batch `data` at the times `text`, and delete it in the other priorities.
 
-        But if that is later than two times from now, it was stored while the clock of Redis was wrong.
+        Return False if the caller must repeat this: another process has changed the schedule meanwhile, or one was
+        deleted in another priority, where another process may just be storing it.
+
+        If an earlier schedule has the same times, its next time remains. But not if that is later than the second time
+        from now: then it was stored while the clock of Redis was wrong.
         """
         delayed = self._delayed
-        others = [each for each in self._changes.topics if each.name != topic.name]
-        seen = await delayed.find_schedule(topic, name)
-        due_ms = next_ms(*times_of(text), await delayed.now_ms(topic))
-        before = [seen, *[await delayed.find_schedule(each, name) for each in others]]
-        if same := [each.next_ms for each in before if each is not None and each.text == text]:
-            due_ms = min(max(same), next_ms(*times_of(text), due_ms))
-        return await delayed.schedule(topic, name, Schedule(text, due_ms, data), seen) and not any(
-            [await repeated(partial(delayed.unschedule, each, name, id=new_id()), self._timeout_s) for each in others]
-        )
+        other_topics = [other for other in self._changes.topics if other.name != topic.name]
+        replaced = await delayed.find_schedule(topic, name)
+        every, tz = times_of(text)
+        due_ms = next_ms(every, tz, await delayed.now_ms(topic))
+        earlier_schedules = [replaced]
+        for other in other_topics:
+            earlier = await delayed.find_schedule(other, name)
+            earlier_schedules.append(earlier)
+        kept_times_ms = [
+            earlier.next_ms for earlier in earlier_schedules if earlier is not None and earlier.text == text
+        ]
+        if kept_times_ms:
+            second_due_ms = next_ms(every, tz, due_ms)
+            due_ms = min(max(kept_times_ms), second_due_ms)
+        if not await delayed.schedule(topic, name, Schedule(text, due_ms, data), replaced):
+            return False
+        has_deleted = False
+        for other in other_topics:
+            has_deleted |= await repeated(partial(delayed.unschedule, other, name, id=new_id()), self._timeout_s)
+        return not has_deleted
 
     async def scheduled(self, topic: Topic) -> dict[str, str]:
-        found = dict[str, str]()
-        for name, schedule in (await self._delayed.next_schedules(topic)).items():
-            found[name] = ""
-            await asyncio.sleep(0)
+        """Return the names of the schedules that are due first, each with its function or an empty string."""
+        schedules = await self._delayed.next_schedules(topic)
+        functions = dict[str, str]()
+        for name, schedule in schedules.items():
+            functions[name] = ""
+            await asyncio.sleep(0)  # batches can be large, so let other tasks run
             with contextlib.suppress(ValueError):
                 if len(schedule.batch) <= BYTES_MAX:
-                    found[name] = function_of(next(iter_records(schedule.batch)).value)
-        return found
+                    record = next(iter_records(schedule.batch))
+                    functions[name] = function_of(record.value)
+        return functions
 
     async def send_due(self, topic: Topic, sent: list[str]) -> tuple[list[str], int | None]:
-        now_ms, wait_ms, due = await self._delayed.due_schedules(topic)
-        if not due.keys() <= set(sent):
-            for each in await values(self._send(topic, name, schedule, now_ms) for name, schedule in due.items()):
-                raised(each)
-        return list(due), wait_ms
+        """Send the jobs of some due schedules, unless the names of all of them are in `sent`.
 
-    async def _send(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> None:
-        """Send the job of a schedule, unless another process does."""
+        Return their names, and the milliseconds until the next schedule is due, or None if there is none.
+        """
+        now_ms, wait_ms, due_schedules = await self._delayed.due_schedules(topic)
+        if due_schedules.keys() - set(sent):
+            sends = (
+                self._send_scheduled_job(topic, name, schedule, now_ms) for name, schedule in due_schedules.items()
+            )
+            for result in await values(sends):
+                raised(result)
+        return list(due_schedules), wait_ms
+
+    async def _send_scheduled_job(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> None:
+        """Send the job of a schedule and set its next time, unless another process does. Postpone an invalid one."""
         try:
             due_ms = next_ms(*times_of(schedule.text), now_ms)
         except ValueError as error:  # stored by another version
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
-            await self._delayed.schedule(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_MS), schedule)
+            await self._delayed.schedule(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_RETRY_MS), schedule)
         else:
-            await self._delayed.fire(topic, name, schedule, due_ms, with_time(schedule.batch, schedule.next_ms))
+            await self._delayed.fire(topic, name, schedule, due_ms, replace_timestamp(schedule.batch, schedule.next_ms))
 
     def watch_schedules(self, topic: Topic) -> Wait:
-        return partial(self._delayed.wait_for_schedules, topic, self._delayed.schedules_version(topic), SCHEDULES_S)
+        """Return a function that waits until the schedules of a topic have changed since now, or for a minute."""
+        version = self._delayed.schedules_version(topic)
+        return partial(self._delayed.wait_for_schedules, topic, version, SCHEDULES_POLL_S)
 
     # --- members -------------------------------------------------------------------------------------------------
 
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
+        """Send a heartbeat. Return the member's epoch, the ids of its topics if new, and the wait for the next one."""
         groups = self._engine.groups
         version = self._engine.groups.version(self._queue)
         response = await groups.share_heartbeat(self._queue, heartbeat)
         interval_s = groups.settings_of(self._queue).group_share_heartbeat_interval_ms / 1000
         wait = partial(groups.wait_for_change, self._queue, version, interval_s)
-        return response.member_epoch, [topic_id for topic_id, _ in response.assigned or ()], wait
+        assigned = response.assigned or ()
+        return response.member_epoch, [topic_id for topic_id, _ in assigned], wait
 
-    def reader(
+    def create_reader(
         self, member: str, rules: Callable[[], ShareRules], on_dead: OnDead, now_s: Callable[[], float]
     ) -> ShareReader:
         engine = self._engine
         return ShareReader(engine.shares, engine.log, self._queue, member, rules, on_dead, keep=True, now_s=now_s)
 
     async def begin_unique(self, topic: Topic, number: int, offset: int, id: str, unique: str) -> bool:
+        """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
         return await self._delayed.begin(topic.name, number, offset, id, unique)
 
     async def begin(self, id: str, attempt: int, lock_ms: int, keep_ms: int) -> bool:
-        error = no_result(id, self._queue, "cancelled")
+        """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled."""
+        error = encode_no_result(id, self._queue, "cancelled")
         return await self._results.begin(id, self._queue, attempt, lock_ms=lock_ms, keep_ms=keep_ms, if_cancelled=error)
 
     async def note(
-        self, id: str, lock_ms: int = -1, delay_ms: int = 0, error: str | None = None, data: bytes = b""
+        self, id: str, lock_ms: int = KEEP_LOCK, delay_ms: int = 0, error: str | None = None, data: bytes = b""
     ) -> bool:
-        fields = ({"progress": data} if data else {}) | ({} if error is None else {"error": error.encode()})
+        """Update the lock, the error or the progress (`data`) in a job's state. Return if it should be cancelled."""
+        fields = {}
+        if data:
+            fields["progress"] = data
+        if error is not None:
+            fields["error"] = error.encode()
         return await self._results.note(id, self._queue, lock_ms=lock_ms, delay_ms=delay_ms, **fields)
 
-    async def wait_for_cancel(self, id: str) -> None:
-        await self._results.wait_for_cancel(id, self._queue)
+    async def wait_for_cancel(self, job_id: str) -> None:
+        await self._results.wait_for_cancel(job_id, self._queue)
 
     async def end(self, id: str, level: str, keep_ms: int, data: bytes) -> None:
-        value = data or no_result(id, self._queue, "cancelled")
+        """Store the result `data` with as many copies as the topic `level` has. Without `data`, it was cancelled."""
+        value = data or encode_no_result(id, self._queue, "cancelled")
         await self._results.store(id, value, keep_ms, cancelled=not data, topic=level, queue=self._queue)
 
     async def acknowledge(
         self, topic: Topic, number: int, member: str, limits: tuple[int, int], endings: Sequence[Ending]
     ) -> list[int]:
+        """Apply a member's acknowledgements, and return the indexes of those whose jobs it has not locked."""
         share = self._engine.shares.of(topic, number, self._queue)
-        ends = [*map(Acknowledgement._make, endings)]
+        acknowledgements = [Acknowledgement(*ending) for ending in endings]
+        lock_ms, in_flight_max = limits
         # No attempt is the last one here: members store dead letters themselves, with their own permissions.
-        return await share.acknowledge(member, ShareLimits(limits[0], 2**31, limits[1], dead_letters=True), ends)
+        share_limits = ShareLimits(lock_ms, attempts_max=2**31, in_flight_max=in_flight_max, dead_letters=True)
+        return await share.acknowledge(member, share_limits, acknowledgements)
 
     async def copied(self, topic: Topic, number: int, first: int, last: int, exhausted: bool) -> None:
-        dead = AcquiredRange(first, last, 0, False, EXHAUSTED if exhausted else REJECTED)
-        await self._engine.shares.of(topic, number, self._queue).copied([dead])
+        """Finish jobs whose dead letters are stored. If `exhausted`, they had all attempts; else they were rejected."""
+        owner = EXHAUSTED if exhausted else REJECTED
+        dead_range = AcquiredRange(first, last, attempts=0, expired=False, owner=owner)
+        await self._engine.shares.of(topic, number, self._queue).copied([dead_range])
 
     async def report(self, part: Part, texts: dict[str, bytes]) -> None:
+        """Store one part of the activity that operators see, by name. An empty value deletes its name."""
         await self._engine.activity.store(self._queue, part, texts)
 
-    async def delete_finished(self, topic: Topic, number: int, keep_ms: int, now_ms: int) -> None:
-        await self._engine.janitor.finished_jobs.delete(topic, number, self._queue, keep_ms, now_ms)
+    async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
+        await self._engine.janitor.finished_jobs.delete(topic, partition, self._queue, keep_ms, now_ms)

@@ -10,14 +10,14 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import split_into_chunks
+from redbroker.base.types import ConsumerRecord, split_into_chunks
 from redbroker.engine.loads import check_loads, counting_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.engine.shares.shares import AT_ONCE
-from redbroker.jobs.batches import jobs_in
-from redbroker.jobs.origin import Origin, no_result
-from redbroker.jobs.records import OWN_ID, id_of, wants_result
+from redbroker.jobs.batches import decode_job_batches
+from redbroker.jobs.origin import Origin, encode_no_result
+from redbroker.jobs.records import OWN_ID, read_job_id, wants_result
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -25,73 +25,108 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-STAYING = "%s:%d: the states of removed jobs stay until they expire: %s"
+STATES_STAY_MESSAGE = "%s:%d: the states of removed jobs stay until they expire: %s"
 READ_BYTES = 1 << 18
-DELETED_BYTES = 64 << 20
-DELETED_MAX = 2_000
-"""Of so many jobs in a topic, the results end when it is deleted: that must be fast, however many there are."""
+DELETION_BYTES_MAX = 64 << 20
+DELETION_JOBS_MAX = 2_000
+"""When a topic is deleted, only the results of so many jobs are ended: that must be fast, however many there are."""
 
 
-async def ids_in(engine: Engine, topic: Topic, number: int, offsets: Sequence[int]) -> list[str]:
-    """The ids of the jobs with `result=` at these sorted offsets, as far as they can be read."""
-    found = dict[int, str]()
-    wanted = set(offsets)
-    at = 0
-    while at < len(offsets):
+async def load_result_ids(engine: Engine, topic: Topic, partition: int, offsets: Sequence[int]) -> list[str]:
+    """Read the jobs at these sorted offsets, and return the ids of those with `result=`.
+
+    A batch that cannot be decoded is left out. If a read fails, or the request has loaded too much, it stops early.
+    """
+    ids_by_offset = dict[int, str]()
+    offset_set = set(offsets)
+    next_index = 0
+    while next_index < len(offsets):
         try:
             check_loads()
         except KafkaError as error:
-            log.warning(STAYING, topic.name, number, error)
+            log.warning(STATES_STAY_MESSAGE, topic.name, partition, error)
             break
-        [result] = await engine.log.read([read := Read(topic, number, offsets[at], READ_BYTES)], max_bytes=READ_BYTES)
+        read = Read(topic, partition, offsets[next_index], READ_BYTES)
+        [result] = await engine.log.read([read], max_bytes=READ_BYTES)
         if isinstance(result, KafkaError) or not result.batches:
             break
-        for stored, jobs in jobs_in(engine, read, result.batches):
+        for stored, jobs in decode_job_batches(engine, read, result.batches):
             if isinstance(jobs, KafkaError):
-                log.warning(STAYING, topic.name, number, jobs)
+                log.warning(STATES_STAY_MESSAGE, topic.name, partition, jobs)
             else:
-                ids = ((job.offset, id_of(job)) for job in jobs if job.offset in wanted and wants_result(job))
-                found.update(each for each in ids if OWN_ID.fullmatch(each[1]))
-                jobs.clear()  # not kept during the next read
-            if (at := bisect_left(offsets, stored.next_offset, at)) == len(offsets):
+                ids_by_offset.update(_iter_result_ids(jobs, offset_set))
+                jobs.clear()  # so that they use no memory during the next read
+            next_index = bisect_left(offsets, stored.next_offset, next_index)
+            if next_index == len(offsets):
                 break
-    return [*found.values()]
+    return list(ids_by_offset.values())
 
 
-def offsets_in(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
-    """All offsets from each first to each last one."""
-    return (offset for first, last in ranges for offset in range(first, last + 1))
+def _iter_result_ids(jobs: Iterable[ConsumerRecord], offsets: set[int]) -> Iterator[tuple[int, str]]:
+    """Yield the offset and id of each job at one of the offsets that has `result=` and an id from the SDK."""
+    for job in jobs:
+        if job.offset in offsets and wants_result(job):
+            job_id = read_job_id(job)
+            if OWN_ID.fullmatch(job_id):
+                yield job.offset, job_id
+
+
+def iter_offsets(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
+    """Yield all offsets of some ranges, each from its first to its last offset, including both."""
+    for first_offset, last_offset in ranges:
+        yield from range(first_offset, last_offset + 1)
 
 
 async def unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
-    """The ids of some unfinished jobs of each partition: the first ones in its log, and the first delayed ones."""
-    found = list[str]()
-    most = max(1, DELETED_MAX // topic.partitions)
+    """Return the ids of a limited number of unfinished jobs, for `end_results` when their topic is deleted.
 
-    def check() -> None:
-        if loads.nbytes > DELETED_BYTES:
+    From each partition, these are the first jobs with `result=` in its log, and its first delayed jobs.
+    """
+    job_ids = list[str]()
+    jobs_per_partition = max(1, DELETION_JOBS_MAX // topic.partitions)
+
+    def check_size() -> None:
+        if loads.nbytes > DELETION_BYTES_MAX:
             raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, "The jobs are too large to read them all.")
 
-    with counting_loads(check) as loads:
-        for number in range(topic.partitions):
-            share = engine.shares.of(topic, number, queue)
-            start = (await engine.log.partitions.confirmed_state(share.partition)).log_start_offset
-            held = [(max(start, first), last) for first, last, *_ in await share.held(start, most)]
-            new = max(start, (await share.describe()).next_offset)
-            found += await ids_in(engine, topic, number, [*islice(offsets_in([*held, (new, new + most)]), most)])
-            found += [id for _, id in await engine.delayed.after(topic, number, 0, "", most)]
-    return found
+    with counting_loads(check_size) as loads:
+        for partition in range(topic.partitions):
+            share = engine.shares.of(topic, partition, queue)
+            log_state = await engine.log.partitions.confirmed_state(share.partition)
+            log_start = log_state.log_start_offset
+            in_flight = await share.held(log_start, jobs_per_partition)
+            ranges = [(max(log_start, held.first_offset), held.last_offset) for held in in_flight]
+            progress = await share.describe()
+            first_new_offset = max(log_start, progress.next_offset)
+            ranges.append((first_new_offset, first_new_offset + jobs_per_partition))
+            offsets = list(islice(iter_offsets(ranges), jobs_per_partition))
+            job_ids += await load_result_ids(engine, topic, partition, offsets)
+            after_ms = 0  # with this time and id, the list begins at the first delayed job
+            after_id = ""
+            delayed_jobs = await engine.delayed.after(topic, partition, after_ms, after_id, jobs_per_partition)
+            job_ids += [job_id for _, job_id in delayed_jobs]
+    return job_ids
 
 
 async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: str) -> None:
-    """Store one of `REASONS` as the result of these jobs, unless they have ended. Raises KafkaError."""
+    """Store an error as the result of each of these jobs, so that its state expires. Raises KafkaError.
 
-    async def end(id: str) -> None:
-        job = await engine.results.read(id, brief=True, queue=queue)
-        if job is not None and job.queue == queue and (job.value is None or job.cancel):
-            value = no_result(id, queue, "cancelled" if job.cancel else reason) if job.value is None else b""
-            keep_ms = max(TTL_MS, Origin.of(job).keep_ms)
-            await engine.results.store(id, value, keep_ms, cancelled=reason == "cancelled", queue=queue)
+    `reason` is a key of `REASONS`. Jobs that have succeeded or failed, and those of other queues, stay as they are.
+    """
 
-    for some in split_into_chunks([*filter(OWN_ID.fullmatch, dict.fromkeys(ids))], AT_ONCE):
-        await asyncio.gather(*map(end, some))
+    async def end_result(job_id: str) -> None:
+        job = await engine.results.read(job_id, brief=True, queue=queue)
+        if job is None or job.queue != queue:
+            return
+        if job.value is None:
+            value = encode_no_result(job_id, queue, "cancelled" if job.cancel else reason)
+        elif job.cancel:
+            value = b""  # this keeps its result, and only sets the expiry
+        else:
+            return
+        keep_ms = max(TTL_MS, Origin.of(job).keep_ms)
+        await engine.results.store(job_id, value, keep_ms, cancelled=reason == "cancelled", queue=queue)
+
+    valid_ids = [job_id for job_id in dict.fromkeys(ids) if OWN_ID.fullmatch(job_id)]
+    for chunk in split_into_chunks(valid_ids, AT_ONCE):
+        await asyncio.gather(*map(end_result, chunk))

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
 IN_FLIGHT_MAX = 200_000
 SENT_MAX = 500
+"""The most names in `sent` of `Calls.send_due`."""
+KEEP_LOCK = -1
+"""For `lock_ms` of `Calls.note`: do not change for how long the job counts as running."""
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
 Text = Annotated[str, Field(max_length=UNIQUE_KEY_BYTES_MAX)]
 Ms = Annotated[int, Field(ge=0, le=APPENDED // 2)]
@@ -31,20 +34,29 @@ LockMs = Annotated[int, Field(ge=-1, le=APPENDED // 2)]
 Offset = Annotated[int, Field(ge=-1, le=2**53)]
 Count = Annotated[int, Field(ge=0, le=IN_FLIGHT_MAX)]
 Ending = tuple[Literal["accept", "release", "return", "renew"], Offset, Offset, Ms]
+"""An acknowledgement: its type, its first and last offset, and its delay."""
 Wait = Callable[[], Coroutine[Any, Any, object]]
 Partitions = Sequence[tuple[Topic, int]]
 
 
 class Calls(Protocol):
-    """They raise KafkaError, and all but `cancel_unique` can be repeated. `number` is that of a partition."""
+    """The calls for one queue that an app makes in Redis, or sends to a worker.
+
+    They raise KafkaError, and all but `cancel_unique` can be repeated. `number` is always that of a partition, and `id`
+    that of a job. `offset` is -1 if it is unknown, and `unique` is empty if the job has no unique key.
+    """
 
     async def create(self, priorities: bool) -> None:
-        """Create the share group, unless there is a group with its name."""
+        """Create the share group, unless there is a group with its name. With `priorities`, it has three topics."""
 
     async def add(
         self, topic: Topic, number: int, id: Id, data: bytes, due_ms: Ms, delay_ms: Ms, unique: Text, findable: bool
     ) -> str:
-        """See `Delayed.add`. `data` is the batch."""
+        """Store the batch `data` beside the log, until `due_ms`, or if that is 0, for `delay_ms`. Return `id`.
+
+        If an unfinished job has the same `unique` key, store nothing and return the id of that job. `findable` lets
+        `find` know the job also without a unique key.
+        """
 
     async def register(
         self,
@@ -61,44 +73,60 @@ class Calls(Protocol):
         durable: bool,
         data: bytes = b"",
     ) -> None:
-        """Store the `Origin` of a job with `result=`. `data` is its call."""
+        """Store the first state of a job with `result=`: its `Origin`. Without `topic`, its position is unknown.
+
+        `durable` waits for as many copies as the topic has. `data` is the value of the job, or empty.
+        """
 
     async def schedule(self, topic: Topic, name: Text, text: Text, data: bytes) -> bool:
-        """Store a schedule in place of those with its name, of any priority. False: repeat the call."""
+        """Store a schedule that sends the batch `data` at the times `text`. It replaces any with its name.
+
+        If this returns False, repeat the call: another process may have changed the schedule meanwhile.
+        """
 
     async def scheduled(self, topic: Topic) -> dict[str, str]:
-        """The function of each of the next schedules, or an empty text."""
+        """Return the names of the schedules that are due first, each with its function or an empty string."""
 
     async def send_due(
         self, topic: Topic, sent: Annotated[list[str], Field(max_length=SENT_MAX)]
     ) -> tuple[list[str], int | None]:
-        """Send the jobs of some due schedules, unless all were just `sent`. Returns their names, and `wait_ms`."""
+        """Send the jobs of some due schedules, unless the names of all of them are in `sent`.
+
+        Return their names, and the milliseconds until the next schedule is due, or None if there is none.
+        """
 
     async def read(self, id: Id) -> StoredJob | None:
-        """All that is stored of a job. With an empty name, the store finds those of any queue."""
+        """Return all that is stored of a job, or None. A store with an empty queue name finds the jobs of any queue."""
 
     async def find(self, topic: Topic, number: int, id: Id, offset: Offset, unique: Text, *, is_known: bool) -> str:
-        """One of `REASONS`, or an empty text if a result can still come. `is_known`: that the job stores one."""
+        """Return why a job can get no result, as a key of `REASONS`, or an empty string if one can still come.
+
+        `is_known` says that the job was sent with `result=`, so that need not be checked.
+        """
 
     async def cancel(self, topic: Topic | None, number: int, id: Id, offset: Offset, unique: Text, keep_ms: Ms) -> bool:
-        """See `QueueChanges.cancel_by_id`."""
+        """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended."""
 
     async def cancel_unique(self, topic: Topic, unique: Text) -> bool:
-        """See `QueueChanges.cancel_unique`."""
+        """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one."""
 
     async def begin_unique(self, topic: Topic, number: int, offset: Offset, id: Text, unique: Text) -> bool:
-        """See `Delayed.begin`."""
+        """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
 
     async def begin(self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms) -> bool:
-        """See `Results.begin`."""
+        """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled."""
 
     async def note(
-        self, id: str, lock_ms: LockMs = -1, delay_ms: Ms = 0, error: Text | None = None, data: bytes = b""
+        self, id: str, lock_ms: LockMs = KEEP_LOCK, delay_ms: Ms = 0, error: Text | None = None, data: bytes = b""
     ) -> bool:
-        """See `Results.note`. `data` is the progress."""
+        """Update the state of a job, and return whether it should be cancelled.
+
+        From now on, it counts as running for `lock_ms`, and can start again after `delay_ms`. `error` is that of its
+        last attempt, and `data` its progress.
+        """
 
     async def end(self, id: str, level: Text, keep_ms: Ms, data: bytes) -> None:
-        """Store a result, with as many copies as the topic `level` has. Without `data`, the job was cancelled."""
+        """Store the result `data` with as many copies as the topic `level` has. Without `data`, it was cancelled."""
 
     async def acknowledge(
         self,
@@ -108,72 +136,101 @@ class Calls(Protocol):
         limits: tuple[Ms, Count],
         endings: Annotated[list[Ending], Field(max_length=TOGETHER_MAX)],
     ) -> list[int]:
-        """See `SharePartition.acknowledge`. `limits` are `lock_ms` and `in_flight_max`."""
+        """Apply a member's acknowledgements, and return the indexes of those whose jobs it has not locked.
+
+        `limits` are `lock_ms` and `in_flight_max`.
+        """
 
     async def copied(self, topic: Topic, number: int, first: Offset, last: Offset, exhausted: bool) -> None:
-        """Finish jobs whose dead letters are stored. They had all their attempts, or were rejected."""
+        """Finish jobs whose dead letters are stored. If `exhausted`, they had all attempts; else they were rejected."""
 
     async def report(self, part: Part, texts: Annotated[dict[Text, bytes], Field(max_length=1_000)]) -> None:
-        """See `Activity.store`."""
+        """Store one part of the activity that operators see, by name. An empty value deletes its name."""
 
 
 class Share(Protocol):
-    """See `SharePartition`."""
+    """One partition of a queue, in which a member acknowledges jobs: the part of `SharePartition` that apps use."""
 
     @property
-    def topic_partition(self) -> tuple[Topic, int]: ...
-    async def acknowledge(self, member: str, limits: ShareLimits, ends: Sequence[Acknowledgement], /) -> list[int]: ...
+    def topic_partition(self) -> tuple[Topic, int]:
+        """The topic, and the number of the partition."""
+
+    async def acknowledge(
+        self, member_id: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], /
+    ) -> list[int]:
+        """Apply sorted acknowledgements, and return the indexes of those whose jobs the member has not locked."""
 
 
 OnDead = Callable[[Share, Sequence[AcquiredRange]], None]
 
 
 class Reader(Protocol):
-    """See `ShareReader`."""
+    """Locks jobs for one member: the part of `ShareReader` that apps use."""
 
     new_first: bool
+    """If set, `read` locks only new jobs if there are some. Otherwise those that are due again come first."""
 
     @property
-    def unread(self) -> int: ...
+    def unread(self) -> int:
+        """The number of jobs that no member has locked, as far as the last reads have seen."""
+
     @property
-    def oldest_ms(self) -> int | None: ...
-    def use(self, partitions: Iterable[tuple[Topic, int]]) -> None: ...
-    def share(self, topic: Topic, number: int) -> Share: ...
-    async def read(self, of: Partitions, /, *, max_records: int, max_bytes: int) -> list[Delivery | KafkaError]: ...
-    async def wait(self, partitions: Partitions, timeout_s: float) -> object: ...
-    async def look(self, partitions: Partitions) -> None: ...
-    async def close(self) -> None: ...
+    def oldest_ms(self) -> int | None:
+        """The timestamp of the oldest job that no member has locked, or None."""
+
+    def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
+        """Forget what is known of all other partitions."""
+
+    def share(self, topic: Topic, partition: int, /) -> Share:
+        """Return the object with which the member acknowledges the jobs of a partition."""
+
+    async def read(self, partitions: Partitions, /, *, max_records: int, max_bytes: int) -> list[Delivery | KafkaError]:
+        """Lock up to `max_records` jobs, and return a delivery or an error for each partition."""
+
+    async def wait(self, partitions: Partitions, timeout_s: float) -> object:
+        """Wait until a `read` may return jobs, or until the timeout. Call it after a `read` without any."""
+
+    async def look(self, partitions: Partitions) -> None:
+        """Update `unread` and `oldest_ms` without locking jobs."""
+
+    async def close(self) -> None:
+        """Release the memory and the connections of this reader."""
 
 
 class QueueStore(Calls, Protocol):
-    """One queue. The object is cheap, and has no state."""
+    """All that an app needs for one queue besides its topics. The object is cheap, and has no state."""
 
     @property
     def is_plain(self) -> bool:
-        """Whether the brokers have only Kafka's share groups. It is known after `configs`."""
+        """Whether the brokers have only Kafka's share groups, not RedBroker's APIs. Known after `load_configs`."""
 
-    async def configs(self) -> Mapping[str, str]:
-        """Those that are set on the share group."""
+    async def load_configs(self) -> Mapping[str, str]:
+        """Return the configs that are set on the share group, without defaults."""
 
-    async def configure(self, configs: Mapping[str, str]) -> None:
-        """Set some."""
+    async def set_configs(self, configs: Mapping[str, str]) -> None:
+        """Set these configs of the share group. Others stay as they are."""
 
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
-        """Returns the member's epoch, the ids of its topics if they are new, and the wait for the next heartbeat."""
+        """Send a heartbeat. Return the member's epoch, the ids of its topics if new, and the wait for the next one."""
 
-    def reader(
+    def create_reader(
         self, member: str, rules: Callable[[], ShareRules], on_dead: OnDead, now_s: Callable[[], float]
     ) -> Reader:
-        """Locks jobs for a member."""
+        """Return a reader that locks jobs for a member. `on_dead` gets the jobs that must become dead letters."""
 
     def watch_schedules(self, topic: Topic) -> Wait:
-        """A wait that ends if `send_due` may have another result than now."""
+        """Return a function that waits until `send_due` may have another result than now."""
 
-    async def wait(self, id: str, timeout_s: float, instead: Callable[[], Awaitable[bytes | None]]) -> bytes | None:
-        """See `Results.wait`."""
+    async def wait_for_result(
+        self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]
+    ) -> bytes | None:
+        """Wait for the encoded result of a job and return it, or None after `timeout_s`.
 
-    async def wait_for_cancel(self, id: str) -> None:
-        """See `Results.wait_for_cancel`."""
+        `find_error` is called from time to time, and at the end. If it returns an error, this returns that instead.
+        """
 
-    async def delete_finished(self, topic: Topic, number: int, keep_ms: int, now_ms: int) -> None:
+    async def wait_for_cancel(self, job_id: str) -> None:
+        """Wait until a job should be cancelled. While Redis is unreachable, the wait continues."""
+
+    async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
         """Delete the finished jobs that are older than `keep_ms`."""

@@ -13,34 +13,37 @@ from redbroker.base.units import time_ms
 INTERVAL_MS_MIN = 1_000
 
 
-def text_of(every: Duration, tz: str) -> str:
-    """How a schedule is stored. Raises ValueError if `every` or `tz` is wrong."""
+def encode_timetable(every: Duration, tz: str) -> str:
+    """Return the times of a schedule as they are stored, such as "UTC 900000ms" or "Europe/Berlin 0 3 * * *".
+
+    Raises ValueError if `every` or `tz` is wrong.
+    """
     is_cron = isinstance(every, str) and " " in every.strip() and time_ms(every) is None
-    text = str(every) if is_cron else f"{in_ms('every', every)}ms"
-    next_ms(text, tz, 0)
-    return f"{tz} {text}"
+    times = str(every) if is_cron else f"{in_ms('every', every)}ms"
+    next_ms(times, tz, after_ms=0)  # raises if there is no such time
+    return f"{tz} {times}"
 
 
-def times_of(text: str) -> tuple[str, str]:
-    """`every` and `tz` of a stored schedule."""
-    tz, _, every = text.partition(" ")
+def times_of(timetable: str) -> tuple[str, str]:
+    """Split the stored times of a schedule into `every` and `tz`."""
+    tz, _, every = timetable.partition(" ")
     return every, tz
 
 
 def next_ms(every: str, tz: str, after_ms: int) -> int:
-    """The first time of a schedule after another time, in ms since 1970. It is always later.
+    """Return the first time of a schedule that is later than `after_ms`, in ms since 1970.
 
-    Raises ValueError if there is none.
+    `every` is an interval, or a cron line if it has spaces. Raises ValueError if it is wrong or has no such time.
     """
     if " " not in every:
         interval_ms = in_ms("every", every, least_ms=INTERVAL_MS_MIN)
         return (after_ms // interval_ms + 1) * interval_ms
     from cronsim import CronSimError
 
-    from redbroker.jobs.local_times import next_time
+    from redbroker.jobs.local_times import find_next_time
 
     try:
-        return next_time(every, zone(tz), after_ms // 1000) * 1000
+        return find_next_time(every, zone(tz), after_ms // 1000) * 1000
     except (CronSimError, StopIteration) as error:
         reason = str(error) or "there is no such day"
         raise ValueError(

@@ -199,7 +199,7 @@ async def test_a_new_job_gets_the_text_of_one_that_is_half_cancelled(
 ) -> None:
     old = await mails.send("1", unique="a", delay="5s", result=True)
     with monkeypatch.context() as patch, pytest.raises(InterruptedError):
-        patch.setattr(QueueChanges, "_take_out", stop)
+        patch.setattr(QueueChanges, "_cancel_unstarted", stop)
         await old.cancel()
     new = await mails.send("2", unique="a", delay="1h", result=True)
     assert new.is_new and (await mails.snapshot())["delayed"] == 1

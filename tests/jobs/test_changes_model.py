@@ -99,7 +99,7 @@ class Machine(RuleBasedStateMachine):
         self.run = self.runner.run
         self.patch.setattr(running, "_run", self.run)
         self.patch.setattr(secrets, "token_hex", lambda count: random.randbytes(count).hex())  # ids decide the order
-        self.patch.setattr("redbroker.app.jobs.runner.AHEAD_MAX", 0)  # a process locks only the jobs that it runs
+        self.patch.setattr("redbroker.app.jobs.fetcher.PREFETCH_MAX", 0)  # a process locks only the jobs that it runs
         self.patch.setenv("REDBROKER_STORAGE_URL", URL)
         self.operator, self.sender, self.process = (contextlib.AsyncExitStack() for _ in range(3))
         self.sent: dict[Job, SentJob] = {}

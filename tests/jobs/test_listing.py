@@ -15,7 +15,7 @@ from redbroker.engine import Engine
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.jobs import listing
 from redbroker.jobs.changes import QueueChanges
-from redbroker.jobs.listing import STATES, call_of, list_jobs
+from redbroker.jobs.listing import STATES, describe_call, list_jobs
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 
@@ -181,4 +181,4 @@ async def test_wrong_arguments(valkey: Server, arguments: dict[str, Any], text: 
     ids=range(8),
 )
 def test_what_a_row_shows_of_a_value(value: bytes | None, shown: tuple[str | None, str | None]) -> None:
-    assert call_of(value) == shown
+    assert describe_call(value) == shown

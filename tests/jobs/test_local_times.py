@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from redbroker.jobs.local_times import next_time
+from redbroker.jobs.local_times import find_next_time
 
 DAY = 86_400
 MINUTE = timedelta(minutes=1)
@@ -85,7 +85,7 @@ def test_each_time_happens_once_when_clocks_are_changed(change: tuple[str, str],
     end = start + 3 * DAY
     found = list[int]()
     time = start - 1
-    while (time := next_time(f"{minute} {hour} * * *", zone, time)) < end:
+    while (time := find_next_time(f"{minute} {hour} * * *", zone, time)) < end:
         found.append(time)
     assert found == expected(minute, hour, zone, start, end)
 
@@ -99,7 +99,7 @@ def test_each_time_happens_once_when_clocks_are_changed(change: tuple[str, str],
     st.sampled_from(["* * *", "1 * *", "* * MON", "L * *", "29 2 *"]),
 )
 def test_the_next_time_is_always_later(zone: str, now: int, minute: str, hour: str, day: str) -> None:
-    assert next_time(f"{minute} {hour} {day}", ZoneInfo(zone), now) > now
+    assert find_next_time(f"{minute} {hour} {day}", ZoneInfo(zone), now) > now
 
 
 @pytest.mark.parametrize(
@@ -119,6 +119,6 @@ def test_times_in_berlin_by_utc(line: str, day: str, times: list[str]) -> None:
     end = utc(day) + DAY
     found = list[str]()
     time = utc(day) - 1
-    while (time := next_time(line, ZoneInfo("Europe/Berlin"), time)) < end:
+    while (time := find_next_time(line, ZoneInfo("Europe/Berlin"), time)) < end:
         found.append(datetime.fromtimestamp(time, UTC).strftime("%H:%M"))
     assert found == times

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from redbroker.jobs.timetable import next_ms, text_of, times_of
+from redbroker.jobs.timetable import encode_timetable, next_ms, times_of
 
 BERLIN = "Europe/Berlin"
 
@@ -31,12 +31,12 @@ def at(text: str, tz: str = "UTC") -> int:
     ],
 )
 def test_the_next_time_of_a_cron_line(every: str, tz: str, after: str, expected: str) -> None:
-    assert next_ms(*times_of(text_of(every, tz)), at(after, tz)) == at(expected, tz)
+    assert next_ms(*times_of(encode_timetable(every, tz)), at(after, tz)) == at(expected, tz)
 
 
 @pytest.mark.parametrize("every", ["15m", "15 minutes", 900])
 def test_intervals_are_the_same_in_each_process(every: Any) -> None:
-    found = times_of(text_of(every, "UTC"))
+    found = times_of(encode_timetable(every, "UTC"))
     assert next_ms(*found, at("2026-01-01 10:07")) == next_ms(*found, at("2026-01-01 10:00")) == at("2026-01-01 10:15")
 
 
@@ -52,11 +52,13 @@ def test_intervals_are_the_same_in_each_process(every: Any) -> None:
 )
 def test_the_error_shows_a_right_value(every: str, tz: str, error: str) -> None:
     with pytest.raises(ValueError, match=error):
-        text_of(every, tz)
+        encode_timetable(every, tz)
 
 
 def test_time_zones_are_known_where_the_system_has_none() -> None:
-    program = "from redbroker.jobs.timetable import text_of; print(text_of('0 3 * * *', 'Europe/Berlin'))"
+    program = (
+        "from redbroker.jobs.timetable import encode_timetable; print(encode_timetable('0 3 * * *', 'Europe/Berlin'))"
+    )
     ended = subprocess.run(
         [sys.executable, "-c", program], env=os.environ | {"PYTHONTZPATH": ""}, capture_output=True, text=True
     )

@@ -9,19 +9,23 @@ from typing import Any
 from redbroker.client.tracing import opentelemetry, processing
 from redbroker.client.types import ConsumerRecord
 
-COUNT = "messaging.batch.message_count"
+MESSAGE_COUNT_ATTRIBUTE = "messaging.batch.message_count"
 
 
 @contextlib.contextmanager
-def processing_batch(records: Sequence[ConsumerRecord], group: str) -> Iterator[Any]:
-    """`processing` for several records of a partition. The span begins a trace, and has the first offset."""
+def open_batch_span(records: Sequence[ConsumerRecord], group: str) -> Iterator[Any]:
+    """Open one tracing span for handling several records of a partition, and yield it.
+
+    The span begins a new trace, has the first offset, and links to the trace of each record.
+    """
     api = opentelemetry()
     with processing(records[0]._replace(value=records, headers=()), group) as span:
         if api is not None and span.is_recording():
-            span.set_attribute(COUNT, len(records))
+            span.set_attribute(MESSAGE_COUNT_ATTRIBUTE, len(records))
             for record in records:
                 if carrier := {name: value.decode(errors="replace") for name, value in record.headers if value}:
-                    sender = api.trace.get_current_span(api.propagate.extract(carrier, api.context.Context()))
-                    if sender.get_span_context().is_valid:
-                        span.add_link(sender.get_span_context())
+                    trace_context = api.propagate.extract(carrier, api.context.Context())
+                    sender_context = api.trace.get_current_span(trace_context).get_span_context()
+                    if sender_context.is_valid:
+                        span.add_link(sender_context)
         yield span

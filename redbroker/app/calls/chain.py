@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from redbroker.app.calls.batch_spans import processing_batch
+from redbroker.app.calls.batch_spans import open_batch_span
 from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, of_record
 from redbroker.app.calls.threads import Threads
@@ -63,7 +63,7 @@ class Chain:
         self._is_cancelled = is_cancelled
         self._failures = failures
         self._hooks = hooks
-        self.threads = Threads()  # of all functions: each thread may have a connection to a database
+        self.threads = Threads()  # all functions share them: each may have a connection to a database
         self._tracing = opentelemetry()
         self.counts = Counts()
         self.tracebacks = LoggedTracebacks()
@@ -73,35 +73,42 @@ class Chain:
         work: Callable[[T, Any], Awaitable[None]],
         subject: T,
         record: ConsumerRecord,
-        number: int | None = None,
+        job_attempt: int | None = None,
         batch: Sequence[ConsumerRecord] = (),
     ) -> None:
-        """Run `work(subject, span)` with the log fields of a record, and in its span, or in that of its `batch`.
+        """Await `work(subject, span)` with the log fields of a record, in a tracing span for it or for its `batch`.
 
-        `number` is that of a job's attempt. Other records have it in their headers.
+        `span` is None if tracing is off. `job_attempt` is that of a job's attempt; other records have it in their
+        headers.
         """
-        with LogFields(of_record, record, self._topic, self._group, number):
-            api = self._tracing  # without a provider, a span only passes on a trace, or hides that of the caller
-            if api is None or not (batch or record.headers or api.context.get_current() or has_provider(api)):
+        with LogFields(of_record, record, self._topic, self._group, job_attempt):
+            api = self._tracing
+            # Without a provider, a span is only needed to pass on a trace, or to hide that of the caller.
+            needs_span = api is not None and (batch or record.headers or api.context.get_current() or has_provider(api))
+            if not needs_span:
                 return await work(subject, None)
-            with processing_batch(batch, self._group) if batch else processing(record, self._group) as span:
+            open_span = open_batch_span(batch, self._group) if batch else processing(record, self._group)
+            with open_span as span:
                 return await work(subject, span)
 
     def handler(
         self,
         function: Callable[..., Any],
         timeout_s: float | None,
-        kind: type,
+        context_type: type,
         signature: Arguments | None = None,
         in_child: InChild | None = None,
     ) -> Handler:
-        """The rest of the chain for one function, whose context is a `kind`."""
+        """Return a `Handler` that calls a function with the hooks, threads and clock of this chain.
+
+        `context_type` is the class of the context that the function can ask for, such as `Context` or `Job`.
+        """
         return Handler(
             function,
             timeout_s,
-            self._clock,
-            self._is_cancelled,
-            kind,
+            clock=self._clock,
+            is_cancelled=self._is_cancelled,
+            kind=context_type,
             signature=signature,
             hooks=self._hooks,
             threads=None if in_child else self.threads,
@@ -109,7 +116,7 @@ class Chain:
         )
 
     def failed(self, record: ConsumerRecord, error: Exception) -> None:
-        """Show a failed attempt to the test, if one runs."""
+        """Add a failed attempt to the `failures` of the test, if one runs."""
         if self._failures is not None:
             self._failures.append((record, error))
 

@@ -28,13 +28,16 @@ class SendingContext:
 
     @property
     def _calls(self) -> AppLoop | None:
+        """The event loop of the app, in which `@sends` runs the calls of other threads; None without an app."""
         return None if self.app is None else calls_of(self.app)
 
     @sends
     async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
-        """Send a record and wait until it is stored. Raises `DeliveryError` if that fails.
+        """Send a record, wait until it is stored, and return its position. Raises `DeliveryError` if that fails.
 
-        Key and value have the types that the app declares for the topic; for other topics they are bytes, text or
+            await ctx.send("invoices", Invoice(order.id), key=ctx.key)
+
+        Key and value have the types that the app declares for the topic; for other topics they are bytes, strings or
         JSON. If the process dies before the handler returns, the next attempt sends the record again.
 
         With `exactly_once`, the record is stored later, together with the offset of the handled one, or not at all. The
@@ -49,14 +52,19 @@ class SendingContext:
 
     @property
     def blocking(self) -> BlockingApp:
-        """The context for a plain function: `ctx.blocking.send("invoices", invoice, key=ctx.key)`."""
-        if (calls := self._calls) is None:
+        """This context with a synchronous `send`, for a handler that is not async.
+
+        Use it as in `ctx.blocking.send("invoices", invoice, key=ctx.key)`. Raises RuntimeError if the context was
+        created without an app.
+        """
+        calls = self._calls
+        if calls is None:
             raise RuntimeError("This context belongs to no app. Fix: test the handler with app.test().")
         return BlockingApp(calls, self)
 
 
 class Context(SendingContext):
-    """One attempt at one record.
+    """One attempt of a handler at one record. A handler gets it if it has a parameter of this type.
 
     record     the record; key and value have the topic's types
     attempt    1 the first time
@@ -84,13 +92,12 @@ class Context(SendingContext):
         self.record = record
         self.origin = origin
         self.attempt = origin.attempts + 1
-        # for the inbox: the bytes, and the subscription's topic
-        self._stored = record
-        self._topic = origin.topic
+        self._stored = record  # for the inbox: the record as bytes
+        self._topic = origin.topic  # for the inbox: the subscription's topic
 
     @property
     def key(self) -> Any:
-        """The record's key."""
+        """The record's key, with the key type of its topic; None without one."""
         return self.record.key
 
     @property

@@ -12,38 +12,47 @@ from collections.abc import Callable
 from typing import Any
 
 
-def with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a function that is not async. Its connections belong to this thread."""
+def call_with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a synchronous function, and close this thread's broken or old Django connections before and after it.
+
+    If it raises, all of them are closed. Without Django, this only calls the function.
+    """
     _close_old()
     try:
         result = function(*args, **kwargs)
     except BaseException:
-        for each in _unused():  # a thread ends after a failure
-            each.close()
+        for connection in _list_idle_connections():  # a thread ends after a failure
+            connection.close()
         raise
     _close_old()
     return result
 
 
 def uses_django() -> bool:
-    """Whether this process has imported Django's databases."""
+    """Return whether this process has imported `django.db`."""
     return "django.db" in sys.modules
 
 
 async def close_broken_connections() -> None:
-    """Prepare the call of an async function. All of them share the connections in the thread of `sync_to_async`."""
-    if _connections() is not None:
+    """Close Django's broken connections before the call of an async function.
+
+    All async functions share the connections in the thread of `sync_to_async`, so this runs there.
+    """
+    if _get_connections() is not None:
         from asgiref.sync import sync_to_async
 
         await sync_to_async(_close_broken)()
 
 
 def forget_connections() -> list[Any]:
-    """After a fork: let Django open new connections and pools. Returns the parent's, which must not be deleted."""
-    connections = _connections()
+    """Make Django open new connections and pools after a fork, and return those of the parent.
+
+    The caller must keep them: deleting them would close the connections that the parent still uses.
+    """
+    connections = _get_connections()
     inherited = connections.all(initialized_only=True) if connections else []
-    for each in inherited:
-        del connections[each.alias]
+    for connection in inherited:
+        del connections[connection.alias]
     postgresql = getattr(sys.modules.get("django.db.backends.postgresql.base"), "DatabaseWrapper", None)
     pools = getattr(postgresql, "_connection_pools", {})
     inherited = [*inherited, *pools.values()]
@@ -52,27 +61,33 @@ def forget_connections() -> list[Any]:
 
 
 def _close_old() -> None:
-    for each in _unused():
-        each.health_check_enabled = True  # Django then checks it before the first query of the next call
-        each.close_if_unusable_or_obsolete()
+    """Close the idle connections of this thread that are broken or too old."""
+    for connection in _list_idle_connections():
+        connection.health_check_enabled = True  # Django then checks it before the first query of the next call
+        connection.close_if_unusable_or_obsolete()
 
 
 def _close_broken() -> None:
-    for each in _unused():
-        each.health_check_enabled = True
-        each.health_check_done = False
-        if each.errors_occurred:  # others may be in use by another call
-            each.close_if_unusable_or_obsolete()
+    """Close the idle connections of this thread that have had an error and are unusable. Django checks the others."""
+    for connection in _list_idle_connections():
+        connection.health_check_enabled = True
+        connection.health_check_done = False
+        if connection.errors_occurred:  # others may be in use by another call
+            connection.close_if_unusable_or_obsolete()
 
 
-def _unused() -> list[Any]:
-    """The open connections of this thread. A test may have begun a transaction in one, which stays as it is."""
-    connections = _connections()
-    return [each for each in connections.all(initialized_only=True) if not each.in_atomic_block] if connections else []
+def _list_idle_connections() -> list[Any]:
+    """Return the open connections of this thread that are in no transaction. A test may have begun one."""
+    connections = _get_connections()
+    if not connections:
+        return []
+    return [connection for connection in connections.all(initialized_only=True) if not connection.in_atomic_block]
 
 
-def _connections() -> Any:
-    """Django's connections, or None if this process does not use Django with a database."""
-    django = sys.modules.get("django.db")
-    conf = sys.modules.get("django.conf")
-    return django.connections if django is not None and conf is not None and conf.settings.configured else None
+def _get_connections() -> Any:
+    """Return Django's connections, or None if this process does not use Django with a database."""
+    django_db = sys.modules.get("django.db")
+    django_conf = sys.modules.get("django.conf")
+    if django_db is None or django_conf is None or not django_conf.settings.configured:
+        return None
+    return django_db.connections

@@ -23,8 +23,8 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from redbroker.app.calls.context import Context
-from redbroker.app.calls.django_connections import close_broken_connections, uses_django, with_connections
-from redbroker.app.calls.hooks import Hook, around, around_plain
+from redbroker.app.calls.django_connections import call_with_connections, close_broken_connections, uses_django
+from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
 from redbroker.app.calls.threads import Threads
 from redbroker.app.sending.handler_call import CURRENT, HandlerCall
 from redbroker.base.background import running_loop
@@ -40,7 +40,10 @@ if TYPE_CHECKING:
 
 Parameter = inspect.Parameter
 BY_POSITION = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
-NOT_RUN = (CoroutineType, GeneratorType, AsyncGeneratorType)
+UNSTARTED_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
+VALUE = 0
+CONTEXT = 1
+"""What a parameter of a handler gets, as an index into `(value, context)`."""
 LATE_MAX = 200
 """Calls that may still run in threads after `timeout_s`. With more, the app stops: threads cannot be cancelled."""
 
@@ -54,7 +57,7 @@ class Arguments(Protocol):
 
 
 class InChild(Protocol):
-    """A function that runs in child processes, with its plain hooks: `ChildFunction`."""
+    """A function that runs in child processes, with its synchronous hooks: `ChildFunction`."""
 
     processes: Processes
 
@@ -62,11 +65,16 @@ class InChild(Protocol):
 
 
 class Handler:
-    """A user's function for one record.
+    """Calls a user's function for one record or job: with its hooks and time limit, in the event loop or a thread.
 
-    Raises TypeError if it cannot be called with a value and a `kind` of context, or if it is a generator.
-    `is_cancelled` returns whether the app cancelled the current task. `hooks` run around each call, and get the
-    context. Several handlers can share their `threads`. With `in_child`, calls run there instead.
+    Raises TypeError if the function cannot be called with a value and a context, or if it is a generator.
+
+    is_cancelled   returns whether the app has cancelled the current task
+    kind           the class of the context, such as `Context` or `Job`
+    signature      for a function of a queue: it turns the value into the arguments
+    hooks          run around each call, and get the context
+    threads        for a synchronous function. Several handlers can share them
+    in_child       if given, calls run in a child process instead
     """
 
     def __init__(
@@ -92,33 +100,36 @@ class Handler:
         self._timeout_s = timeout_s
         self._clock = clock or Clock()
         self._is_cancelled = is_cancelled
-        self._kind = kind
+        self._context_type = kind
         self.is_async = any(map(inspect.iscoroutinefunction, layers))  # then it runs in the event loop
-        self._awaiting = set[asyncio.Task[Any] | None]()  # they await what a plain function has returned
+        self._awaiting_tasks = set[asyncio.Task[Any] | None]()  # they await what a sync function has returned
         self.value_type: Any = Parameter.empty
         """The annotation of the value, if there is one."""
         if signature is None:
-            self._positions, self._names = self._arguments(list(signature_of(function).parameters.values()))
-            needs_context = 1 in self._positions or 1 in self._names.values()
+            parameters = list(signature_of(function).parameters.values())
+            self._positional_arguments, self._keyword_arguments = self._plan_arguments(parameters)
+            needs_context = CONTEXT in self._positional_arguments or CONTEXT in self._keyword_arguments.values()
         else:
             needs_context = signature.needs_job
         self.needs_context = needs_context or bool(hooks) or in_child is not None
         """Whether the function has a parameter for the context, or hooks or a child need it."""
-        self._bind = self._by_signature if signature is None else signature.bind
-        self._loop_hooks = [each for each in hooks if self.is_async or each.is_async]
-        self._plain_hooks = [each for each in hooks if each not in self._loop_hooks]
+        self._bind = self._bind_value_and_context if signature is None else signature.bind
+        self._loop_hooks = [hook for hook in hooks if self.is_async or hook.is_async]
+        self._sync_hooks = [hook for hook in hooks if hook not in self._loop_hooks]
         self._is_bare = not (timeout_s or self._loop_hooks)  # then a call needs no context managers
         self._threads = threads or Threads()
         self._in_child = in_child
 
     def can_stop(self, task: asyncio.Task[Any]) -> bool:
-        """Whether a cancellation of this task would stop its call now."""
-        return self.is_async or task in self._awaiting
+        """Return whether cancelling this task would stop its call now. A call in a thread cannot be stopped."""
+        return self.is_async or task in self._awaiting_tasks
 
     async def run(self, value: Any, context: Any, results: Results | None = None) -> Any:
-        """Call the function and return its result, when all that it sends is stored, or is in `results`.
+        """Call the function, wait until all that it has sent is stored or is in `results`, and return its result.
 
-        Raises its `Exception`, or TimeoutError after `timeout_s`.
+        `results` is the buffer of a handler with `exactly_once`. Raises the function's `Exception`, or TimeoutError
+        after `timeout_s`. KeyboardInterrupt and a cancellation by the app pass unchanged. Any other `BaseException`,
+        such as that of `sys.exit()`, becomes a RuntimeError.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -129,15 +140,16 @@ class Handler:
                 result = await self._call(value, context)
                 await call.finish()
                 return result
-            limited = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
-            async with limited as call.limit:
-                async with around(self._loop_hooks, context) if self._loop_hooks else contextlib.nullcontext():
-                    result = await self._in_time(self._call(value, context))
+            time_limit = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
+            async with time_limit as call.limit:
+                hooks = enter_hooks(self._loop_hooks, context) if self._loop_hooks else contextlib.nullcontext()
+                async with hooks:
+                    result = await self._await_in_time_limit(self._call(value, context))
                 await call.finish()
                 return result
         except TimeoutError as error:
             if call.limit and call.limit.expired():
-                raise self._too_late(error.__context__) from None
+                raise self._build_timeout_error(error.__context__) from None
             raise
         except (Exception, KeyboardInterrupt):
             raise
@@ -146,17 +158,22 @@ class Handler:
                 raise  # the event loop was closed and Python deletes this coroutine
             if isinstance(error, asyncio.CancelledError) and task.cancelling() and self._is_cancelled():
                 raise
-            while task.cancelling():
+            while task.cancelling():  # the function has cancelled its own task, which must still store the failure
                 task.uncancel()
             raise as_exception(error).with_traceback(error.__traceback__) from error
         finally:
             call.discard()
             CURRENT.reset(token)
 
-    def call_here(self, value: Any, context: Any) -> Any:
-        """Call a plain function with its plain hooks in this thread, without a time limit."""
+    def call_in_this_thread(self, value: Any, context: Any) -> Any:
+        """Call a synchronous function with its synchronous hooks, without a time limit, and return its result.
+
+        If it returns a coroutine, `asyncio.run` runs that.
+        """
         args, kwargs = self._bind(value, context)
-        return with_connections(self._call_plain, args, kwargs, context, lambda work: asyncio.run(self._awaited(work)))
+        return call_with_connections(
+            self._call_sync, args, kwargs, context, lambda work: asyncio.run(self._await_result(work))
+        )
 
     def check_threads(self) -> None:
         """Raise RuntimeError if too many calls still run after `timeout_s`."""
@@ -169,6 +186,7 @@ class Handler:
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _call(self, value: Any, context: Any) -> Any:
+        """Call the function where it belongs, in a child, the event loop or a thread, and return its result."""
         if self._in_child is not None:
             return await self._call_in_child(self._in_child, context)
         args, kwargs = self._bind(value, context)
@@ -176,30 +194,39 @@ class Handler:
             if uses_django():
                 await close_broken_connections()
             result = await self._function(*args, **kwargs)
-            return await self._awaited(result) if type(result) in NOT_RUN else result
-        call = with_connections, self._call_plain, args, kwargs, context
-        if self._plain_hooks:
-            return await self._threads.run_with_loop(self._await_in_loop, *call)
-        result = await self._threads.run(*call, lambda result: result)
-        return await self._await_in_loop(result) if is_not_run(result) else result
+            return await self._await_result(result) if type(result) in UNSTARTED_TYPES else result
+        # A synchronous decorator can return the coroutine of an async function, which the event loop must await.
+        function_and_args = call_with_connections, self._call_sync, args, kwargs, context
+        if self._sync_hooks:  # they must also surround that coroutine, so their thread waits for it
+            return await self._threads.run_with_loop(self._await_in_loop, *function_and_args)
+        result = await self._threads.run(*function_and_args, lambda work: work)
+        return await self._await_in_loop(result) if is_unstarted_work(result) else result
 
     async def _await_in_loop(self, result: Any) -> Any:
-        """Finish the call of an async function in a wrapper that is not async."""
-        self._awaiting.add(task := asyncio.current_task())
+        """Await what a synchronous wrapper of an async function has returned. Meanwhile, the call can be cancelled."""
+        task = asyncio.current_task()
+        self._awaiting_tasks.add(task)
         try:
             if uses_django():
                 await close_broken_connections()
-            return await self._in_time(self._awaited(result))
+            return await self._await_in_time_limit(self._await_result(result))
         finally:
-            self._awaiting.discard(task)
+            self._awaiting_tasks.discard(task)
 
-    async def _awaited(self, result: Any) -> Any:
-        if not inspect.isawaitable(result):
+    async def _await_result(self, work: Any) -> Any:
+        """Await `work`, and again if that returns a coroutine. Raises TypeError for a generator."""
+        if not inspect.isawaitable(work):
             raise TypeError(f"{self.name} returned a generator, which runs nothing. Fix: return a value.")
-        return await self._awaited(result) if type(result := await result) in NOT_RUN else result
+        result = await work
+        if type(result) in UNSTARTED_TYPES:
+            return await self._await_result(result)
+        return result
 
     async def _call_in_child(self, function: InChild, context: Any) -> Any:
-        """The time limit does not include the start of a child: its hooks may take longer than a call."""
+        """Get a child process, let it run the function, and return the result.
+
+        The time limit is suspended while the child starts: its hooks may take longer than a call.
+        """
         call = CURRENT.get()
         loop = asyncio.get_running_loop()
         limit = None if call is None else call.limit
@@ -212,72 +239,103 @@ class Handler:
                 limit.reschedule(loop.time() + left_s)
             return await function.run(child, context)
 
-    async def _in_time(self, work: Awaitable[Any]) -> Any:
-        """Hooks see the end of the time limit as the error that it is for the job."""
+    async def _await_in_time_limit(self, work: Awaitable[Any]) -> Any:
+        """Await `work`. If only the time limit cancels it, raise TimeoutError, so that hooks see the real error."""
         try:
             return await work
         except asyncio.CancelledError as error:
             call = CURRENT.get()
             task = asyncio.current_task()
-            if call and call.limit and call.limit.expired() and task and task.cancelling() == 1:
-                raise self._too_late(error) from None
+            has_timed_out = call and call.limit and call.limit.expired()
+            if has_timed_out and task and task.cancelling() == 1:  # with more, the app has cancelled it, too
+                raise self._build_timeout_error(error) from None
             raise
 
-    def _too_late(self, cancelled: BaseException | None) -> TimeoutError:
-        """The error after `timeout_s`. The traceback of the cancellation shows where the function was."""
-        while isinstance(cancelled, TimeoutError):  # since Python 3.13, asyncio puts one of its own before it
-            cancelled = cancelled.__context__
-        late = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
-        return late.with_traceback(None if cancelled is None else cancelled.__traceback__)
+    def _build_timeout_error(self, cancellation: BaseException | None) -> TimeoutError:
+        """Return the error for `timeout_s`, with the traceback of the cancellation: it shows where the function was."""
+        while isinstance(cancellation, TimeoutError):  # since Python 3.13, asyncio puts one of its own before it
+            cancellation = cancellation.__context__
+        error = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
+        return error.with_traceback(None if cancellation is None else cancellation.__traceback__)
 
-    def _call_plain(self, args: list[Any], kwargs: dict[str, Any], context: Any, finish: Callable[[Any], Any]) -> Any:
-        with around_plain(self._plain_hooks, context) if self._plain_hooks else contextlib.nullcontext():
+    def _call_sync(self, args: list[Any], kwargs: dict[str, Any], context: Any, finish: Callable[[Any], Any]) -> Any:
+        """Call the function within its synchronous hooks. If it returns unstarted work, return `finish(work)`."""
+        hooks = enter_sync_hooks(self._sync_hooks, context) if self._sync_hooks else contextlib.nullcontext()
+        with hooks:
             result = self._function(*args, **kwargs)
-            return finish(result) if is_not_run(result) else result
+            return finish(result) if is_unstarted_work(result) else result
 
-    def _by_signature(self, *available: Any) -> tuple[list[Any], dict[str, Any]]:
-        args = [available[each] for each in self._positions]
-        return args, {name: available[each] for name, each in self._names.items()}
+    def _bind_value_and_context(self, *value_and_context: Any) -> tuple[list[Any], dict[str, Any]]:
+        """Return the `args` and `kwargs` that pass the value and the context as the function expects them."""
+        args = [value_and_context[index] for index in self._positional_arguments]
+        kwargs = {name: value_and_context[index] for name, index in self._keyword_arguments.items()}
+        return args, kwargs
 
-    def _arguments(self, parameters: list[Parameter]) -> tuple[list[int], Mapping[str, int]]:
-        """Which arguments to pass by position and by name: 0 is the value, 1 the context."""
-        own = [each for each in parameters if each.kind is not Parameter.VAR_KEYWORD]
-        needed = [each for each in own if each.default is Parameter.empty and each.kind is not Parameter.VAR_POSITIONAL]
-        context = next((each for each in own if is_context(each.annotation, self._kind)), None)
-        value = next((each for each in [*needed, *own] if each is not context), None)
-        check_callable(self._function, self.name, [each for each in own if each not in (value, context)])
+    def _plan_arguments(self, parameters: list[Parameter]) -> tuple[list[int], Mapping[str, int]]:
+        """Decide how `VALUE` and `CONTEXT` are passed. Return those that go by position, and those that go by name.
+
+        This also sets `value_type`. Raises TypeError if the function needs other arguments.
+        """
+        parameters = [parameter for parameter in parameters if parameter.kind is not Parameter.VAR_KEYWORD]
+        value_parameter, context_parameter = self._find_value_and_context(parameters)
+        self.value_type = value_parameter.annotation
+        by_name = {}
+        for parameter in parameters:
+            if parameter is value_parameter:
+                by_name[parameter.name] = VALUE
+            elif parameter is context_parameter:
+                by_name[parameter.name] = CONTEXT
+        by_position = []
+        for parameter in parameters:  # only the leading parameters can be passed by position
+            if parameter.name not in by_name or parameter.kind not in BY_POSITION:
+                break
+            by_position.append(by_name.pop(parameter.name))
+        return by_position, by_name
+
+    def _find_value_and_context(self, parameters: list[Parameter]) -> tuple[Parameter, Parameter | None]:
+        """Return the parameter for the value, and that for the context or None. Raises TypeError if others are needed.
+
+        The context goes to the parameter that is annotated with its type. The value goes to the first other one,
+        preferably a required one. Without such an annotation, a second required parameter without a type gets the
+        context.
+        """
+        required = [
+            parameter
+            for parameter in parameters
+            if parameter.default is Parameter.empty and parameter.kind is not Parameter.VAR_POSITIONAL
+        ]
+        contexts = (parameter for parameter in parameters if is_context(parameter.annotation, self._context_type))
+        context = next(contexts, None)
+        value = next((parameter for parameter in [*required, *parameters] if parameter is not context), None)
+        others = [parameter for parameter in parameters if parameter not in (value, context)]
+        check_callable(self._function, self.name, others)
         if value is None:
             raise TypeError(f"{self.name} has no parameter for the record's value.")
         if value.name == "self" and inspect.isfunction(self._function):
             raise TypeError(f"{self.name} is a method without its object. Fix: subscribe the method of an instance.")
-        rest = [each for each in needed if each not in (value, context)]
-        if context is None and rest and rest[0].annotation in (Parameter.empty, Any) and rest[0].kind in BY_POSITION:
-            context = rest.pop(0)
-        if rest and not is_wrapped(self._function):  # its decorator may pass the others
-            names = ", ".join(each.name for each in rest)
+        unfilled = [parameter for parameter in required if parameter not in (value, context)]
+        if context is None and unfilled:
+            is_untyped = unfilled[0].annotation in (Parameter.empty, Any)
+            if is_untyped and unfilled[0].kind in BY_POSITION:
+                context = unfilled.pop(0)
+        if unfilled and not is_wrapped(self._function):  # its decorator may pass the others
+            names = ", ".join(parameter.name for parameter in unfilled)
             raise TypeError(
                 f"{self.name} needs {names}, but a handler is called with the value and, at most, a"
-                f" `{self._kind.__name__}`. Fix: set a default, or use functools.partial."
+                f" `{self._context_type.__name__}`. Fix: set a default, or use functools.partial."
             )
-        self.value_type = value.annotation
-        passed = {id(value): 0, id(context): 1}
-        positions: list[int] = []
-        for each in own:
-            if id(each) not in passed or each.kind not in BY_POSITION:
-                break
-            positions.append(passed.pop(id(each)))
-        return positions, {each.name: passed[id(each)] for each in own if id(each) in passed}
+        return value, context
 
 
-def is_not_run(result: Any) -> bool:
-    """Whether a plain function has returned work instead of doing it."""
-    return type(result) in NOT_RUN or inspect.isawaitable(result)
+def is_unstarted_work(result: Any) -> bool:
+    """Return whether a synchronous function has returned work instead of doing it: an awaitable or a generator."""
+    return type(result) in UNSTARTED_TYPES or inspect.isawaitable(result)
 
 
-def is_context(annotation: Any, kind: type) -> bool:
-    """Whether an annotation is `kind` or contains it, as `Context | None` does."""
+def is_context(annotation: Any, context_type: type) -> bool:
+    """Return whether an annotation is `context_type` or contains it, as `Context | None` does."""
     if isinstance(annotation, str):
-        return re.search(rf"\b{kind.__name__}\b", annotation) is not None
+        return re.search(rf"\b{context_type.__name__}\b", annotation) is not None
     if isinstance(annotation, type):
-        return issubclass(annotation, kind)
-    return any(is_context(each, kind) for each in get_args(annotation))
+        return issubclass(annotation, context_type)
+    return any(is_context(argument, context_type) for argument in get_args(annotation))

@@ -15,18 +15,19 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any
 
-from redbroker.app.calls.django_connections import with_connections
+from redbroker.app.calls.django_connections import call_with_connections
 from redbroker.app.calls.threads import Threads
 from redbroker.base.callables import check_callable, layers_of, signature_of, yields
 
 
 class Hook:
-    """A generator, plain or async. `takes`: the names of the arguments that it may ask for.
+    """A user's generator, synchronous or async, that is used as a context manager.
 
-    Raises TypeError if it is no generator, or needs other arguments.
+    `offered_names` are the names of the arguments that it may take. Raises TypeError if it is no generator, or needs
+    other arguments.
     """
 
-    def __init__(self, function: Callable[..., Any], *takes: str) -> None:
+    def __init__(self, function: Callable[..., Any], *offered_names: str) -> None:
         name = getattr(function, "__qualname__", repr(function))
         layers = layers_of(function)
         generator = next(filter(yields, layers), None)
@@ -38,19 +39,25 @@ class Hook:
         self.is_async = inspect.isasyncgenfunction(generator)
         signature = signature_of(function)
         parameters = list(signature.parameters.values())
-        self._count = min(len(takes), sum(each.kind < each.KEYWORD_ONLY for each in parameters))
-        check_callable(function, name, parameters[self._count :])
+        positional = [parameter for parameter in parameters if parameter.kind < parameter.KEYWORD_ONLY]
+        self._argument_count = min(len(offered_names), len(positional))
+        check_callable(function, name, parameters[self._argument_count :])
         try:
-            signature.bind(*takes[: self._count])
+            signature.bind(*offered_names[: self._argument_count])
         except TypeError:
-            raise TypeError(f"The hook {name} has other parameters. Fix: def {name}({', '.join(takes)}).") from None
+            raise TypeError(
+                f"The hook {name} has other parameters. Fix: def {name}({', '.join(offered_names)})."
+            ) from None
         manager: Any = contextlib.asynccontextmanager if self.is_async else contextlib.contextmanager
-        self._manager = manager(lambda generator: generator)
+        self._to_context_manager = manager(lambda generator: generator)
 
     def __call__(self, *arguments: Any) -> Any:
-        """The context manager for one use."""
-        made = self._function(*arguments[: self._count])
-        return made if hasattr(made, "__aenter__" if self.is_async else "__enter__") else self._manager(made)
+        """Call the hook with as many of the arguments as it takes, and return a context manager for one use."""
+        result = self._function(*arguments[: self._argument_count])
+        enter_method = "__aenter__" if self.is_async else "__enter__"
+        if hasattr(result, enter_method):  # the user has decorated it with `contextmanager`
+            return result
+        return self._to_context_manager(result)
 
 
 class Hooks:
@@ -63,7 +70,10 @@ class Hooks:
 
     @contextlib.asynccontextmanager
     async def around_process(self) -> AsyncIterator[None]:
-        """Run the hooks of the process. Plain ones share a thread, so they may block."""
+        """Run the `around_process` hooks around the block. Synchronous ones share a thread, so they may block.
+
+        The hooks do not see an error of the block.
+        """
         threads = Threads()
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(threads.close)
@@ -73,25 +83,25 @@ class Hooks:
                     await manager.__aenter__()
                     stack.push_async_callback(manager.__aexit__, None, None, None)
                 else:
-                    await threads.run(with_connections, manager.__enter__)
-                    stack.push_async_callback(threads.run, with_connections, manager.__exit__, None, None, None)
+                    await threads.run(call_with_connections, manager.__enter__)
+                    stack.push_async_callback(threads.run, call_with_connections, manager.__exit__, None, None, None)
             yield
 
 
 @contextlib.asynccontextmanager
-async def around(hooks: Sequence[Hook], job: Any) -> AsyncIterator[None]:
-    """Run hooks of both kinds in the event loop. They see the error of the block, but cannot suppress it."""
+async def enter_hooks(hooks: Sequence[Hook], context: Any) -> AsyncIterator[None]:
+    """Run hooks, async or not, around the block in the event loop. They see its error, but cannot suppress it."""
     if not hooks:
         yield
         return
     failure = None
     async with contextlib.AsyncExitStack() as stack:
         if hooks[0].is_async:
-            await stack.enter_async_context(hooks[0](job))
+            await stack.enter_async_context(hooks[0](context))
         else:
-            stack.enter_context(hooks[0](job))
+            stack.enter_context(hooks[0](context))
         try:
-            async with around(hooks[1:], job):
+            async with enter_hooks(hooks[1:], context):
                 yield
         except BaseException as error:
             failure = error
@@ -101,15 +111,15 @@ async def around(hooks: Sequence[Hook], job: Any) -> AsyncIterator[None]:
 
 
 @contextlib.contextmanager
-def around_plain(hooks: Sequence[Hook], *arguments: Any) -> Iterator[None]:
-    """The same for plain hooks, without an event loop."""
+def enter_sync_hooks(hooks: Sequence[Hook], *arguments: Any) -> Iterator[None]:
+    """Run synchronous hooks around the block, in this thread. They see its error, but cannot suppress it."""
     if not hooks:
         yield
         return
     failure = None
     with hooks[0](*arguments):
         try:
-            with around_plain(hooks[1:], *arguments):
+            with enter_sync_hooks(hooks[1:], *arguments):
                 yield
         except BaseException as error:
             failure = error

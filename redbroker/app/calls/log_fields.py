@@ -32,7 +32,7 @@ __all__ = ["LogFields", "add_log_fields", "log_fields", "of_record", "wrap_loggi
 
 Event = TypeVar("Event", bound=MutableMapping[str, Any])
 
-OUTSIDE = {"topic": "-", "partition": -1, "offset": -1, "group": "-", "attempt": 0}
+DEFAULT_FIELDS = {"topic": "-", "partition": -1, "offset": -1, "group": "-", "attempt": 0}
 """What a format shows outside of handlers. Numbers stay numbers, for `%(offset)d`."""
 
 
@@ -49,9 +49,9 @@ class LogFields:
     def __enter__(self) -> None:
         self._token = CURRENT.set(self)
 
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
+    def __exit__(self, error_type: object, error: object, trace: object) -> None:
         self.has_ended = True
-        if kind is not GeneratorExit:  # Python deletes the coroutine of a closed event loop, in any context
+        if error_type is not GeneratorExit:  # Python deletes the coroutine of a closed event loop, in any context
             CURRENT.reset(self._token)
 
 
@@ -59,12 +59,17 @@ CURRENT: ContextVar[LogFields | None] = ContextVar("redbroker_log_fields", defau
 
 
 def of_record(record: ConsumerRecord, topic: str, group: str, attempt: int | None = None) -> dict[str, Any]:
-    """The fields of an `attempt` at a job, or of a handler of `topic`. A retry has the place of the original record."""
+    """Return the log fields for an `attempt` at a job, or without one, for a record in a handler of `topic`.
+
+    For a record in a retry topic, they have the position of the original record.
+    """
     if attempt is not None:
-        return dict(zip(OUTSIDE, (record.topic, record.partition, record.offset, group, attempt), strict=True))
-    origin = earlier_attempts(record, topic)
-    topic = printable(origin.topic)  # it is from a header
-    return dict(zip(OUTSIDE, (topic, origin.partition, origin.offset, group, origin.attempts + 1), strict=True))
+        values = (record.topic, record.partition, record.offset, group, attempt)
+    else:
+        origin = earlier_attempts(record, topic)
+        original_topic = printable(origin.topic)  # it is from a header
+        values = (original_topic, origin.partition, origin.offset, group, origin.attempts + 1)
+    return dict(zip(DEFAULT_FIELDS, values, strict=True))
 
 
 def log_fields() -> dict[str, Any]:
@@ -79,7 +84,13 @@ def log_fields() -> dict[str, Any]:
 
 
 def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
-    """A processor for structlog that adds the fields. Those that the event has stay as they are."""
+    """Add the fields of the running handler or job to an event of structlog, and return the event.
+
+        structlog.configure(processors=[add_log_fields, structlog.processors.JSONRenderer()])
+
+    The fields are `topic`, `partition`, `offset`, `group` and `attempt`. Those that the event has stay as they are.
+    Outside of handlers and jobs, nothing is added.
+    """
     for name, value in log_fields().items():
         event.setdefault(name, value)
     return event
@@ -87,7 +98,7 @@ def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
 
 @functools.cache
 def wrap_logging() -> None:
-    """Let log records and formats have the fields from now on."""
+    """Patch `logging`, once per process: records get the fields, and formats get defaults for missing ones."""
     make_record = logging.Logger.makeRecord
     format_record = logging.PercentStyle.format
 
@@ -103,10 +114,13 @@ def wrap_logging() -> None:
         try:
             return format_record(style, record)
         except ValueError as error:
-            if not (isinstance(error.__context__, KeyError) and error.__context__.args[0] in OUTSIDE):
+            cause = error.__context__
+            lacks_our_field = isinstance(cause, KeyError) and cause.args[0] in DEFAULT_FIELDS
+            if not lacks_our_field:
                 raise
         filled = copy.copy(record)
-        filled.__dict__ = {**OUTSIDE, **(getattr(style, "_defaults", None) or {}), **record.__dict__}
+        formatter_defaults = getattr(style, "_defaults", None) or {}
+        filled.__dict__ = {**DEFAULT_FIELDS, **formatter_defaults, **record.__dict__}
         return format_record(style, filled)
 
     logging.Logger.makeRecord = with_fields  # type: ignore[method-assign]

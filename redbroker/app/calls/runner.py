@@ -30,18 +30,19 @@ class Runner(ABC):
         If it stops already, because something has failed, `cancel` does not interrupt that: otherwise finished work
         would be repeated, and the group would keep the member until its session expires.
         """
-        running = asyncio.create_task(self._run())
+        run_task = asyncio.create_task(self._run())
         try:
-            await shielded(running)
+            await shielded(run_task)
         except asyncio.CancelledError:
             if not self.is_stopping:
-                running.cancel()
-            await asyncio.wait({running})
-            if not running.cancelled():
-                running.result()
+                run_task.cancel()
+            await asyncio.wait({run_task})
+            if not run_task.cancelled():
+                run_task.result()
             raise
 
     async def _run(self) -> None:
+        """Start the tasks, wait until the first one ends, and then drain. Raises the first failure."""
         async with self._member:
             for task in self._start_tasks():
                 task.add_done_callback(lambda _: self._supervisor.ended.set())
@@ -63,29 +64,32 @@ class Runner(ABC):
     @property
     @abstractmethod
     def failure_message(self) -> str:
-        """The log line if `run` raises. For how long follows it, and the error."""
+        """The start of the log line if `run` raises. The log adds for how long, and the error."""
 
     @abstractmethod
     def health(self) -> dict[str, Any]:
-        """The state for `RedBroker.health`, without a request to Redis."""
+        """Return the state for `RedBroker.health`, without a request to Redis."""
 
     # --- for tests without a server ------------------------------------------------------------------------------
 
     @abstractmethod
     async def is_settled(self) -> bool:
-        """Whether all records that are due are done."""
+        """Return whether all records or jobs that are due have been handled."""
 
     async def has_started_all(self) -> bool:
-        """Whether no handler that is due can begin now. Only then may the clock move: time limits depend on it."""
+        """Return whether no more calls can begin now. Only then may the test's clock move: time limits depend on it."""
         return True
 
     def activity(self) -> object:
-        """A value that changes if a record begins or ends while other runners are checked. Raises what stopped it."""
+        """Return a value that changes whenever a record begins or ends. Raises the error that has stopped the runner.
+
+        A test compares it before and after it has checked the other runners.
+        """
         return None
 
     async def next_due_ms(self) -> int | None:
-        """When something is due that the clock does not know. It may be in the past."""
+        """Return when work is due next that the test's clock does not know of, or None. It may be in the past."""
         return None
 
     async def pause(self, is_paused: bool) -> None:  # noqa: B027
-        """Begin no more jobs, or continue. Only queues do that."""
+        """Begin no more jobs, or continue if `is_paused` is false. Only the runners of queues do that."""

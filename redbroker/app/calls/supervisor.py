@@ -10,18 +10,21 @@ from redbroker.base.background import stop
 
 
 class Supervisor:
-    """A failure only sets `ended`. The other tasks continue, so that their owner can stop them in its order."""
+    """Starts tasks, and keeps the first exception that one of them raises.
+
+    A failure only sets `ended`. The other tasks continue, so that their owner can stop them in its own order.
+    """
 
     def __init__(self) -> None:
         self.failure: BaseException | None = None
-        """The first one."""
+        """The first exception of a task, or from `fail`."""
         self.ended = asyncio.Event()
         self._tasks: dict[asyncio.Task[None], None] = {}  # in the order of their start
 
     def start(self, work: Coroutine[Any, Any, None], *, stops: bool = True) -> asyncio.Task[None]:
         """Run `work` in a new task. With `stops=False`, the caller stops it, and `stop` does not."""
         task = asyncio.create_task(work)
-        task.add_done_callback(self._task_ended)
+        task.add_done_callback(self._on_task_done)
         if stops:
             self._tasks[task] = None
         return task
@@ -41,7 +44,7 @@ class Supervisor:
         """Cancel the tasks, and wait for their end."""
         await stop(*self._tasks)
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)

@@ -23,9 +23,9 @@ from redbroker.base.python_internals import lacks_executor
 from redbroker.client.errors import as_exception
 
 T = TypeVar("T")
-Job = Callable[[], bool]
-"""A call. Returns whether it has succeeded."""
-TEST_THREAD = contextvars.ContextVar[Callable[[Job], None] | None]("redbroker_test_thread", default=None)
+QueuedCall = Callable[[], bool]
+"""A call that waits for a thread. It returns whether it has succeeded."""
+TEST_THREAD = contextvars.ContextVar[Callable[[QueuedCall], None] | None]("redbroker_test_thread", default=None)
 """Within `with app.test()`: passes a call to the thread of the test."""
 
 
@@ -50,19 +50,22 @@ class Threads:
     """Runs calls for one event loop. The caller limits how many run at once."""
 
     def __init__(self) -> None:
-        self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
-        self._started = 0
-        self._idle = 0
+        self._calls: queue.SimpleQueue[QueuedCall | None] = queue.SimpleQueue()
+        self._thread_count = 0
+        self._idle_count = 0
         self.late = 0
         """Calls that still run although the task that waited for them was cancelled."""
 
     async def run(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run the call in the caller's context, and return its result. A cancellation does not stop the call."""
+        """Run a call in a thread with the caller's context, and return its result or raise its exception.
+
+        A cancellation ends the wait, but does not stop the call. Until that ends, it counts in `late`.
+        """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
         in_context = functools.partial(contextvars.copy_context().run, call, *args, **kwargs)
 
-        def job() -> bool:
+        def queued_call() -> bool:
             result = None
             error = None
             try:
@@ -70,40 +73,46 @@ class Threads:
             except BaseException as raised:
                 error = raised
             with contextlib.suppress(RuntimeError):  # the event loop is closed
-                loop.call_soon_threadsafe(self._ended, future, result, error)
+                loop.call_soon_threadsafe(self._deliver_outcome, future, result, error)
             return error is None
 
-        if (in_test := TEST_THREAD.get()) is not None:
-            in_test(job)
+        if run_in_test_thread := TEST_THREAD.get():
+            run_in_test_thread(queued_call)
             return await future
-        if self._idle:
-            self._idle -= 1
+        if self._idle_count:
+            self._idle_count -= 1
         else:
-            self._started += 1
-            threading.Thread(target=self._work, name="redbroker-handler", daemon=True).start()
-        self._jobs.put(job)
+            self._thread_count += 1
+            threading.Thread(target=self._run_calls, name="redbroker-handler", daemon=True).start()
+        self._calls.put(queued_call)
         try:
             return await future
         except asyncio.CancelledError:
-            self.late += future.cancelled()
+            if future.cancelled():
+                self.late += 1
             raise
 
     async def run_with_loop(self, finish: Callable[[Any], Awaitable[Any]], call: Callable[..., Any], *args: Any) -> Any:
-        """`run`, with a function as last argument. It waits while this task runs `finish` in the thread's context."""
-        loop = asyncio.get_running_loop()
-        outcome = Future[Any]()
-        asked: asyncio.Future[Any] = loop.create_future()
+        """Run `call(*args, finish_in_loop)` in a thread, and return its result.
 
-        def wait(work: Any) -> Any:
-            loop.call_soon_threadsafe(asked.set_result, (work, contextvars.copy_context()))
+        The thread can call `finish_in_loop(work)` once. That blocks it while this task awaits `finish(work)` with the
+        thread's context variables, and then returns the result or raises the exception. So synchronous hooks in the
+        thread can surround a coroutine that runs in the event loop.
+        """
+        loop = asyncio.get_running_loop()
+        outcome = Future[Any]()  # of `finish`, for the thread
+        request: asyncio.Future[Any] = loop.create_future()  # from the thread: the work, and its context
+
+        def finish_in_loop(work: Any) -> Any:
+            loop.call_soon_threadsafe(request.set_result, (work, contextvars.copy_context()))
             return outcome.result()
 
-        thread = asyncio.create_task(self.run(call, *args, wait))
+        thread_task = asyncio.create_task(self.run(call, *args, finish_in_loop))
         try:
-            await asyncio.wait([thread, asked], return_when=asyncio.FIRST_COMPLETED)
-            if asked.done():
-                work, context = asked.result()
-                tokens = [variable.set(value) for variable, value in context.items()]
+            await asyncio.wait([thread_task, request], return_when=asyncio.FIRST_COMPLETED)
+            if request.done():
+                work, thread_context = request.result()
+                tokens = [variable.set(value) for variable, value in thread_context.items()]
                 try:
                     outcome.set_result(await finish(work))
                 except BaseException as error:
@@ -111,32 +120,36 @@ class Threads:
                     if isinstance(error, GeneratorExit):  # Python deletes the coroutine of a closed event loop
                         raise
                     if not isinstance(error, Exception):  # the thread would turn a cancellation into a failure
-                        await asyncio.gather(thread, return_exceptions=True)
+                        await asyncio.gather(thread_task, return_exceptions=True)
                         raise
                 finally:
                     for token in tokens:
-                        with contextlib.suppress(ValueError):  # that happens in any context
+                        with contextlib.suppress(ValueError):  # Python deletes a coroutine in any context
                             token.var.reset(token)
-            return await thread
+            return await thread_task
         finally:
-            thread.cancel()
+            thread_task.cancel()
             outcome.cancel()
 
     def close(self) -> None:
         """End each thread after its current call. `run` must not be called any more."""
-        for _ in range(self._started):
-            self._jobs.put(None)
+        for _ in range(self._thread_count):
+            self._calls.put(None)
 
-    def _work(self) -> None:
-        while (job := self._jobs.get()) is not None and job():
-            pass
+    def _run_calls(self) -> None:
+        """Run queued calls in this thread, until one fails or `close` sends None."""
+        while queued_call := self._calls.get():
+            has_succeeded = queued_call()
+            if not has_succeeded:
+                return
 
-    def _ended(self, future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+    def _deliver_outcome(self, future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+        """Pass the result or error of a call to the task that waits for it, and count its thread as idle or ended."""
         if error is None:
-            self._idle += 1
+            self._idle_count += 1
         else:
-            self._started -= 1
-        if future.done():
+            self._thread_count -= 1
+        if future.done():  # the task was cancelled
             self.late -= 1
         elif error is None:
             future.set_result(result)

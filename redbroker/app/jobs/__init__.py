@@ -1,6 +1,8 @@
 """The job queue: a topic whose records are jobs, and a share group whose members are workers.
 
-queue.send ──► the topic ──► runner.py ──► locked_partition.py: locks, renews and acknowledges jobs
-                                  └──► job_processor.py ──► the worker's function
-                                                   └── it fails ──► again after a pause, or a dead letter
+    queue.send ──► the topic ──► fetcher.py: locks jobs ──► locks.py, locked_partition.py: renew and acknowledge them
+                                      └──► executor.py ──► job_processor.py ──► the worker's function
+                                                                  └── it fails ──► a retry, or a dead letter
+
+runner.py connects these parts, and starts and stops them.
 """

@@ -1,6 +1,6 @@
 """Stores what becomes of one attempt at a job with `result=`, and stops it if the job is cancelled.
 
-begin ─► running: progress, renew ─► failed, end
+begin ─► running: report, start_renewal ─► store_failure, store_result
               ▲── cancel, from any process
 """
 
@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.base.background import Tasks
 from redbroker.base.errors import KafkaError
-from redbroker.jobs.records import id_of, result_ms, state_id
+from redbroker.jobs.records import read_job_id, result_ms, state_id
 from redbroker.jobs.repeated import repeated
+from redbroker.jobs.store import KEEP_LOCK
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
@@ -25,110 +26,136 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 CanStop = Callable[[asyncio.Task[Any]], bool]
 
-WATCH_S = 0.1
+WATCH_AFTER_S = 0.1
 """A job that runs for longer waits for its cancellation, which needs a subscription in Redis."""
-PROGRESS_S = 0.1
-"""Pause after progress was stored. Of the reports meanwhile, the last one is stored next."""
-RETURN_S = 1.0
+PROGRESS_INTERVAL_S = 0.1
+"""The delay after progress was stored. Of the reports meanwhile, the last one is stored next."""
+RETURN_TIMEOUT_S = 1.0
 ERROR_CHARACTERS = 1_000
+NOT_RUNNING = 0
+"""For `lock_ms` of `Calls.note`: the job does not count as running any more."""
 
 
 class Attempt:
-    """One attempt. While Redis is unreachable, `begin`, `failed` and `end` are repeated until they are cancelled."""
+    """Stores the state of one attempt at a job with `result=`.
+
+    While Redis is unreachable, `begin`, `store_failure` and `store_result` are repeated until they are cancelled.
+    """
 
     def __init__(self, store: QueueStore, queue: QueueOptions, record: ConsumerRecord) -> None:
         self._store = store
         self._queue = queue
-        self._id = state_id(id_of(record))
+        self._state_id = state_id(read_job_id(record))
         self._keep_ms = result_ms(record)
         self._topic = record.topic
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
         self._progress: bytes | None = None  # the last report; any thread sets it
-        self._stored: bytes | None = None
+        self._stored_progress: bytes | None = None
         self._is_running = False
-        self._is_storing = False
+        self._is_storing_progress = False
         self._is_renewing = False
         self.is_cancelled = False
 
     async def begin(self, attempt: int) -> bool:
-        """Returns False if the job was cancelled."""
-        return await repeated(lambda: self._store.begin(self._id, attempt, self._queue.lock_ms, self._keep_ms))
+        """Store that the attempt with this number runs. Return False instead if the job was cancelled."""
+        return await repeated(lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms))
 
-    async def run(self, call: Awaitable[T], attempts: set[Attempt], *, can_stop: CanStop) -> T:
-        """Await the call of the function. Meanwhile, this is one of `attempts`.
+    async def run(self, call: Awaitable[T], running_attempts: set[Attempt], *, can_stop: CanStop) -> T:
+        """Await the call of the job's function, and return its result. Meanwhile, this object is in `running_attempts`.
 
-        `can_stop`: if the job is cancelled, so is the current task, as soon as this returns True for it.
+        If the job is cancelled, so is the current task, as soon as `can_stop` returns True for it.
         """
         task = asyncio.current_task()
-        timer = self._loop.call_later(WATCH_S, lambda: self._tasks.start(self._watch(task, can_stop)))
+        timer = self._loop.call_later(WATCH_AFTER_S, lambda: self._tasks.start(self._watch_for_cancel(task, can_stop)))
         self._is_running = True
-        attempts.add(self)
+        running_attempts.add(self)
         try:
             return await call
         finally:
             self._is_running = False
-            attempts.discard(self)
+            running_attempts.discard(self)
             timer.cancel()
             self._tasks.cancel()
 
-    async def returned(self) -> None:
-        """The app stops, and leaves the job to another process. If this call fails, the state ends with the lock."""
+    async def store_returned(self) -> None:
+        """Store that the job does not run any more, because the app stops and leaves it to another process.
+
+        An error is ignored: then the job counts as running until its lock ends.
+        """
         with contextlib.suppress(KafkaError):
-            await repeated(lambda: self._store.note(self._id, lock_ms=0), RETURN_S)
+            await repeated(lambda: self._store.note(self._state_id, lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
 
     def report(self, progress: bytes) -> None:
-        """Store progress soon. Any thread can call this."""
+        """Note the latest progress, which a background task stores soon. Any thread can call this."""
         self._progress = progress
-        if not self._is_storing and self._is_running:
-            self._is_storing = True
+        if not self._is_storing_progress and self._is_running:
+            self._is_storing_progress = True
             with contextlib.suppress(RuntimeError):  # the event loop is closed
-                self._loop.call_soon_threadsafe(lambda: self._is_running and self._tasks.start(self._store_progress()))
+                self._loop.call_soon_threadsafe(self._start_storing_progress)
 
-    def renew(self) -> None:
-        """The lock of the job is renewed, so it still counts as running. That must not wait if a quota delays this."""
+    def _start_storing_progress(self) -> None:
+        if self._is_running:
+            self._tasks.start(self._store_progress())
+
+    def start_renewal(self) -> None:
+        """Store in the background that the job counts as running for another lock duration.
+
+        The renewal of the lock itself must not wait for this call, which a quota can delay.
+        """
         if self._is_running and not self._is_renewing:
             self._is_renewing = True
             self._tasks.start(self._renew())
 
     async def _renew(self) -> None:
         with contextlib.suppress(KafkaError):
-            await repeated(lambda: self._store.note(self._id, lock_ms=self._queue.lock_ms))
+            await repeated(lambda: self._store.note(self._state_id, lock_ms=self._queue.lock_ms))
         self._is_renewing = False
 
-    async def failed(self, error: str, pause_ms: int | None) -> bool:
-        """The attempt has failed, and another one follows after `pause_ms`, or none. False if the job was cancelled."""
-        progress = self._last_progress
-        error = error[:ERROR_CHARACTERS].encode(errors="replace").decode()
-        lock_ms = -1 if pause_ms is None else 0
-        self._stored = self._progress
-        return not await repeated(lambda: self._store.note(self._id, lock_ms, pause_ms or 0, error, progress))
+    async def store_failure(self, error: str, retry_delay_ms: int | None) -> bool:
+        """Store the error and the last progress of this failed attempt. Return whether the job was cancelled.
 
-    async def end(self, result: bytes | None) -> None:
-        """Store the result of the job. None: it was cancelled."""
-        if progress := self._last_progress:
-            await repeated(lambda: self._store.note(self._id, data=progress))
-        await repeated(lambda: self._store.end(self._id, self._topic, self._keep_ms, result or b""))
+        `retry_delay_ms` is the time until the next attempt, or None if there is none. Then the job counts as running
+        until its result is stored.
+        """
+        progress = self._unstored_progress
+        error = error[:ERROR_CHARACTERS].encode(errors="replace").decode()
+        lock_ms = KEEP_LOCK if retry_delay_ms is None else NOT_RUNNING
+        delay_ms = retry_delay_ms or 0
+        self._stored_progress = self._progress
+        return await repeated(lambda: self._store.note(self._state_id, lock_ms, delay_ms, error, progress))
+
+    async def store_result(self, result: bytes | None) -> None:
+        """Store the last progress and the encoded result of the job. A result of None says that it was cancelled."""
+        if progress := self._unstored_progress:
+            await repeated(lambda: self._store.note(self._state_id, data=progress))
+        await repeated(lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b""))
 
     @property
-    def _last_progress(self) -> bytes:
-        """The last report, unless that is stored."""
-        return b"" if self._progress is None or self._progress is self._stored else self._progress
+    def _unstored_progress(self) -> bytes:
+        """The last reported progress; empty if there is none, or if it is stored already."""
+        if self._progress is None or self._progress is self._stored_progress:
+            return b""
+        return self._progress
 
-    async def _watch(self, task: asyncio.Task[object] | None, can_stop: CanStop) -> None:
-        await self._store.wait_for_cancel(self._id)
+    async def _watch_for_cancel(self, task: asyncio.Task[object] | None, can_stop: CanStop) -> None:
+        """Wait until the job is cancelled. Then set `is_cancelled`, and cancel its task once that would stop it."""
+        await self._store.wait_for_cancel(self._state_id)
         self.is_cancelled = True
         if task is not None:
             while not can_stop(task):  # noqa: ASYNC110
-                await asyncio.sleep(WATCH_S)
+                await asyncio.sleep(WATCH_AFTER_S)
             task.cancel()
 
     async def _store_progress(self) -> None:
-        while (progress := self._progress) is not None and progress is not self._stored:
-            with contextlib.suppress(KafkaError):  # it is tried again after the pause
-                await self._store.note(self._id, data=progress)
-                self._stored = progress
-            await asyncio.sleep(PROGRESS_S)
-        self._is_storing = False
-        if self._progress is not None and self._progress is not self._stored:  # a thread has reported just now
+        """Store the latest progress at intervals, until there is no newer one."""
+        progress = self._progress
+        while progress is not None and progress is not self._stored_progress:
+            with contextlib.suppress(KafkaError):  # it is tried again after the delay
+                await self._store.note(self._state_id, data=progress)
+                self._stored_progress = progress
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
+            progress = self._progress
+        self._is_storing_progress = False
+        if self._progress is not None and self._progress is not self._stored_progress:  # a thread has just reported
             self.report(self._progress)

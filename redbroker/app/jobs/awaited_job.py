@@ -1,17 +1,17 @@
 """Finds out whether a job that has no result yet can still get one.
 
-Not each job ends with a result. It can be cancelled or deleted, and workers with Kafka's clients store none. So who
-waits for the result asks from time to time what has become of the job. This also works if the process that ended it, or
-Redis, has stopped meanwhile.
+Not each job ends with a result. It can be cancelled or deleted, and workers with Kafka's clients store none. So a
+process that waits for the result asks from time to time what has become of the job. This also works if the process
+that ended it, or Redis, has stopped meanwhile.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.stores import store_of
+from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.jobs.origin import no_result
+from redbroker.jobs.origin import encode_no_result
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -19,28 +19,30 @@ if TYPE_CHECKING:
 
 __all__ = ["AwaitedJob"]
 
-GONE = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
+TOPIC_DELETED_CODES = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 
 
 class AwaitedJob:
     """A job whose sender waits for the result.
 
-    `is_new`: it was sent for this. Otherwise it was there already, and perhaps stores no result.
+    `is_new` is false if a job with the same `unique` key was there already. That one may store no result.
     """
 
-    def __init__(self, app: Sender, queue: str, place: Place, *, is_new: bool) -> None:
-        self._app = app
+    def __init__(self, sender: Sender, queue: str, place: Place, *, is_new: bool) -> None:
+        self._sender = sender
         self._queue = queue
         self._place = place
-        self._is_known = is_new
+        self._stores_result = is_new
 
-    async def instead(self) -> bytes | None:
-        """The error to return instead of a result; None if a result can still come. Raises KafkaError."""
+    async def find_error_if_gone(self) -> bytes | None:
+        """Return an encoded error that says why no result can come any more, or None if one can. Raises KafkaError."""
         try:
-            reason = await store_of(self._app, self._queue).find(*self._place, is_known=self._is_known)
+            reason = await get_queue_store(self._sender, self._queue).find(*self._place, is_known=self._stores_result)
         except KafkaError as error:
-            if error.code not in GONE:
+            if error.code not in TOPIC_DELETED_CODES:
                 raise
             reason = "lost"
-        self._is_known |= not reason
-        return no_result(self._place.id, self._queue, reason) if reason else None
+        if reason:
+            return encode_no_result(self._place.id, self._queue, reason)
+        self._stores_result = True  # the next call need not check that again
+        return None

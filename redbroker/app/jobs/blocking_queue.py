@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 V = TypeVar("V")
-Sent = TypeVar("Sent", contravariant=True)
+V_contra = TypeVar("V_contra", contravariant=True)
 
 
 class SendOptions(TypedDict, total=False):
@@ -35,27 +35,34 @@ class SendOptions(TypedDict, total=False):
     tz: str
 
 
-class AsyncQueue(Protocol[Sent]):
+class AsyncQueue(Protocol[V_contra]):
     """The part of `Queue` that this module uses."""
 
-    async def send(self, value: Sent, **options: Unpack[SendOptions]) -> SentJob: ...
+    async def send(self, value: V_contra, **options: Unpack[SendOptions]) -> SentJob: ...
     async def cancel(self, unique: str) -> bool: ...
 
 
 class BlockingQueue(Generic[V]):
-    """A queue without async. Any thread can use it.
+    """A queue for synchronous code, such as Django and Flask: `queue.blocking` returns it. Any thread can use it."""
 
-    sent = emails.blocking.send(Email("ann"), delay="30m")
-    """
-
-    def __init__(self, queue: AsyncQueue[V], app: Sender) -> None:
+    def __init__(self, queue: AsyncQueue[V], sender: Sender) -> None:
         self._queue = queue
-        self._app = app
+        self._sender = sender
 
     def send(self, value: V, **options: Unpack[SendOptions]) -> BlockingSentJob:
-        """Send a job, and return when it is stored; see `Queue.send`."""
-        return BlockingSentJob(self._app, self._app.calls.run(lambda: self._queue.send(value, **options)))
+        """Send a job, block until it is stored, and return a `BlockingSentJob` with its id.
+
+            sent = emails.blocking.send(Email("ann"), delay="30m")
+
+        The options are those of `Queue.send`: `key`, `headers`, `delay`, `at`, `unique`, `priority`, `result`, `every`
+        and `tz`. Raises `DeliveryError` if the job cannot be stored, and ValueError if an option is wrong.
+        """
+        sent = self._sender.calls.run(lambda: self._queue.send(value, **options))
+        return BlockingSentJob(self._sender, sent)
 
     def cancel(self, unique: str) -> bool:
-        """Cancel a job that waits, or delete a schedule; see `Queue.cancel`."""
-        return self._app.calls.run(lambda: self._queue.cancel(unique))
+        """Cancel the waiting job, or delete the schedule, that has this `unique` key. Return whether there was one.
+
+        A job that runs or is finished is not cancelled. Raises KafkaError if the call fails.
+        """
+        return self._sender.calls.run(lambda: self._queue.cancel(unique))

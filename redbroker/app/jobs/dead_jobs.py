@@ -1,6 +1,6 @@
 """Makes dead letters of jobs whose last attempt has ended without a result, because their process died.
 
-`ShareReader` returns these jobs with a lock. If that ends before the letter is stored, another process continues.
+`ShareReader` returns these jobs with a lock. If that ends before the dead letter is stored, another process continues.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ READ_S = 10.0
 
 
 class DeadJobs:
-    """Makes dead letters in the background."""
+    """Makes dead letters in background tasks. Its length is the number of these tasks."""
 
     def __init__(self, log: ClientLog, store: QueueStore, decoder: BatchDecoder, processor: JobProcessor) -> None:
         self._log = log
@@ -48,41 +48,55 @@ class DeadJobs:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def take(self, share: Share, ranges: Sequence[AcquiredRange]) -> None:
-        """Begin with jobs that `ShareReader` has returned for this."""
+    def start_burying(self, share: Share, ranges: Sequence[AcquiredRange]) -> None:
+        """Start a task that makes dead letters of the jobs in these ranges, which the reader has locked for that."""
         self._tasks.start(self._bury(share, ranges))
 
     async def close(self) -> None:
-        """Stop. Other processes continue."""
+        """Cancel the tasks. Other processes store the remaining dead letters."""
         await self._tasks.stop()
 
     async def _bury(self, share: Share, ranges: Sequence[AcquiredRange]) -> None:
-        topic, number = share.topic_partition
+        """Store the dead letters of each range, and then finish its jobs. A KafkaError is only logged."""
+        topic, partition = share.topic_partition
         try:
-            for each in ranges:
-                await self._bury_range(share, each)
-                await self._store.copied(topic, number, each.first_offset, each.last_offset, each.owner == EXHAUSTED)
+            for dead_range in ranges:
+                await self._bury_range(share, dead_range)
+                exhausted = dead_range.owner == EXHAUSTED
+                await self._store.copied(topic, partition, dead_range.first_offset, dead_range.last_offset, exhausted)
         except KafkaError as error:
-            log.warning("%s: dead letters of jobs will be stored later: %s", TopicPartition(topic.name, number), error)
+            name = TopicPartition(topic.name, partition)
+            log.warning("%s: dead letters of jobs will be stored later: %s", name, error)
 
-    async def _bury_range(self, share: Share, dead: AcquiredRange) -> None:
-        topic, number = share.topic_partition
-        offset = dead.first_offset
-        while offset <= dead.last_offset:
-            read = partial(self._read, Read(topic, number, offset, READ_BYTES, committed=True))
-            if (result := await Backoff(0.01, 0.1).retry(read, within_s=READ_S)) is None:
+    async def _bury_range(self, share: Share, dead_range: AcquiredRange) -> None:
+        """Read the jobs of a range from the log, and store a dead letter for each. Stop if they were deleted."""
+        topic, partition = share.topic_partition
+        was_rejected = dead_range.owner != EXHAUSTED
+        offset = dead_range.first_offset
+        while offset <= dead_range.last_offset:
+            read = Read(topic, partition, offset, READ_BYTES, committed=True)
+            result = await Backoff(0.01, 0.1).retry(partial(self._read_batches, read), within_s=READ_S)
+            if result is None:
                 return
-            batches = [each for each in result.batches if not is_hidden(each, result.aborted)]
-            found = Delivery(batches, [dead._replace(first_offset=offset)])
-            for record, _ in self._decoder.records(topic.name, number, found):
-                await self._processor.bury(record, dead.attempts, UnfinishedJob(dead.attempts, dead.owner != EXHAUSTED))
+            visible_batches = [batch for batch in result.batches if not is_hidden(batch, result.aborted)]
+            delivery = Delivery(visible_batches, [dead_range._replace(first_offset=offset)])
+            for record, _ in self._decoder.iter_locked_records(topic.name, partition, delivery):
+                error = UnfinishedJob(dead_range.attempts, was_rejected)
+                await self._processor.bury(record, dead_range.attempts, error)
             offset = result.batches[-1].next_offset
 
-    async def _read(self, read: Read) -> ReadResult | None:
-        """None if the jobs are deleted. A worker can return nothing for a while: for a quota, or for the bucket."""
-        [found] = await self._log.read([read], max_bytes=READ_BYTES)
-        if isinstance(found, KafkaError) and found.code is ErrorCode.OFFSET_OUT_OF_RANGE:
+    async def _read_batches(self, read: Read) -> ReadResult | None:
+        """Read at least one batch from the log. Return None if the jobs are deleted.
+
+        A worker can return nothing for a while: for a quota, or while it waits for the bucket. Then this raises a
+        retriable KafkaError.
+        """
+        [result_or_error] = await self._log.read([read], max_bytes=READ_BYTES)
+        if isinstance(result_or_error, KafkaError) and result_or_error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
             return None
-        if not (result := raised(found)).batches and read.offset < result.high_watermark:
+        result = raised(result_or_error)
+        if result.batches:
+            return result
+        if read.offset < result.high_watermark:
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Their records have not arrived yet.")
-        return result if result.batches else None
+        return None

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Awaited = Coroutine[Any, Any, R]
-NAME = re.compile(r"[\w.:-]{1,200}")
+VALID_NAME = re.compile(r"[\w.:-]{1,200}")
 
 
 class DeclaringQueue(FunctionQueue, Protocol):
@@ -52,20 +52,20 @@ class Decorator(Protocol):
 
 
 class FunctionDeclaration:
-    """Declares the functions of one queue. `add` registers one by its name.
+    """The decorator `@queue.function`, which declares the functions of one queue.
 
     - A function without a name, such as a partial, needs `name=`.
     - A parameter whose type is imported only under `TYPE_CHECKING` counts as not annotated, except `Job`.
     - A default such as `Depends(…)` is only accepted if the function has a decorator, which must then pass the value.
     - A generator is rejected; behind a decorator, each call that returns one fails. A class is rejected if it has
       `__call__` or no parameters: pass an object. So is `functools.cache` on an async function or a hook.
-    - If an async function has a plain decorator, the decorator and plain hooks run in a thread. The function runs in
-      the event loop, and can be cancelled; in a child process, it runs with `asyncio.run`.
+    - If an async function has a synchronous decorator, the decorator and synchronous hooks run in a thread. The
+      function runs in the event loop, and can be cancelled; in a child process, it runs with `asyncio.run`.
     """
 
-    def __init__(self, queue: DeclaringQueue, add: Callable[[str, Target], None]) -> None:
+    def __init__(self, queue: DeclaringQueue, add_function: Callable[[str, Target], None]) -> None:
         self._queue = queue
-        self._add = add
+        self._add_function = add_function
 
     @overload
     def __call__(self, function: Callable[Concatenate[Unannotated, P], Any], /) -> JobFunction[..., Any, Any]: ...
@@ -105,34 +105,54 @@ class FunctionDeclaration:
         tz: str = "UTC",
         own_process: bool = False,
     ) -> Any:
-        """Declare a function whose calls are jobs of this queue. A first parameter `job: Job` gets the attempt.
+        """Declare a function whose calls can be sent as jobs of this queue, and return it as a `JobFunction`.
 
-        name        in its jobs. Default: that of the function, without its module
-        retry       when to run a failed job again. Default: as for the queue
-        timeout_s   time limit of a job. After it, the function is cancelled and fails with a TimeoutError
-        priority, result    for its jobs, as in `Queue.send`
-        every, tz   send a job without arguments again and again, as `Queue.every` does
-        own_process run a plain function in child processes, which a cancellation kills
+            @images.function(timeout_s="1m", result=True)
+            async def resize(image: int, width: int = 100) -> str: ...
+
+        If its first parameter is `job: Job`, that gets the current attempt, and senders do not pass it.
+
+        name         the name by which jobs call the function. Default: its own name, without its module
+        retry        when to run a failed job again. Default: as for the queue
+        timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError
+        priority     the default for its jobs: high, normal or low, if the queue has priorities
+        result       the default for its jobs: True or a duration stores their state and what they return
+        every, tz    send a job without arguments again and again, as `Queue.every` does
+        own_process  run a synchronous function in child processes, which a cancellation kills
+
+        Raises TypeError if the function cannot be called with arguments from JSON. Raises ValueError if an option is
+        wrong, if the name is taken, or if the queue has `value=` or a worker. Raises RuntimeError if the app is
+        running.
         """
         queue = self._queue
-        queue.options.level(priority)
+        queue.options.level(priority)  # raises if the queue does not have this priority
         options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
         if result:
-            result_keep_ms(result)
+            result_keep_ms(result)  # raises if it is a wrong duration
             options["result"] = result
 
         def declare(function: Callable[..., Any]) -> JobFunction[..., Any, Any]:
             if not callable(function):
                 raise TypeError(f"{function!r} is no function. Fix: @queue.function(name={function!r}).")
-            own = getattr(function, "__name__", None) if name is None else name
-            if not (isinstance(own, str) and NAME.fullmatch(own)):
-                raise ValueError(f'{own!r} is no name for a function. Fix: name="…", with letters, digits and _.:-')
-            signature = Signature(function, own)
-            scheduled = None if every is None else signature.encode((), {})
-            retries = queue.options.retry if retry is None else retry
-            self._add(own, Target(function, retries, time_limit_s(timeout_s), signature, own_process, bool(result)))
+            function_name = getattr(function, "__name__", None) if name is None else name
+            if not (isinstance(function_name, str) and VALID_NAME.fullmatch(function_name)):
+                raise ValueError(
+                    f'{function_name!r} is no name for a function. Fix: name="…", with letters, digits and _.:-'
+                )
+            signature = Signature(function, function_name)
+            scheduled_value = None if every is None else signature.encode((), {})
+            function_retry = queue.options.retry if retry is None else retry
+            target = Target(
+                function,
+                retry=function_retry,
+                timeout_s=time_limit_s(timeout_s),
+                signature=signature,
+                own_process=own_process,
+                has_result=bool(result),
+            )
+            self._add_function(function_name, target)
             if every is not None:
-                queue.every(every, scheduled, unique=own, tz=tz, priority=priority)
-            return JobFunction(queue, function, own, signature, options)
+                queue.every(every, scheduled_value, unique=function_name, tz=tz, priority=priority)
+            return JobFunction(queue, function, function_name, signature, options)
 
         return declare if function is None else declare(function)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name(__name__))
 
-CHECK_S_MIN = 60.0
+INTERVAL_S_MIN = 60.0
 
 
 class FinishedJobs:
@@ -28,19 +28,22 @@ class FinishedJobs:
         self._clock = clock
         self._membership = membership
         self._keep_ms = keep_ms
-        self.busy = False
+        self.is_deleting = False
 
     async def run(self) -> None:
-        """Run until cancelled. A tenth of `keep_ms` is between two checks, so that each one deletes few jobs."""
-        pause_s = random.uniform(0, CHECK_S_MIN)
+        """Delete old finished jobs in all partitions regularly, until cancelled.
+
+        The interval is a tenth of `keep_ms`, so that each round deletes few jobs.
+        """
+        interval_s = random.uniform(0, INTERVAL_S_MIN)
         delete = self._store.delete_finished
         while True:
-            await self._clock.sleep_at_least(pause_s)
-            self.busy = True
-            for topic, number in self._membership.partitions:
+            await self._clock.sleep_at_least(interval_s)
+            self.is_deleting = True
+            for topic, partition in self._membership.partitions:
                 try:
-                    await delete(topic, number, self._keep_ms, self._clock.now_ms())
+                    await delete(topic, partition, self._keep_ms, self._clock.now_ms())
                 except KafkaError as error:
-                    log.info("%s:%d: finished jobs will be deleted later: %s", topic.name, number, error)
-            self.busy = False
-            pause_s = max(CHECK_S_MIN, self._keep_ms / 10_000)
+                    log.info("%s:%d: finished jobs will be deleted later: %s", topic.name, partition, error)
+            self.is_deleting = False
+            interval_s = max(INTERVAL_S_MIN, self._keep_ms / 10_000)  # a tenth, in seconds

@@ -27,9 +27,9 @@ __all__ = ["BlockingFunction", "FunctionQueue", "FunctionSender", "JobFunction"]
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-OF_OTHERS = ("delay", "apply_async", "enqueue")
+FOREIGN_SEND_METHODS = ("delay", "apply_async", "enqueue")
 """How Celery and RQ send a job."""
-OPTIONS = frozenset(SendOptions.__annotations__)
+OPTION_NAMES = frozenset(SendOptions.__annotations__)
 
 
 class FunctionQueue(AsyncQueue[Any], Protocol):
@@ -40,39 +40,51 @@ class FunctionQueue(AsyncQueue[Any], Protocol):
 
 
 class FunctionSender(Generic[P, R]):
-    """Sends jobs that call a function with the parameters P and the result R."""
+    """Sends jobs that call a function with the parameters P and the result R. `JobFunction.options` returns it."""
 
     def __init__(self, queue: FunctionQueue, signature: Signature, options: Mapping[str, Any]) -> None:
         self.queue = queue
         self.signature = signature
         self._options = options
-        self._blocking = BlockingFunction[P, R](
-            BlockingQueue(queue, queue.sender), signature, options
-        )  # tests patch it
+        # `blocking` always returns this object, so that the tests of users can patch it.
+        self._blocking = BlockingFunction[P, R](BlockingQueue(queue, queue.sender), signature, options)
 
     @returns_coroutine
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, SentJob[R]]:
-        """Send a job that calls the function with these arguments, and return when it is stored.
+        """Send a job that calls the function with these arguments, wait until it is stored, and return a `SentJob`.
 
-        Raises TypeError if they do not fit its annotations, and `DeliveryError` if the job cannot be stored.
+            sent = await resize.send(7, width=100)
+
+        Raises TypeError if the arguments do not fit the function's annotations, and `DeliveryError` if the job cannot
+        be stored.
         """
         return self.queue.send(self.signature.encode(args, kwargs), **self._options)
 
     def options(self, **options: Unpack[SendOptions]) -> FunctionSender[P, R]:
-        """Choose the options of `Queue.send`: `await resize.options(delay="30m", unique="image-7").send(7)`."""
-        if unknown := options.keys() - OPTIONS:
-            raise TypeError(f"{min(unknown)} is no option of a job. Fix: use one of {', '.join(sorted(OPTIONS))}.")
-        schedule = {"result": False} if options.get("every") is not None else {}
-        return FunctionSender(self.queue, self.signature, {**self._options, **schedule, **options})
+        """Return a sender whose jobs have these options of `Queue.send`. This object does not change.
+
+            await resize.options(delay="30m", unique="image-7").send(7)
+
+        The options are `key`, `headers`, `delay`, `at`, `unique`, `priority`, `result`, `every` and `tz`. Raises
+        TypeError for another one.
+        """
+        if unknown_names := options.keys() - OPTION_NAMES:
+            valid_names = ", ".join(sorted(OPTION_NAMES))
+            raise TypeError(f"{min(unknown_names)} is no option of a job. Fix: use one of {valid_names}.")
+        merged_options = dict(self._options)
+        if options.get("every") is not None:
+            merged_options["result"] = False  # a schedule has no result, even if the function was declared with one
+        merged_options.update(options)
+        return FunctionSender(self.queue, self.signature, merged_options)
 
     @property
     def blocking(self) -> BlockingFunction[P, R]:
-        """The function for code without async, such as Django and Flask: `resize.blocking.send(7)`."""
+        """This function with a synchronous `send`, for code such as Django and Flask: `resize.blocking.send(7)`."""
         return self._blocking
 
 
 class BlockingFunction(Generic[P, R]):
-    """A function of a queue without async. Any thread can use it."""
+    """Sends the jobs of a function from synchronous code: `resize.blocking` returns it. Any thread can use it."""
 
     def __init__(self, queue: BlockingQueue[Any], signature: Signature, options: Mapping[str, Any]) -> None:
         self._queue = queue
@@ -80,12 +92,25 @@ class BlockingFunction(Generic[P, R]):
         self._options = options
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingSentJob[R]:
-        """Send a job, and return when it is stored; see `JobFunction.send`."""
+        """Send a job that calls the function with these arguments, block until it is stored, and return it.
+
+            sent = resize.blocking.send(7, width=100)
+
+        Raises TypeError if the arguments do not fit the function's annotations, and `DeliveryError` if the job cannot
+        be stored.
+        """
         return self._queue.send(self._signature.encode(args, kwargs), **self._options)
 
 
 class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
-    """A function of a queue. A direct call returns T: the result R, or a coroutine with it."""
+    """A function whose calls can be sent as jobs: `@queue.function` returns it.
+
+        await resize.send(7, width=100)
+        await resize.options(delay="30m").send(7)
+        resize.blocking.send(7)
+
+    It can still be called directly, without a job. That returns T: the result R, or a coroutine with it.
+    """
 
     def __init__(
         self,
@@ -101,18 +126,23 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
         self._function = function
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call the function here and now, without hooks, retries and time limit. Its `Job` is in its first attempt."""
-        call: Callable[..., T] = self._function
+        """Call the function here and now, without a job, hooks, retries or a time limit. Its exceptions pass through.
+
+        If it has a `Job` parameter, it gets a job in its first attempt.
+        """
+        function: Callable[..., T] = self._function
         if not self.signature.needs_job:
-            return call(*args, **kwargs)
-        record = ConsumerRecord(self.queue.name, -1, -1, self.queue.sender.clock.now_ms(), None, None)
-        by_position, by_name = self.signature.bind(self.signature.named(args, kwargs), Job(record, 1, self.name))
-        return call(*by_position, **by_name)
+            return function(*args, **kwargs)
+        now_ms = self.queue.sender.clock.now_ms()
+        record = ConsumerRecord(self.queue.name, partition=-1, offset=-1, timestamp_ms=now_ms, key=None, value=None)
+        arguments = self.signature.name_arguments(args, kwargs)
+        by_position, by_name = self.signature.bind(arguments, Job(record, attempt=1, function=self.name))
+        return function(*by_position, **by_name)
 
     if not TYPE_CHECKING:  # type checkers would accept each name
 
         def __getattr__(self, name: str) -> Any:
-            fix = " Fix: `.blocking.send(…)`, or `await ….send(…)`." if name in OF_OTHERS else ""
+            fix = " Fix: `.blocking.send(…)`, or `await ….send(…)`." if name in FOREIGN_SEND_METHODS else ""
             raise AttributeError(f"A job function has no attribute {name!r}.{fix}")
 
     def __repr__(self) -> str:

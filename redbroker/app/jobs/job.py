@@ -11,15 +11,15 @@ from redbroker.base.durations import Duration, in_ms
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.jobs.records import HEADERS, id_of
+from redbroker.jobs.records import HEADERS, read_job_id
 
 __all__ = ["Job", "TryAgain", "result_keep_ms"]
 
 PROGRESS_BYTES_MAX = 65_536
 
 
-class Followed(Protocol):
-    """The part of `Attempt` that a job uses."""
+class StoredAttempt(Protocol):
+    """The part of `Attempt` that a `Job` uses: it stores progress, and knows whether the job was cancelled."""
 
     is_cancelled: bool
 
@@ -30,8 +30,8 @@ class Job:
     """One attempt at one job. A job's function gets it if it has a parameter of this type.
 
     attempt    1 the first time. An attempt also counts if its process died
-    function   its name in a queue with functions; otherwise empty
-    record     the record in the queue's topic, as bytes
+    function   the name of the job's function; empty in a queue with `@queue.worker`
+    record     the record in the queue's topic. Its key and value are bytes
 
         @emails.worker()
         async def send(mail: Email, job: Job) -> None:
@@ -44,22 +44,22 @@ class Job:
         self.record = record
         self.attempt = attempt
         self.function = function
-        self.followed: Followed | None = None
+        self.followed: StoredAttempt | None = None  # only a job with `result=` has one
 
     @property
     def id(self) -> str:
-        """The id that `send` has returned."""
-        return id_of(self.record)
+        """The id of the job. It is the `SentJob.id` that `send` has returned, and the same in all attempts."""
+        return read_job_id(self.record)
 
     @property
     def key(self) -> str | None:
-        """The key that was passed to `send`."""
+        """The key that was passed to `send`, as a string; None without one."""
         return None if self.record.key is None else self.record.key.decode(errors="replace")
 
     @property
     def headers(self) -> Sequence[tuple[str, bytes | None]]:
         """The headers that were passed to `send`, in order."""
-        return [each for each in self.record.headers if each[0] not in HEADERS]
+        return [(name, value) for name, value in self.record.headers if name not in HEADERS]
 
     @property
     def sent_at(self) -> datetime:
@@ -67,21 +67,33 @@ class Job:
         return datetime.fromtimestamp(self.record.timestamp_ms / 1000, UTC)
 
     def report_progress(self, progress: Any) -> None:
-        """Store a small value of JSON for `status`, if the job has `result=`. It never waits, and works in any thread.
+        """Report how far the job is, for `SentJob.status`. It never waits, and works in any thread.
 
-        job.report_progress({"done": 3, "of": 10})
+            job.report_progress({"done": 3, "of": 10})
+
+        Progress is only stored if the job was sent with `result=`. Raises ValueError if it cannot be converted to JSON,
+        or has more than 64 KiB.
         """
         try:
             encoded = JSON.encode(progress) or b"null"
         except ValueError:
-            raise ValueError("Progress is not JSON. Fix: report a number, a text, or a dict with text keys.") from None
+            raise ValueError(
+                "Progress is not JSON. Fix: report a number, a string, or a dict with string keys."
+            ) from None
         if len(encoded) > PROGRESS_BYTES_MAX:
             raise ValueError(f"Progress has {len(encoded):,} bytes. Fix: report at most {PROGRESS_BYTES_MAX:,}.")
         if self.followed is not None:
             self.followed.report(encoded)
 
     def raise_if_cancelled(self) -> None:
-        """End a plain function if its job was cancelled. Python cannot stop its thread."""
+        """Raise `asyncio.CancelledError` if the job was cancelled with `SentJob.cancel`.
+
+        Python cannot stop a thread, so a synchronous function that runs for long should call this regularly:
+
+            for page in pages:
+                job.raise_if_cancelled()
+                render(page)
+        """
         if self.followed is not None and self.followed.is_cancelled:
             raise CancelledError
 
@@ -90,9 +102,11 @@ class Job:
 
 
 class TryAgain(Exception):
-    """A job's function raises it to run the job again after `delay`, if the job has attempts left.
+    """Raise it in a job's function to run the job again after `delay`, instead of the backoff of its `Retry`.
 
-    raise TryAgain("30s")
+        raise TryAgain("30s")
+
+    It uses up an attempt. After the last one, the job fails as with any other exception.
     """
 
     def __init__(self, delay: Duration) -> None:
@@ -101,5 +115,8 @@ class TryAgain(Exception):
 
 
 def result_keep_ms(result: bool | Duration) -> int:
-    """How long a result is stored by the argument `result`. 1 is True, as in earlier versions."""
+    """Return for how long a result is stored, by the argument `result=`. Raises ValueError for a wrong duration.
+
+    True selects the default. So does 1, as in earlier versions.
+    """
     return TTL_MS if result == 1 else in_ms("result", result, least_ms=1_000)

@@ -1,7 +1,7 @@
 """Handles one job: calls the worker's function, and decides what happens if it fails.
 
     returns ──► its result is stored, if the sender wants it ──► accepted
-    raises  ──► attempts left: released, and locked again after the pause of `Retry`
+    raises  ──► attempts left: released, and locked again after the backoff of `Retry`
              └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
     is cancelled ──► accepted
     calls what this process does not know ──► returned, for a process with another version of the app
@@ -22,7 +22,8 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.processes.template import TemplateError
 from redbroker.app.jobs.attempt import Attempt, CanStop
 from redbroker.app.jobs.job import Job, TryAgain
-from redbroker.app.jobs.job_results import encode_error, encode_result, result_type
+from redbroker.app.jobs.job_results import encode_error, encode_result, find_result_type
+from redbroker.app.jobs.reporter import NO_ERROR
 from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.app.jobs.worker import ONLY
 from redbroker.app.retries import Retry, origin_of
@@ -50,22 +51,25 @@ log = logging.getLogger(logger_name(__name__))
 
 DEPLOY_MS = 3_600_000
 """For so long, a job waits for a process that knows its function and arguments. Then it fails."""
-UNKNOWN_PAUSE_MS = 5_000
-UNKNOWN_PAUSE_MS_MAX = 60_000
-"""Then it is offered again. Each returned job adds a millisecond, so that very many leave time for the others."""
+UNKNOWN_DELAY_MS = 5_000
+UNKNOWN_DELAY_MS_MAX = 60_000
+"""After this delay, such a job is offered again. Each returned job adds a millisecond, so that very many of them leave
+time for the other jobs."""
 UNKNOWN_REASONS_MAX = 100
 
 
 class UnfinishedJob(Exception):
-    """No process that began this job has finished it, or the job was rejected."""
+    """The error in the dead letter of a job that no process has finished, or that a Kafka client has rejected."""
 
     def __init__(self, attempts: int, rejected: bool = False) -> None:
-        super().__init__(
-            "A worker that uses a Kafka client has rejected this job."
-            if rejected
-            else f"{attempts} attempts ended without a result. For longer than the lock, the processes of the workers"
-            " were dead or blocked, or could not reach Redis."
-        )
+        if rejected:
+            message = "A worker that uses a Kafka client has rejected this job."
+        else:
+            message = (
+                f"{attempts} attempts ended without a result. For longer than the lock, the processes of the workers"
+                " were dead or blocked, or could not reach Redis."
+            )
+        super().__init__(message)
 
 
 class Callee(NamedTuple):
@@ -75,9 +79,9 @@ class Callee(NamedTuple):
     handler: Handler
     retry: Retry
     signature: Signature | None
-    encode: Callable[[Any], bytes]  # what the handler returns
+    encode_result: Callable[[Any], bytes]
     can_stop: CanStop
-    ended: Attempts
+    stats: Attempts
 
 
 class JobProcessor:
@@ -102,44 +106,68 @@ class JobProcessor:
         self._reporter = reporter
         self._now_s = sender.clock.now_s
         self._callees = dict[str, Callee]()
-        for name, each in worker.targets.items():
+        for name, target in worker.targets.items():
             in_child = processes.functions.get((queue.name, name))
-            handler = chain.handler(each.function, each.timeout_s, Job, each.signature, in_child)
-            encode = bytes if in_child else functools.partial(encode_result, kind=result_type(each.function))
-            can_stop = (lambda _: True) if each.own_process else handler.can_stop
-            ended = reporter.attempts[name]
-            self._callees[name] = Callee(name, handler, each.retry, each.signature, encode, can_stop, ended)
-        self._by_head = {each.signature.head: each for each in self._callees.values() if each.signature}
-        self._only = self._callees.get(ONLY)
-        self._unknown = dict[str, int]()  # why calls were unknown, and when that was first so
-        self._returned = 0
-        self._returned_ms = 0
-        self.attempts = set[Attempt]()
-        """Those at jobs with `result=` that run now."""
+            handler = chain.handler(target.function, target.timeout_s, Job, target.signature, in_child)
+            encode: Callable[[Any], bytes]
+            if in_child:
+                encode = bytes  # the child has encoded the result
+            else:
+                encode = functools.partial(encode_result, result_type=find_result_type(target.function))
+            self._callees[name] = Callee(
+                name=name,
+                handler=handler,
+                retry=target.retry,
+                signature=target.signature,
+                encode_result=encode,
+                can_stop=(lambda _: True) if target.own_process else handler.can_stop,
+                stats=reporter.stats_by_function[name],
+            )
+        self._callees_by_prefix = {
+            callee.signature.value_prefix: callee for callee in self._callees.values() if callee.signature
+        }
+        self._single_callee = self._callees.get(ONLY)  # None in a queue with functions
+        self._unknown_since_ms = dict[str, int]()  # for each reason why a call was unknown, when it first occurred
+        self._returned_count = 0
+        self._last_returned_ms = 0
+        self.running_attempts = set[Attempt]()
+        """The attempts at jobs with `result=` that run now."""
 
     @property
-    def unknown_jobs(self) -> int:
-        """How many jobs this process has lately left to another version of the app."""
-        if self._returned and self._sender.clock.now_ms() - self._returned_ms > 2 * UNKNOWN_PAUSE_MS_MAX:
-            self._returned = 0
-        return self._returned
+    def unknown_job_count(self) -> int:
+        """How many jobs this process has lately left to another version of the app.
+
+        Reading it resets the count if no job was returned for twice the longest delay.
+        """
+        if self._returned_count:
+            quiet_ms = self._sender.clock.now_ms() - self._last_returned_ms
+            if quiet_ms > 2 * UNKNOWN_DELAY_MS_MAX:
+                self._returned_count = 0
+        return self._returned_count
 
     async def process(self, job: LockedJob, span: Any) -> None:
-        """Return when the job is acknowledged, or when that is on its way. `Chain.attempt` calls this."""
+        """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
+
+        When this returns, the acknowledgement is on its way. `span` is the tracing span of the attempt, or None. Raises
+        KafkaError if the dead letter or the state cannot be stored, and TemplateError if no child can be started.
+        """
+        # This runs for each job, so the usual path stays in one function.
         record = job.record
-        attempt = Attempt(self._store, self._queue, record) if record.headers and wants_result(record) else None
+        attempt = None  # only a job with `result=` stores the state of its attempts
+        if record.headers and wants_result(record):
+            attempt = Attempt(self._store, self._queue, record)
         try:
             callee, value = self._decode(record)
         except Exception as error:
             error.__traceback__ = None  # it contains none of the user's code
-            await self._undecodable(job, attempt, error)
+            await self._handle_undecodable(job, attempt, error)
             return
         handler = callee.handler
         handler.check_threads()
         if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
-            job.finish()
+            job.finish()  # it was cancelled
             return
-        if job.attempt > callee.retry.attempts:
+        if job.attempt > callee.retry.attempts:  # its last attempt has ended without a result
             await self.bury(record, job.attempt - 1, UnfinishedJob(job.attempt - 1))
             job.finish()
             return
@@ -152,117 +180,150 @@ class JobProcessor:
             if attempt is None:
                 await handler.run(value, context)
             else:
-                result = await attempt.run(handler.run(value, context), self.attempts, can_stop=callee.can_stop)
+                result = await attempt.run(handler.run(value, context), self.running_attempts, can_stop=callee.can_stop)
         except asyncio.CancelledError:
             if attempt is not None and job.is_locked:  # otherwise it may run in another process
-                await attempt.returned()
+                await attempt.store_returned()
             raise
         except TemplateError:
             job.finish("return")
             raise
         except Exception as error:
-            callee.ended.add(self._now_s() - began_s, failed=True)
+            callee.stats.add(self._now_s() - began_s, failed=True)
             record_error(span, error)
-            await self._failed(job, attempt, callee.retry, error)
+            await self._handle_failure(job, attempt, callee.retry, error)
             return
-        callee.ended.add(self._now_s() - began_s)
+        callee.stats.add(self._now_s() - began_s)
         if job.attempt > 1:
-            self._reporter.note_error(job, "")
+            self._reporter.note_error(job, NO_ERROR)
         if attempt is not None:
-            await attempt.end(callee.encode(result))
+            await attempt.store_result(callee.encode_result(result))
         self._counts.handled += 1
         job.finish()
 
     def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
-        """The function of a job, and its value or arguments."""
+        """Return the function of a job, and its value or its arguments.
+
+        Raises UnknownCall if this process lacks the function or the arguments do not fit. Other errors mean that the
+        record cannot be decoded.
+        """
         if record.value.__class__ is BrokenBatchError:
             raise record.value
-        if self._only is not None:
-            return self._only, self._queue.topic.decode(record).value
+        if self._single_callee is not None:
+            return self._single_callee, self._queue.topic.decode(record).value
         value = record.value or b""
-        callee = self._by_head.get(value[: value.find(b",")]) or self._callees.get(function_of(value))
+        prefix = value[: value.find(b",")]  # for jobs from this SDK, it names the function without parsing JSON
+        callee = self._callees_by_prefix.get(prefix) or self._callees.get(function_of(value))
         if callee is None or callee.signature is None:
             raise UnknownCall(f"Queue {self._queue.name} has no function {function_of(value)[:100]!r} in this process.")
         return callee, callee.signature.decode(value)
 
-    async def _undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
-        """During a deployment, other processes may already know the type or the function, or may still know it."""
+    async def _handle_undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
+        """Return a job with an unknown call to the queue, or else treat the decoding error as a failed attempt.
+
+        During a deployment, other processes may already know the type or the function, or may still know it.
+        """
         if isinstance(error, UnknownCall) and not self._store.is_plain and self._may_be_known_soon(job, str(error)):
-            self._returned, self._returned_ms = self._returned + 1, self._sender.clock.now_ms()
-            seconds = self._returned // 1000  # neighbours with the same pause are stored together
-            self._reporter.note_error(job, str(error))
-            job.finish("return", min(UNKNOWN_PAUSE_MS + 1000 * seconds, UNKNOWN_PAUSE_MS_MAX))
-        elif attempt is not None and not await attempt.begin(job.attempt):
-            job.finish()
-        else:
-            with contextlib.suppress(ValueError, KeyError, TypeError):  # without its function, only the queue counts it
-                (self._only or self._callees[function_of(job.record.value)]).ended.add(0.0, failed=True)
-            await self._failed(job, attempt, self._queue.retry, error)
+            self._return_unknown_job(job, str(error))
+            return
+        if attempt is not None and not await attempt.begin(job.attempt):
+            job.finish()  # it was cancelled
+            return
+        with contextlib.suppress(ValueError, KeyError, TypeError):  # without its function, only the queue counts it
+            callee = self._single_callee or self._callees[function_of(job.record.value)]
+            callee.stats.add(duration_s=0.0, failed=True)
+        await self._handle_failure(job, attempt, self._queue.retry, error)
+
+    def _return_unknown_job(self, job: LockedJob, reason: str) -> None:
+        """Return a job to the queue for another version of the app, after a delay. It loses no attempt."""
+        self._returned_count += 1
+        self._last_returned_ms = self._sender.clock.now_ms()
+        # The delay grows in whole seconds, because neighbouring jobs with the same delay are stored together.
+        extra_delay_ms = self._returned_count // 1000 * 1000
+        self._reporter.note_error(job, reason)
+        job.finish("return", min(UNKNOWN_DELAY_MS + extra_delay_ms, UNKNOWN_DELAY_MS_MAX))
 
     def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
-        """Whether the job is new, or this reason is: an old job can be due during a deployment, too."""
-        now_ms = self._sender.clock.now_ms()
-        if reason not in self._unknown and len(self._unknown) < UNKNOWN_REASONS_MAX:
-            self._unknown[reason] = now_ms
-            log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, reason)
-        return min(abs(now_ms - job.record.timestamp_ms), now_ms - self._unknown.get(reason, 0)) < DEPLOY_MS
+        """Return whether a job with an unknown call should wait for another version of the app. Log each new reason.
 
-    async def _failed(self, job: LockedJob, followed: Attempt | None, retry: Retry, error: Exception) -> None:
-        """Release a failed job for its next attempt, or make it a dead letter."""
-        attempt = job.attempt
+        It should if the job is younger than `DEPLOY_MS`, or the reason is: an old job can be due in a deployment, too.
+        """
+        now_ms = self._sender.clock.now_ms()
+        if reason not in self._unknown_since_ms and len(self._unknown_since_ms) < UNKNOWN_REASONS_MAX:
+            self._unknown_since_ms[reason] = now_ms
+            log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, reason)
+        job_age_ms = abs(now_ms - job.record.timestamp_ms)
+        reason_age_ms = now_ms - self._unknown_since_ms.get(reason, 0)  # a reason that was not noted counts as old
+        return job_age_ms < DEPLOY_MS or reason_age_ms < DEPLOY_MS
+
+    async def _handle_failure(self, job: LockedJob, attempt: Attempt | None, retry: Retry, error: Exception) -> None:
+        """Release a failed job for its next attempt, or make it a dead letter. If it was cancelled, only finish it."""
+        attempt_number = job.attempt
         record = job.record
-        pause_ms = None
-        if isinstance(error, TryAgain) and attempt < retry.attempts:
-            pause_ms = error.delay_ms
-        elif retry.again(attempt, error) and not isinstance(error, BrokenBatchError):
-            pause_ms = round(retry.pause_s(attempt) * 1000)
-        self._reporter.note_error(job, "" if pause_ms is None else cause_of(error) + line_of(error))
-        if followed is not None and not await followed.failed(cause_of(error), pause_ms):
-            log.info("%s was cancelled while it ran.", job.name)
-            await followed.end(None)
-            job.finish()
-            return
-        if pause_ms is None:
-            await self.bury(record, attempt, error)
+        delay_ms = choose_retry_delay_ms(retry, attempt_number, error)
+        reported_error = NO_ERROR if delay_ms is None else cause_of(error) + line_of(error)
+        self._reporter.note_error(job, reported_error)
+        if attempt is not None:
+            is_cancelled = await attempt.store_failure(cause_of(error), delay_ms)
+            if is_cancelled:
+                log.info("%s was cancelled while it ran.", job.name)
+                await attempt.store_result(result=None)
+                job.finish()
+                return
+        if delay_ms is None:
+            await self.bury(record, attempt_number, error)
             job.finish()
             return
         self._chain.failed(record, error)
-        job.finish("release", pause_ms)
+        job.finish("release", delay_ms)
         self._counts.retried += 1
         log.info(
             "%s: attempt %d of %d failed, the next one is in %g s: %s%s",
             job.name,
-            attempt,
+            attempt_number,
             retry.attempts,
-            pause_ms / 1000,
+            delay_ms / 1000,
             cause_of(error),
             line_of(error),
             exc_info=None if isinstance(error, TryAgain) else self._tracebacks.new(error),
         )
 
     async def bury(self, record: ConsumerRecord, attempts: int, error: Exception) -> None:
-        """Store a job in the dead-letter topic, after its last attempt. Without one, log it.
+        """Store a job in the dead-letter topic after its last attempt, or log it if the queue has no such topic.
 
-        A batch that cannot be decoded becomes one letter, with the offset of its first job.
+        For a job with `result=`, the error is stored as its result. A batch that cannot be decoded becomes one dead
+        letter, with the offset of its first job. The caller acknowledges the job.
         """
         if isinstance(record.value, BrokenBatchError):
             if record.offset != record.value.first:
                 return
-            record, error = record._replace(value=record.value.batch), record.value
+            error = record.value
+            record = record._replace(value=record.value.batch)
         self._chain.failed(record, error)
-        if (before := origin_of(record)).topic != record.topic:  # by headers that were passed on: no place to resend it
-            before = origin_of(record._replace(headers=()))
-        before = before._replace(attempts=attempts - 1)
+        history = origin_of(record)
+        if history.topic != record.topic:
+            # The sender has passed on the headers of another record. A redrive must not send the job to that topic.
+            history = origin_of(record._replace(headers=()))
+        history = history._replace(attempts=attempts - 1)
         if self._queue.dlq is not None:
-            await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, before)
+            await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, history)
         else:
             log.error(
                 "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",
-                record_name(before.topic, before.partition, before.offset),
+                record_name(history.topic, history.partition, history.offset),
                 cause_of(error),
                 line_of(error),
                 exc_info=error,
             )
         if wants_result(record):
-            await Attempt(self._store, self._queue, record).end(encode_error(error))
+            await Attempt(self._store, self._queue, record).store_result(encode_error(error))
         self._counts.dead += 1
+
+
+def choose_retry_delay_ms(retry: Retry, attempt_number: int, error: Exception) -> int | None:
+    """Return the delay before the next attempt of a job that has failed with `error`, or None if it gets none."""
+    if isinstance(error, TryAgain) and attempt_number < retry.attempts:
+        return error.delay_ms
+    if retry.again(attempt_number, error) and not isinstance(error, BrokenBatchError):
+        return round(retry.pause_s(attempt_number) * 1000)
+    return None

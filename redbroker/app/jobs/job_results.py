@@ -16,65 +16,67 @@ from redbroker.base.error_text import cause_of
 from redbroker.client.serializers import JSON, serializer_for
 from redbroker.streams.values.serdes import Serde
 
-__all__ = ["JobError", "decode_result", "encode_error", "encode_result", "has_succeeded", "result_type"]
+__all__ = ["JobError", "decode_result", "encode_error", "encode_result", "find_result_type", "has_succeeded"]
 
 BYTES_MAX = 1 << 20
-SUCCEEDED = "The job has succeeded, but"
+SUCCEEDED_BUT = "The job has succeeded, but"
 UNTYPED = (type(None), Any, inspect.Signature.empty)
 
 
 class JobError(Exception):
-    """A job failed for the last time, or gets no result for another reason.
+    """`SentJob.result` raises it if a job has failed for the last time, or gets no result for another reason.
 
-    The text is that of the job's exception, or says what happened to the job.
+    Its message is that of the job's exception, or says what has happened to the job.
     """
 
 
-def result_type(function: Callable[..., Any] | None) -> Any:
-    """The type that a function returns by its annotation; Any without one."""
+def find_result_type(function: Callable[..., Any] | None) -> Any:
+    """Return the type that a function returns by its annotation, after `await`; Any if that is unknown."""
     if function is None:
         return Any
-    found = signature_of(function).return_annotation
-    if get_origin(found) in (Awaitable, Coroutine) and get_args(found):
-        found = get_args(found)[-1]
-    return Any if found in UNTYPED or isinstance(found, str) else found
+    annotation = signature_of(function).return_annotation
+    if get_origin(annotation) in (Awaitable, Coroutine) and get_args(annotation):
+        annotation = get_args(annotation)[-1]
+    return Any if annotation in UNTYPED or isinstance(annotation, str) else annotation
 
 
 @functools.lru_cache(maxsize=256)
-def serializer(kind: Any) -> Serde:
-    """The serializer of a result. It is always JSON, because the sender may not know the type."""
-    return JSON if kind in (Any, str, bytes) else serializer_for(kind)
+def get_result_serializer(result_type: Any) -> Serde:
+    """Return the serializer for results of a type. It always writes JSON, because the sender may not know the type."""
+    return JSON if result_type in (Any, str, bytes) else serializer_for(result_type)
 
 
-def encode_result(value: Any, kind: Any) -> bytes:
-    """The stored result. If it cannot be stored, the sender receives an error that says why."""
+def encode_result(value: Any, result_type: Any) -> bytes:
+    """Return a result in its stored form. If it is too large or cannot be encoded, return an error that says why."""
     if value is None:
         return b"="
     try:
-        encoded = serializer(value.__class__ if kind is Any else kind).encode(value)
+        encoded = get_result_serializer(value.__class__ if result_type is Any else result_type).encode(value)
     except Exception as error:
-        return encode_error(f"{SUCCEEDED} its result cannot be stored: {error}")
+        return encode_error(f"{SUCCEEDED_BUT} its result cannot be stored: {error}")
     assert encoded is not None
     if len(encoded) > BYTES_MAX:
-        return encode_error(f"{SUCCEEDED} its result has {len(encoded):,} bytes, and at most {BYTES_MAX:,} are stored.")
+        return encode_error(
+            f"{SUCCEEDED_BUT} its result has {len(encoded):,} bytes, and at most {BYTES_MAX:,} are stored."
+        )
     return b"=" + encoded
 
 
 def encode_error(error: BaseException | str) -> bytes:
-    """The stored error."""
-    text = error if isinstance(error, str) else cause_of(error)
-    return b"!" + text.encode(errors="replace")[:BYTES_MAX]
+    """Return an exception or a message in the stored form of a failed job's result."""
+    message = error if isinstance(error, str) else cause_of(error)
+    return b"!" + message.encode(errors="replace")[:BYTES_MAX]
 
 
 def has_succeeded(stored: bytes) -> bool:
-    """Whether the function has returned, also if its result could not be stored."""
-    return not stored.startswith(b"!") or stored.startswith(SUCCEEDED.encode(), 1)
+    """Return whether a stored result says that the function has returned, also if its value could not be stored."""
+    return not stored.startswith(b"!") or stored.startswith(SUCCEEDED_BUT.encode(), 1)
 
 
-def decode_result(stored: bytes, kind: Any) -> Any:
-    """Return the result, or raise JobError."""
+def decode_result(stored: bytes, result_type: Any) -> Any:
+    """Return the value of a stored result. Raises JobError if it is an error, or has an unknown format."""
     if stored.startswith(b"!"):
         raise JobError(stored[1:].decode(errors="replace"))
     if not stored.startswith(b"="):
-        raise JobError(f"{SUCCEEDED} only a later version of RedBroker can read its result")
-    return serializer(kind).decode(stored[1:]) if len(stored) > 1 else None
+        raise JobError(f"{SUCCEEDED_BUT} only a later version of RedBroker can read its result")
+    return get_result_serializer(result_type).decode(stored[1:]) if len(stored) > 1 else None

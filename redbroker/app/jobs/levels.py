@@ -9,25 +9,29 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["Turns"]
+__all__ = ["PriorityOrder"]
 
 WEIGHTS = (16, 4, 1)
 
 
-class Turns:
-    """Decides which level comes first each time. Then the others follow, the highest first."""
+class PriorityOrder:
+    """Decides which priority is read first each time, by weighted round robin. Level 0 is the highest priority."""
 
-    def __init__(self, levels: int) -> None:
-        self._weights = WEIGHTS[:levels] if levels > 1 else (1,)
-        self._credits = [0] * levels
+    def __init__(self, level_count: int) -> None:
+        self._weights = WEIGHTS[:level_count] if level_count > 1 else (1,)
+        self._credits = [0] * level_count
 
-    def next(self) -> Sequence[int]:
-        """The levels in their order, 0 is the highest."""
+    def choose_order(self) -> Sequence[int]:
+        """Return all levels in the order of the next read: the one whose turn it is, then the others, highest first.
+
+        In each call, every level earns its weight in credits. The one with the most comes first, and pays for all.
+        """
         credits = self._credits
         if len(credits) == 1:
             return (0,)
         for level, weight in enumerate(self._weights):
             credits[level] += weight
-        first = max(range(len(credits)), key=credits.__getitem__)
-        credits[first] -= sum(self._weights)
-        return [first, *(level for level in range(len(credits)) if level != first)]
+        first_level = credits.index(max(credits))
+        credits[first_level] -= sum(self._weights)
+        other_levels = [level for level in range(len(credits)) if level != first_level]
+        return [first_level, *other_levels]

@@ -30,26 +30,27 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name(__name__))
 
-GAP_S = 0.005
+SEND_INTERVAL_S = 0.005
 """Time between the beginnings of two calls, so that under load each one is for many jobs."""
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
-DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
+TOPIC_DELETED_CODES = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 
 Ending = Literal["accept", "release", "return"]
-Kind = Ending | Literal["renew"]
-Lost = Callable[[str, "asyncio.Task[None] | None", float], None]
+"""accept: the job is done. release: its attempt has failed. return: it goes back, and loses no attempt."""
+AcknowledgementType = Ending | Literal["renew"]
+OnLockLost = Callable[[str, "asyncio.Task[None] | None", float], None]
 
 
-class Ended(NamedTuple):
-    """How a job ended."""
+class Outcome(NamedTuple):
+    """What an acknowledgement says about a job, and after which delay the job can be locked again."""
 
-    type: Kind
+    type: AcknowledgementType
     delay_ms: int = 0
 
 
-ACCEPTED = Ended("accept")
-RENEWED = Ended("renew")
+ACCEPTED = Outcome("accept")
+RENEWED = Outcome("renew")
 
 
 class LockedJob:
@@ -69,169 +70,191 @@ class LockedJob:
 
     @property
     def name(self) -> str:
-        """The name of the record."""
+        """The name of the job's record, such as `mails:0:42`."""
         return record_name(self.record.topic, self.record.partition, self.record.offset)
 
     @property
     def is_locked(self) -> bool:
-        """Whether it is neither finished nor lost."""
+        """Whether this process still holds the job: it is neither finished nor lost."""
         return self.partition.jobs.get(self.record.offset) is self
 
     def finish(self, ending: Ending = "accept", delay_ms: int = 0) -> None:
-        """Acknowledge the job, unless its lock was lost. `delay_ms`: when a released one can be locked again."""
+        """Acknowledge the job in the background, unless its lock was lost.
+
+        `delay_ms` is the time after which a released or returned job can be locked again.
+        """
         if self.is_locked:
             self.partition.finish(self.record.offset, ending, delay_ms)
 
     def abandon(self) -> None:
-        """Let the lock end by itself. Then a process locks the job again."""
+        """Stop renewing the lock, without an acknowledgement. When it has ended, a process locks the job again."""
         if self.is_locked:
             del self.partition.jobs[self.record.offset]
 
 
 class LockedPartition:
-    """One partition of a queue.
+    """The jobs that this process has locked in one partition of a queue. `jobs` has them by offset.
 
-    `lost` is called if the lock of a job has ended, so that other processes can have it. It gets the name of the job,
-    its task if it still runs, and the time when the lock was last renewed.
+    `on_lock_lost` is called if the lock of a job has ended, so that other processes can have it. It gets the name of
+    the job, its task if it still runs, and the time when the lock was last renewed.
     """
 
-    def __init__(self, share: Share, member: str, limits: ShareLimits, clock: Clock, lost: Lost) -> None:
+    def __init__(
+        self, share: Share, member_id: str, limits: ShareLimits, clock: Clock, on_lock_lost: OnLockLost
+    ) -> None:
         self.share = share
         self.jobs = dict[int, LockedJob]()
-        self._name = TopicPartition(share.topic_partition[0].name, share.topic_partition[1])
-        self._member = member
+        topic, partition = share.topic_partition
+        self._name = TopicPartition(topic.name, partition)
+        self._member_id = member_id
         self._limits = limits
         self._clock = clock
-        self._lost = lost
-        self._finished: dict[int, Ended] = {}  # by offset, until the end is acknowledged
-        self._settled: dict[int, Ended] = {}  # those whose acknowledgements were sent since `begin_read`
-        self._reads = 0
-        self._sending: asyncio.Task[None] | None = None
-        self._next_s = 0.0  # when the next call for acknowledgements may begin
+        self._on_lock_lost = on_lock_lost
+        self._unacknowledged: dict[int, Outcome] = {}  # finished jobs by offset
+        self._acknowledged_since_read: dict[int, Outcome] = {}  # by offset, since `begin_read`
+        self._read_count = 0
+        self._send_task: asyncio.Task[None] | None = None
+        self._next_send_s = 0.0  # when the next call for acknowledgements may begin
         self._renewed_s = 0.0  # all locks began then, or later
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether there is no locked job, and no acknowledgement left."""
-        return not self.jobs and self._sending is None
+        return not self.jobs and self._send_task is None
 
     def begin_read(self) -> None:
-        """Call it before jobs are locked, and `lock` with the result."""
-        self._reads += 1
-        self._settled.clear()
+        """Note that a read begins. Call this before jobs are locked, and then `add_job` for each of them.
 
-    def lock(self, record: ConsumerRecord, attempt: int, since_s: float, *, expired: bool) -> LockedJob | None:
-        """Add a job that this process has just locked. None if it runs already, or is finished.
+        The read may return a job whose acknowledgement is on its way. So `add_job` needs to know those that are sent
+        from now on.
+        """
+        self._read_count += 1
+        self._acknowledged_since_read.clear()
 
-        `expired`: then its last lock had ended, for example because Redis was unreachable, but no other process had the
-        job. Otherwise it was released or returned, although the reply may be missing. So this is a new lock, and the
-        old end must not be sent again.
+    def add_job(self, record: ConsumerRecord, attempt: int, since_s: float, *, expired: bool) -> LockedJob | None:
+        """Add a job that a read has just locked, and return it. Return None if it is here already, or is finished.
+
+        A read can return a job that this process has finished. If `expired`, its last lock had ended, for example
+        because Redis was unreachable, but no other process had the job: so its outcome still counts. Otherwise it was
+        released or returned, although the reply may be missing. Then this is a new lock, and the old outcome must not
+        be sent again.
         """
         offset = record.offset
         if offset in self.jobs:
             self.jobs[offset].attempt = attempt
             return None
-        if ending := self._finished.get(offset) or self._settled.get(offset):
-            if expired or ending is ACCEPTED:
+        if outcome := self._unacknowledged.get(offset) or self._acknowledged_since_read.get(offset):
+            if expired or outcome is ACCEPTED:
                 return None
-            self._finished.pop(offset, None)
+            self._unacknowledged.pop(offset, None)
         if not self.jobs:
             self._renewed_s = self._clock.now_s()
-        job = self.jobs[offset] = LockedJob(self, record, attempt, since_s)
+        job = LockedJob(self, record, attempt, since_s)
+        self.jobs[offset] = job
         return job
 
     def finish(self, offset: int, ending: Ending, delay_ms: int = 0) -> None:
-        """Acknowledge a job."""
+        """Remove a job from `jobs`, and queue its acknowledgement. A background task sends it."""
         del self.jobs[offset]
-        self._finished[offset] = ACCEPTED if ending == "accept" else Ended(ending, delay_ms)
-        if self._sending is None:
-            self._sending = asyncio.get_running_loop().create_task(self._send())
+        self._unacknowledged[offset] = ACCEPTED if ending == "accept" else Outcome(ending, delay_ms)
+        if self._send_task is None:
+            self._send_task = asyncio.get_running_loop().create_task(self._send_acknowledgements())
 
     async def flush(self) -> None:
         """Wait until all finished jobs are acknowledged."""
-        if self._sending is not None:
-            await asyncio.wait({self._sending})
+        if self._send_task is not None:
+            await asyncio.wait({self._send_task})
 
     async def close(self) -> None:
         """Stop repeating acknowledgements. Locks that remain end by themselves."""
         self.jobs.clear()
-        await stop(self._sending)
+        await stop(self._send_task)
 
     async def renew(self) -> None:
-        """Begin the locks of all jobs again."""
+        """Renew the locks of all jobs. Remove those whose lock is lost, and report them to `on_lock_lost`."""
         began_s = self._clock.now_s()
-        renewals = joined(dict.fromkeys(self.jobs, RENEWED))
-        lost = await self.share.acknowledge(self._member, self._limits, renewals)
-        parts = [
-            Acknowledgement("renew", offset, offset)
-            for index in lost
-            for offset in range(renewals[index].first_offset, renewals[index].last_offset + 1)
-            if offset in self.jobs
-        ]
-        for index in await self.share.acknowledge(self._member, self._limits, parts) if parts else ():
-            if (job := self.jobs.pop(parts[index].first_offset, None)) is not None:
-                self._lost(job.name, job.task, self._renewed_s)
+        renewals = merge_acknowledgements(dict.fromkeys(self.jobs, RENEWED))
+        failed_indexes = await self.share.acknowledge(self._member_id, self._limits, renewals)
+        # A range fails if any of its locks is lost. Renew its jobs one by one to find out which.
+        single_renewals = []
+        for index in failed_indexes:
+            failed_range = renewals[index]
+            offsets = range(failed_range.first_offset, failed_range.last_offset + 1)
+            single_renewals += [Acknowledgement("renew", offset, offset) for offset in offsets if offset in self.jobs]
+        if single_renewals:
+            lost_indexes = await self.share.acknowledge(self._member_id, self._limits, single_renewals)
+            for index in lost_indexes:
+                job = self.jobs.pop(single_renewals[index].first_offset, None)
+                if job is not None:
+                    self._on_lock_lost(job.name, job.task, self._renewed_s)
         self._renewed_s = began_s
 
-    async def _send(self) -> None:
+    async def _send_acknowledgements(self) -> None:
+        """Acknowledge finished jobs until none is left. Failed calls are repeated, unless the topic is deleted."""
         now_s = asyncio.get_running_loop().time
         backoff = Backoff(RETRY_S, RETRY_S_MAX)
         try:
-            while self._finished:
-                if (pause_s := self._next_s - now_s()) > 0:
-                    await asyncio.sleep(pause_s)
+            while self._unacknowledged:
+                delay_s = self._next_send_s - now_s()
+                if delay_s > 0:
+                    await asyncio.sleep(delay_s)
                     continue  # a job may be locked again now
-                self._next_s = now_s() + GAP_S
-                finished = self._finished.copy()
-                reads = self._reads
+                self._next_send_s = now_s() + SEND_INTERVAL_S
+                outcomes = self._unacknowledged.copy()
+                read_count_before = self._read_count
                 try:
-                    await self._acknowledge(joined(finished), repeated=backoff.failures > 0)
+                    await self._acknowledge(merge_acknowledgements(outcomes), is_retry=backoff.failures > 0)
                     backoff.failures = 0
                 except KafkaError as error:
-                    if error.code in DELETED:
-                        self._finished.clear()
+                    if error.code in TOPIC_DELETED_CODES:
+                        self._unacknowledged.clear()
                         return
                     if not backoff.failures:
                         log.warning(
                             "%s: %d finished jobs are not acknowledged yet. That is repeated: %s",
                             self._name,
-                            len(finished),
+                            len(outcomes),
                             error,
                         )
-                    self._next_s = now_s() + backoff.next_s()
+                    self._next_send_s = now_s() + backoff.next_s()
                     continue
-                if reads == self._reads:  # otherwise, Redis has run this call before the read
-                    self._settled |= finished
-                for offset, ending in finished.items():
-                    if self._finished.get(offset) is ending:
-                        del self._finished[offset]
+                if read_count_before == self._read_count:  # otherwise, Redis has run this call before the read
+                    self._acknowledged_since_read |= outcomes
+                for offset, outcome in outcomes.items():
+                    if self._unacknowledged.get(offset) is outcome:  # otherwise, it was locked again
+                        del self._unacknowledged[offset]
         finally:
-            self._sending = None
+            self._send_task = None
 
-    async def _acknowledge(self, finished: list[Acknowledgement], *, repeated: bool) -> None:
-        lost = await self.share.acknowledge(self._member, self._limits, finished)
-        # If the call was sent twice, the second one finds nothing to acknowledge.
-        if lost and not repeated and self._clock.now_s() - self._renewed_s > self._limits.lock_ms / 1000:
-            name = record_name(*self._name, finished[lost[0]].first_offset)
-            self._lost(name, None, self._renewed_s)
+    async def _acknowledge(self, acknowledgements: list[Acknowledgement], *, is_retry: bool) -> None:
+        """Send acknowledgements in one call. If a lock had expired before, report that to `on_lock_lost`."""
+        lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements)
+        if not lost_indexes or is_retry:  # if the call was sent twice, the second one finds nothing to acknowledge
+            return
+        unrenewed_s = self._clock.now_s() - self._renewed_s
+        if unrenewed_s > self._limits.lock_ms / 1000:
+            lost_offset = acknowledgements[lost_indexes[0]].first_offset
+            task = None  # the job has ended
+            self._on_lock_lost(record_name(*self._name, lost_offset), task, self._renewed_s)
 
 
-def joined(endings: Mapping[int, Ended]) -> list[Acknowledgement]:
-    """Acknowledgements in order, from ends by offset. Neighbouring jobs with the same one share an acknowledgement."""
-    found: list[Acknowledgement] = []
-    first = -1
-    last = -1
-    before: tuple[Kind, int] | None = None
-    for offset in sorted(endings):
-        ending = endings[offset][:2]
-        if offset == last + 1 and ending == before:
-            last = offset
+def merge_acknowledgements(outcomes: Mapping[int, Outcome]) -> list[Acknowledgement]:
+    """Turn outcomes by offset into sorted acknowledgements. Neighbouring jobs with the same outcome share one."""
+    acknowledgements: list[Acknowledgement] = []
+    # The range that is being collected. There is none while `current` is None.
+    current: Outcome | None = None
+    first_offset = -1
+    last_offset = -1
+    for offset in sorted(outcomes):
+        outcome = outcomes[offset]
+        if offset == last_offset + 1 and outcome == current:
+            last_offset = offset
             continue
-        if before is not None:
-            found.append(Acknowledgement(before[0], first, last, before[1]))
-        first = offset
-        last = offset
-        before = ending
-    if before is not None:
-        found.append(Acknowledgement(before[0], first, last, before[1]))
-    return found
+        if current is not None:
+            acknowledgements.append(Acknowledgement(current.type, first_offset, last_offset, current.delay_ms))
+        current = outcome
+        first_offset = offset
+        last_offset = offset
+    if current is not None:
+        acknowledgements.append(Acknowledgement(current.type, first_offset, last_offset, current.delay_ms))
+    return acknowledgements

@@ -30,14 +30,14 @@ log = logging.getLogger(logger_name(__name__))
 
 RETRY_S = 0.1
 RETRY_S_MAX = 5.0
-REMOVED = frozenset({ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH})
+MEMBER_REMOVED_CODES = frozenset({ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH})
 """The group has removed this member, which may join again."""
-REFUSED = frozenset({ErrorCode.GROUP_AUTHORIZATION_FAILED, ErrorCode.TOPIC_AUTHORIZATION_FAILED})
-"""The worker fails, so that `health` names the missing right."""
+PERMISSION_DENIED_CODES = frozenset({ErrorCode.GROUP_AUTHORIZATION_FAILED, ErrorCode.TOPIC_AUTHORIZATION_FAILED})
+"""With these errors the worker fails, so that `health` names the missing permission."""
 
 
 class ShareMembership:
-    """One member of a share group. `changed` is called when `partitions` is another list."""
+    """One member of a share group. `on_partitions_changed` is called when `partitions` is another list."""
 
     def __init__(
         self,
@@ -46,14 +46,14 @@ class ShareMembership:
         group: str,
         topics: Sequence[str],
         client_id: str,
-        changed: Callable[[], None],
+        on_partitions_changed: Callable[[], None],
     ) -> None:
         self._engine = engine
         self.group = group
         self._topics = tuple(topics)
         self._client_id = client_id
         self._store = store
-        self._changed = changed
+        self._on_partitions_changed = on_partitions_changed
         self.member_id = str(uuid4())
         self.partitions: list[tuple[Topic, int]] = []
         """All partitions of the topics, as soon as the group has accepted this member."""
@@ -61,18 +61,21 @@ class ShareMembership:
         self._wakeup = Wakeup()
 
     @property
-    def joined(self) -> bool:
+    def has_joined(self) -> bool:
         """Whether the group has accepted this member."""
         return self._epoch != JOIN
 
     async def run(self) -> None:
-        """Send heartbeats until cancelled. Raises GROUP_ID_NOT_FOUND if it is a consumer group."""
+        """Join the group and send heartbeats, until cancelled. If the group removes this member, join again.
+
+        Raises KafkaError if a permission is missing, or with GROUP_ID_NOT_FOUND if a consumer group has the name.
+        """
         backoff = Backoff(RETRY_S, RETRY_S_MAX, jitter=(0.5, 1.5))
         unwatch = self._engine.topics.watch(self._wakeup.wake)
         try:
             while True:
                 try:
-                    wait = await self._send_heartbeat()
+                    wait_for_next_heartbeat = await self._send_heartbeat()
                     backoff.failures = 0
                 except KafkaError as error:
                     if error.code is ErrorCode.GROUP_ID_NOT_FOUND:
@@ -81,46 +84,50 @@ class ShareMembership:
                             f"A consumer group has the name of the queue {self.group!r}. Fix: use another name for one"
                             " of them.",
                         ) from None
-                    if error.code in REFUSED:
+                    if error.code in PERMISSION_DENIED_CODES:
                         raise
-                    if error.code in REMOVED:
+                    if error.code in MEMBER_REMOVED_CODES:
                         self._epoch = JOIN
                     elif not backoff.failures:
                         log.warning("Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
                     await backoff.pause()
                     continue
-                await self._wakeup.wait(wait())
+                await self._wakeup.wait(wait_for_next_heartbeat())
         finally:
             unwatch()
 
     async def leave(self) -> None:
-        """Leave the group."""
-        if self.joined:
+        """Leave the group, if this member has joined. An error is only logged."""
+        if self.has_joined:
             try:
                 await self._store.heartbeat(ShareHeartbeat(self.member_id, LEAVE))
             except KafkaError as error:
                 log.info("Group %r: the request to leave failed: %s", self.group, error)
 
     async def _send_heartbeat(self) -> Wait:
+        """Send one heartbeat, and update `partitions`. Return a function that waits until the next one is due."""
         topics = self._engine.topics
-        joins = self._epoch == JOIN
+        is_joining = self._epoch == JOIN
         heartbeat = ShareHeartbeat(
             self.member_id,
             self._epoch,
-            topics=self._topics if joins else None,
+            topics=self._topics if is_joining else None,
             client_id=self._client_id,
             client_host=socket.gethostname(),
         )
         self._epoch, topic_ids, wait = await self._store.heartbeat(heartbeat)
         if any(topics.by_id(UUID(topic_id)) is None for topic_id in topic_ids):
             await topics.reload()  # another process has just created the topic
-        self.find_partitions()
+        self.update_partitions()
         return wait
 
-    def find_partitions(self) -> None:
-        """Update `partitions`."""
-        found = [topic for topic in map(self._engine.topics.get, self._topics) if topic is not None]
-        partitions = [(topic, number) for topic in found for number in range(topic.partitions)]
+    def update_partitions(self) -> None:
+        """Set `partitions` to all partitions of the topics that exist, and report it if they have changed."""
+        partitions: list[tuple[Topic, int]] = []
+        for name in self._topics:
+            topic = self._engine.topics.get(name)
+            if topic is not None:
+                partitions += [(topic, partition) for partition in range(topic.partitions)]
         if partitions != self.partitions:
             self.partitions = partitions
-            self._changed()
+            self._on_partitions_changed()

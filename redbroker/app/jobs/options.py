@@ -52,27 +52,32 @@ class QueueOptions:
 
     @property
     def failure_message(self) -> str:
-        """See `Runner`."""
+        """The log line if the runner of this queue fails."""
         return f"Queue {self.name!r}: the worker failed and handles no more jobs"
 
     @property
     def topics(self) -> list[str]:
         """The names of the topics that its workers read."""
-        return [each.name for each in self.levels]
+        return [topic.name for topic in self.levels]
 
     @property
     def retry_topics(self) -> tuple[str, ...]:
-        """None: a failed job waits in its topic."""
+        """No topics, unlike for a subscription: a failed job waits in its own topic."""
         return ()
 
     def has_work_in(self, name: str) -> bool:
-        """Whether its jobs are in this topic."""
+        """Return whether the topic with this name has jobs of this queue."""
         return name in self.topics
 
-    def limits(self, attempts_max: int, alone_from: int) -> ShareLimits:
-        """The limits of the share group, with `Worker.attempts`."""
+    def build_share_limits(self, attempts_max: int, alone_from: int) -> ShareLimits:
+        """Return the limits with which a worker locks jobs. `alone_from` is the first attempt that can be the last."""
         return ShareLimits(
-            self.lock_ms, attempts_max, IN_FLIGHT_MAX, dead_letters=True, one_by_one=True, alone_from=alone_from
+            lock_ms=self.lock_ms,
+            attempts_max=attempts_max,
+            in_flight_max=IN_FLIGHT_MAX,
+            dead_letters=True,
+            one_by_one=True,
+            alone_from=alone_from,
         )
 
     @property
@@ -96,7 +101,7 @@ class QueueOptions:
         return configs
 
     def level(self, priority: Priority) -> str:
-        """The name of the topic for jobs with this priority. Raises ValueError if the queue does not have it."""
+        """Return the name of the topic for jobs with this priority. Raises ValueError if the queue does not have it."""
         if priority not in PRIORITIES:
             raise ValueError(f"priority = {priority!r} is wrong: high, normal or low.")
         if len(self.levels) > 1:

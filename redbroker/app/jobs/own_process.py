@@ -1,7 +1,7 @@
 """Runs the jobs of functions with `own_process=True` in child processes.
 
     app     locks the job ─► async hooks, time limit ─────────────────────────────────► stores the result
-    child                      └─► decodes the record ─► plain hooks, function ─► encodes the result ─┘
+    child                      └─► decodes the record ─► sync. hooks, function ─► encodes the result ─┘
 
 Only bytes pass between them. So values and results need not be picklable, and large results cost the app nothing.
 """
@@ -15,14 +15,14 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import Handler
-from redbroker.app.calls.hooks import Hook, Hooks, around_plain
+from redbroker.app.calls.hooks import Hook, Hooks, enter_sync_hooks
 from redbroker.app.calls.processes.child import Child, ProcessDiedError
 from redbroker.app.calls.processes.pool import Processes
-from redbroker.app.calls.processes.sends import child_sends
+from redbroker.app.calls.processes.sends import track_child_sends
 from redbroker.app.calls.processes.template import Template, TemplateError
 from redbroker.app.calls.processes.variables import Variables
 from redbroker.app.jobs.job import Job
-from redbroker.app.jobs.job_results import encode_result, result_type
+from redbroker.app.jobs.job_results import encode_result, find_result_type
 from redbroker.jobs.records import wants_result
 
 if TYPE_CHECKING:
@@ -31,20 +31,21 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
 
 
-class Reporter:
-    """What a `Job` has in a child instead of its `Attempt`. A cancellation kills the child, so it never sees one."""
+class ChildAttempt:
+    """Stands in for the `Attempt` of a `Job` in a child. A cancellation kills the child, so it never sees one."""
 
     is_cancelled = False
 
-    def __init__(self, send: Callable[[bytes], None]) -> None:
-        self._send = send
+    def __init__(self, send_progress: Callable[[bytes], None]) -> None:
+        self._send_progress = send_progress
 
     def report(self, progress: bytes) -> None:
-        self._send(progress)
+        """Send progress to the app, which stores it."""
+        self._send_progress(progress)
 
 
 class ChildFunction:
-    """Runs one job in a child. Returns its encoded result, or nothing if no sender wants that."""
+    """A function with `own_process=True`. The app calls `run`, which makes a child call this object."""
 
     processes: Processes
     variables: Variables | None = None
@@ -54,67 +55,87 @@ class ChildFunction:
         self._name = name
         self._signature = target.signature
         self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
-        self._result_type = result_type(target.function)
+        self._result_type = find_result_type(target.function)
 
-    def __call__(self, report: Callable[[bytes], None], record: ConsumerRecord, attempt: int, changed: Any) -> bytes:
+    def __call__(
+        self, report_progress: Callable[[bytes], None], record: ConsumerRecord, attempt: int, changed_variables: Any
+    ) -> bytes:
+        """Run one job in the child. Return its encoded result, or no bytes if it was sent without `result=`."""
         if self.variables is not None:
-            self.variables.set(changed)
-        signature = self._signature
+            self.variables.apply_changes(changed_variables)
         job = Job(record, attempt, self._name)
+        signature = self._signature
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
-        job.followed = Reporter(report) if wants_result(record) else None
-        with child_sends():
-            result = self._handler.call_here(value, job)
+        job.followed = ChildAttempt(report_progress) if wants_result(record) else None
+        with track_child_sends():
+            result = self._handler.call_in_this_thread(value, job)
         return encode_result(result, self._result_type) if wants_result(record) else b""
 
     async def run(self, child: Child, job: Job) -> Any:
-        """In the app: let a child make this call. A TemplateError would say that the job has not begun."""
-        reported = None if job.followed is None else job.followed.report
-        changed = self.variables and self.variables.changed()
+        """Let a child run a job, and return the encoded result. Call this in the app.
+
+        Raises the function's exception, or ProcessDiedError. The latter replaces a TemplateError, which would say that
+        the job has not begun.
+        """
+        on_progress = None if job.followed is None else job.followed.report
+        changed_variables = None if self.variables is None else self.variables.collect_changes()
         try:
-            return await child.run(self, job.record, job.attempt, changed, reported=reported)
+            return await child.run(self, job.record, job.attempt, changed_variables, on_progress=on_progress)
         except TemplateError as error:
             raise ProcessDiedError(str(error)) from None
 
 
 class OwnProcesses:
-    """The template of an app, and the children of its queues."""
+    """The template process of an app, which forks children, and a pool of such children for each queue."""
 
     def __init__(self, hooks: Hooks) -> None:
         self._hooks = hooks
         self.template: Template | None = None
         self.functions: Mapping[tuple[str, str], ChildFunction] = {}
-        """By queue and name. Other functions run in this process, as all do in `app.test()`."""
+        """The functions that run in children, by queue and name. In `app.test()`, there are none."""
         self._pools: Mapping[str, Processes] = {}
 
     @contextlib.asynccontextmanager
     async def forked(self, workers: Iterable[tuple[QueueOptions, Worker]]) -> AsyncIterator[None]:
-        """The template exists within this block, if a function needs it. Blocks can be nested."""
-        own = [(queue, each) for queue, each in workers if any(target.own_process for target in each.targets.values())]
-        if self.template is not None or not own:
+        """Fork the template process if a function has `own_process=True`, and end it after the block.
+
+        Blocks can be nested: an inner one does nothing.
+        """
+        forking_workers = []
+        for queue, worker in workers:
+            if any(target.own_process for target in worker.targets.values()):
+                forking_workers.append((queue, worker))
+        if self.template is not None or not forking_workers:
             yield
             return
-        self.functions = {
-            (queue.name, name): ChildFunction(queue, name, target, self._hooks.job)
-            for queue, worker in own
-            for name, target in worker.targets.items()
-            if target.own_process
-        }
-        variables = Variables() if any(each.is_async for each in (*self._hooks.job, *self._hooks.process)) else None
-        for function in self.functions.values():
-            function.variables = variables
-        around = functools.partial(around_plain, [each for each in self._hooks.process if not each.is_async])
-        template = self.template = Template(self.functions.values(), around)
-        self._pools = {queue.name: Processes(template, worker.concurrency) for queue, worker in own}
-        for (name, _), function in self.functions.items():
-            function.processes = self._pools[name]
+        self.functions = self._create_functions(forking_workers)
+        process_hooks = [hook for hook in self._hooks.process if not hook.is_async]
+        template = Template(self.functions.values(), functools.partial(enter_sync_hooks, process_hooks))
+        self.template = template
+        self._pools = {queue.name: Processes(template, worker.concurrency) for queue, worker in forking_workers}
+        for (queue_name, _), function in self.functions.items():
+            function.processes = self._pools[queue_name]
         try:
             yield
         finally:
             self.template = None
             await template.close()
 
+    def _create_functions(self, workers: Iterable[tuple[QueueOptions, Worker]]) -> dict[tuple[str, str], ChildFunction]:
+        """Return the functions with `own_process=True` by queue and name. They must exist before the fork."""
+        functions = {}
+        for queue, worker in workers:
+            for name, target in worker.targets.items():
+                if target.own_process:
+                    functions[queue.name, name] = ChildFunction(queue, name, target, self._hooks.job)
+        # Async hooks run in the app, so the context variables that they set must be copied to the child.
+        has_async_hooks = any(hook.is_async for hook in (*self._hooks.job, *self._hooks.process))
+        variables = Variables() if has_async_hooks else None
+        for function in functions.values():
+            function.variables = variables
+        return functions
+
     async def end_children(self) -> None:
-        """Call it after the last job."""
+        """End the idle children of all queues, and wait for them. Call it after the last job."""
         if self.template is not None:
-            await asyncio.gather(*(each.close() for each in self._pools.values()))
+            await asyncio.gather(*(pool.close() for pool in self._pools.values()))

@@ -9,39 +9,49 @@ from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
-    from redbroker.app.jobs.worker import Worker
+    from redbroker.app.jobs.worker import Target, Worker
     from redbroker.jobs.store import QueueStore
 
-DELIVERIES = "share.delivery.count.limit"
-DELIVERIES_MIN = 10
-"""After so many, Kafka skips a job. By default, it allows no more."""
+DELIVERY_LIMIT = "share.delivery.count.limit"
+DELIVERY_LIMIT_MIN = 10
+"""After so many deliveries, Kafka skips a job. By default, it allows no more."""
 
 
-def refusal(queue: str, what: str) -> ValueError:
-    """The error for options that need the APIs of RedBroker."""
+def refusal(queue: str, options: str) -> ValueError:
+    """Return the error to raise for `options` that need the APIs of RedBroker, which the brokers do not have."""
     return ValueError(
-        f"Queue {queue!r} cannot have {what} here: the brokers are Apache Kafka, or older workers of RedBroker. Fix:"
+        f"Queue {queue!r} cannot have {options} here: the brokers are Apache Kafka, or older workers of RedBroker. Fix:"
         " remove the option, or use workers with the version of this SDK."
     )
 
 
-async def prepare_plain(
+async def prepare_kafka_group(
     store: QueueStore, queue: QueueOptions, workers: Sequence[Worker], *, has_schedules: bool
 ) -> None:
-    """Set the configs of the share group before a member joins: by default, it would skip all earlier jobs."""
-    targets = [target for each in workers for target in each.targets.values()]
-    if has_schedules or any(each.has_result for each in targets):
-        raise refusal(queue.name, "schedules (every=)" if has_schedules else "functions with result=")
-    stored = await store.configs()
-    wanted = {"share.auto.offset.reset": "earliest", "share.isolation.level": "read_committed"}
+    """Set the configs of the share group on brokers that have only Kafka's APIs.
+
+    This must happen before a member joins: by default, it would skip all earlier jobs. Raises ValueError if the queue
+    has schedules or results, or if the brokers reject a config.
+    """
+    targets: list[Target] = []
+    for worker in workers:
+        targets += worker.targets.values()
+    if has_schedules:
+        raise refusal(queue.name, "schedules (every=)")
+    if any(target.has_result for target in targets):
+        raise refusal(queue.name, "functions with result=")
+    stored_configs = await store.load_configs()
+    needed_configs = {"share.auto.offset.reset": "earliest", "share.isolation.level": "read_committed"}
     if targets:
-        attempts = max(each.attempts for each in (queue.retry, *(target.retry for target in targets)))
+        attempts = max(queue.retry.attempts, *(target.retry.attempts for target in targets))
         # If the process of the last attempt dies, one more delivery stores the dead letter.
-        wanted[DELIVERIES] = str(max(DELIVERIES_MIN, attempts + 1, int(stored.get(DELIVERIES, 0))))
-        wanted["share.record.lock.duration.ms"] = str(queue.lock_ms)
+        needed_configs[DELIVERY_LIMIT] = str(
+            max(DELIVERY_LIMIT_MIN, attempts + 1, int(stored_configs.get(DELIVERY_LIMIT, 0)))
+        )
+        needed_configs["share.record.lock.duration.ms"] = str(queue.lock_ms)
     try:
-        if changed := dict(wanted.items() - stored.items()):
-            await store.configure(changed)
+        if changed_configs := dict(needed_configs.items() - stored_configs.items()):
+            await store.set_configs(changed_configs)
     except KafkaError as error:
         if error.code is not ErrorCode.INVALID_CONFIG:
             raise

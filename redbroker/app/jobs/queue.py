@@ -14,14 +14,13 @@ A queue without `value=` can have many functions instead of one worker: see func
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import logging
 import random
 import shlex
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, cast
 
 from typing_extensions import TypeVar
 
@@ -29,8 +28,8 @@ from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.declaration import FunctionDeclaration
 from redbroker.app.jobs.job import result_keep_ms
-from redbroker.app.jobs.job_results import result_type
-from redbroker.app.jobs.plain import prepare_plain, refusal
+from redbroker.app.jobs.job_results import find_result_type
+from redbroker.app.jobs.plain import prepare_kafka_group, refusal
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
@@ -47,7 +46,7 @@ from redbroker.jobs.changes import STORE_S
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import HEADERS, ID, RESULT, UNIQUE, function_of, level_names
 from redbroker.jobs.repeated import repeated
-from redbroker.jobs.timetable import text_of
+from redbroker.jobs.timetable import encode_timetable
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -65,8 +64,26 @@ log = logging.getLogger(logger_name(__name__))
 V = TypeVar("V", default=bytes)
 H = TypeVar("H", bound=Callable[..., Any])
 
-KEEP_S = 1.0
-"""Pause before schedules are stored again after an error."""
+SCHEDULE_RETRY_S = 1.0
+"""The delay before schedules are stored again after an error."""
+
+
+class StartTime(NamedTuple):
+    """When a job can start: at the time `due_ms`, or `delay_ms` from now. Redis compares both with its own clock.
+
+    At most one of them is set. The other one is 0.
+    """
+
+    due_ms: int = 0
+    delay_ms: int = 0
+
+    @property
+    def is_later(self) -> bool:
+        """Whether the job has a time or a delay."""
+        return self.due_ms > 0 or self.delay_ms > 0
+
+
+IMMEDIATELY = StartTime()
 
 
 class WorkerMethod(Protocol):
@@ -81,9 +98,9 @@ def checks_values(method: Callable[..., Any]) -> WorkerMethod:
 
 
 class Queue(Generic[V]):
-    """Jobs whose values have the type V.
+    """A job queue: it sends jobs whose values have the type V, and registers the functions that run them.
 
-    `RedBroker.queue` creates it. Everything it can do:
+    `RedBroker.queue` creates it. This example uses all of its methods:
 
         app = RedBroker("redis://localhost:6379")
         emails = app.queue("emails", value=dict)
@@ -107,19 +124,19 @@ class Queue(Generic[V]):
         self.sender = sender
         self._calls = sender.calls
         self.options = options
-        self._functions = Worker(
+        self._functions_worker = Worker(
             CONCURRENCY if concurrency is None else concurrency,
             DRAIN_S if drain_s is None else in_seconds("drain_s", drain_s),
         )
-        self._is_for_functions = concurrency is not None or drain_s is not None
-        self._stores_calls = False  # see `Origin.call`
+        self._has_function_options = concurrency is not None or drain_s is not None
+        self._stores_calls = False  # Django's backend sets it, to store the value of each job with its state
         self._waiting = WaitingJobs(sender, options)
         self.name = options.name
         self.workers: list[Worker] = []
         """The worker of this process, if it has one."""
         self.schedules: list[Mapping[str, Any]] = []
-        """The arguments of `every`."""
-        self._sent = random.randrange(1 << 16)  # jobs without a key
+        """The schedules that `every` has declared, as arguments for `send`."""
+        self._keyless_count = random.randrange(1 << 16)  # it spreads jobs without a key over the partitions
 
     # --- workers -------------------------------------------------------------------------------------------------
 
@@ -134,15 +151,23 @@ class Queue(Generic[V]):
         drain_s: Duration = DRAIN_S,
         own_process: bool = False,
     ) -> Any:
-        """Register a function for jobs. It is called with the value, and with a `Job` if it has such a parameter.
+        """Register the function that runs all jobs of this queue. Use it as a decorator, with or without arguments.
 
-        If it returns, the job is finished. If it raises, the job is tried again as `retry` of the queue says.
+        The function is called with the value of the job, and with a `Job` if it has such a parameter. If it returns,
+        the job is finished. If it raises, the job is tried again as `retry` of the queue says.
+
+            @emails.worker(concurrency=32, timeout_s="1m")
+            async def send(mail: Email) -> None:
+                await deliver(mail)
 
         concurrency  jobs that this process runs at once
         timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError
         drain_s      time limit for running jobs when the app stops. Then they are cancelled, and another process runs
                      them again
-        own_process  run a plain function in child processes, which a cancellation kills
+        own_process  run a synchronous function in child processes, which a cancellation kills
+
+        Raises TypeError if the function cannot be called with the values of this queue, ValueError if an argument is
+        wrong or the queue has a worker or functions already, and RuntimeError if the app is running.
 
         Other functions that are not async run in threads. Threads cannot be cancelled, and do not delay the end of the
         process.
@@ -152,12 +177,13 @@ class Queue(Generic[V]):
         - A child starts when all others are busy, up to `concurrency`. Its hooks have ten minutes to start, which do
           not count for `timeout_s`. It is replaced if it has twice the memory that it had after its first job, and at
           least 256 MiB more.
-        - Sending, progress, traces and plain `around_job` hooks work as in a thread. Context variables of async hooks
-          are copied. If `pickle` cannot copy one, the log says so: set it in a plain hook.
+        - Sending, progress, traces and synchronous `around_job` hooks work as in a thread. Context variables of async
+          hooks are copied. If `pickle` cannot copy one, the log says so: set it in a synchronous hook.
         - A child writes to standard output, standard error and a `FileHandler` itself. Other log handlers that exist at
-          the start get its records in the app, formatted in the child. Fields that JSON lacks arrive as text.
+          the start get its records in the app, formatted in the child. Fields that JSON lacks arrive as strings.
         - Global variables that a child changes stay there. So count Prometheus metrics in an async `around_job` hook.
-        - All children draw the same numbers from numpy: call `numpy.random.seed()` in a plain `around_process` hook.
+        - All children draw the same numbers from numpy: call `numpy.random.seed()` in a synchronous `around_process`
+          hook.
         - A child is killed with SIGKILL, so no `finally` runs in it. Async hooks see the cancellation. Programs that it
           has started are killed, too, unless they have detached themselves.
         - Children ignore Ctrl-C and SIGTERM, so jobs can finish. Then their hooks have 5 s. They die with the app.
@@ -165,7 +191,7 @@ class Queue(Generic[V]):
         """
 
         def register(function: H) -> H:
-            if self._is_for_functions:
+            if self._has_function_options:
                 raise ValueError(
                     f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
                     " @queue.worker(…)."
@@ -180,29 +206,38 @@ class Queue(Generic[V]):
 
     @property
     def function(self) -> FunctionDeclaration:
-        """The decorator for the functions of a queue without `value=`: see `FunctionDeclaration`."""
+        """The decorator that declares a function whose calls are jobs: `@queue.function`, with or without options.
+
+        It returns a `JobFunction`, whose `send` stores a job. A queue can have many such functions, if it was created
+        without `value=`. `FunctionDeclaration` describes the options.
+        """
         return FunctionDeclaration(self, self._add_function)
 
     def _add_function(self, name: str, target: Target) -> None:
+        """Add a function to the worker of this queue. Raises ValueError if it has `value=`, or the name is taken."""
         if self.options.value_type is not bytes:
             raise ValueError(f"Queue {self.name!r} has value=, so it has one worker. Fix: remove value= for functions.")
-        if name in self._functions.targets:
+        if name in self._functions_worker.targets:
             raise ValueError(f'Queue {self.name!r} has a function {name!r} already. Fix: function(name="…") for one.')
-        self._register(self._functions)
-        self._functions.targets[name] = target
+        self._register(self._functions_worker)
+        self._functions_worker.targets[name] = target
 
     def _register(self, worker: Worker) -> None:
+        """Make this the worker of the queue. Raises ValueError if it has another, and RuntimeError if the app runs."""
         if self.sender.is_running:
             raise RuntimeError("The app is running, so it cannot add a worker. Fix: register it before the app starts.")
         if self.workers and self.workers[0] is not worker:
-            what = "a worker" if ONLY in self.workers[0].targets else "functions"
-            raise ValueError(f"Queue {self.name!r} has {what} already. Fix: use another queue.")
+            existing = "a worker" if ONLY in self.workers[0].targets else "functions"
+            raise ValueError(f"Queue {self.name!r} has {existing} already. Fix: use another queue.")
         self.workers[:] = [worker]
 
     def result_type(self, function: str) -> Any:
-        """The type of the results of a function, or of the worker. Any if this process does not have it."""
+        """Return the annotated result type of the function with this name, or Any if this process does not have it.
+
+        The function of `@queue.worker` has an empty name.
+        """
         target = self.workers[0].targets.get(function) if self.workers else None
-        return result_type(None if target is None else target.function)
+        return Any if target is None else find_result_type(target.function)
 
     # --- sending -------------------------------------------------------------------------------------------------
 
@@ -221,81 +256,118 @@ class Queue(Generic[V]):
         every: Duration | None = None,
         tz: str = "UTC",
     ) -> SentJob:
-        """Send a job, and return when it is stored. Raises `DeliveryError` if that fails.
+        """Send a job, wait until it is stored, and return a `SentJob` with its id.
 
-        key, headers  of the job's record. Its function gets them, too
+            await emails.send(Email("ann"))
+            await emails.send(Email("ann"), delay="30m", unique="invoice-42")
+
+        key, headers  the key and the headers of the job's record. Its function finds them in `Job`
         delay, at     when the job can start: after a duration such as "30s", or at a time with a time zone
-        unique        store nothing if there is a job with this text and priority that is not finished. See also
-                      `cancel`
+        unique        store nothing if an unfinished job has this string as its key, and the same priority
         priority      high, normal or low, if the queue has priorities
         result        store the state of the job and what it returns, for `SentJob` and `app.job(id)`. They are kept
                       for an hour after its end, or for a duration such as "1d"
-        every, tz     send the job again and again: see `every`
+        every, tz     store a schedule that sends the job again and again, as `Queue.every` does. `unique` is its name
+
+        Raises `DeliveryError` if the job cannot be stored, and ValueError if an option is wrong or the brokers do not
+        support it.
 
         In a handler with `exactly_once`, the job is stored with the results of the handler, or not at all. Then
         `is_new` is always true.
 
-        await emails.send(Email("ann"), delay="30m", unique="invoice-42")
-
-        A running job still has its `unique` text, so it cannot send its successor with the same one: add a number, or
-        raise `TryAgain`. If one job with a text has `result=`, give it to all with that text. The headers `job-id`,
-        `job-result` and `job-unique` are reserved.
+        A running job still has its `unique` key, so it cannot send its successor with the same one: add a number, or
+        raise `TryAgain`. If one job with a `unique` key has `result=`, give it to all with that key. The headers
+        `job-id`, `job-result` and `job-unique` are reserved.
         """
         topic = self.options.level(priority)
         if unique is not None:
             check_unique(unique)
         headers = own_headers(headers) if headers else ()
         key = key.encode() if isinstance(key, str) else key
-        if (delay is not None or at or unique or result) and self._waiting.store.is_plain:
+        needs_redbroker = delay is not None or at or unique or result
+        if needs_redbroker and self._waiting.store.is_plain:
             raise refusal(self.name, "delay=, at=, every=, unique= or result=")
         if every is not None:
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")
-            await self._waiting.schedule(
-                await self.sender.encode(topic, value, key=key, headers=headers), every, tz, unique
-            )
+            record = await self.sender.encode(topic, value, key=key, headers=headers)
+            await self._waiting.schedule(record, every, tz, unique)
             return SentJob(unique)
-        due_ms, delay_ms = self._when(delay, at)
-        is_later = due_ms > 0 or delay_ms > 0
-        results = self.sender.results
-        if not (is_later or unique or result or results):
-            sent = await self._store(topic, value, key, headers)
-            return SentJob(record_name(sent.topic, sent.partition, sent.offset))
-        id = new_id() if results is None else results.new_job()
-        added = [(ID, id)]
+        start = self._when(delay, at)
+        if start.is_later or unique or result or self.sender.results:
+            return await self._send_with_id(
+                topic, value, key=key, headers=headers, start=start, unique=unique, result=result
+            )
+        sent = await self._append_job(topic, value, key, headers)
+        return SentJob(record_name(sent.topic, sent.partition, sent.offset))
+
+    async def _send_with_id(
+        self,
+        topic: str,
+        value: V,
+        *,
+        key: bytes | None,
+        headers: Any,
+        start: StartTime,
+        unique: str | None,
+        result: bool | Duration,
+    ) -> SentJob:
+        """Send a job that needs an id before it has an offset: it is delayed, unique, has a result, or is buffered.
+
+        A handler with `exactly_once` buffers all that it sends, and stores it when the handler has returned.
+        """
+        buffer = self.sender.results
+        job_id = new_id() if buffer is None else buffer.new_job()
+        job_headers = [(ID, job_id)]
         origin = None
         if result:
-            keep_ms = result_keep_ms(result)
-            added.append((RESULT, "" if keep_ms == TTL_MS else str(keep_ms)))
-            start_ms = due_ms or (delay_ms and self.sender.clock.now_ms() + delay_ms)
-            call = cast("bytes", value).decode() if self._stores_calls else ""
-            origin = Origin(self._function_of(value), keep_ms, start_ms, call=call)
+            origin = self._build_origin(value, start, result)
+            job_headers.append((RESULT, "" if origin.keep_ms == TTL_MS else str(origin.keep_ms)))
         if unique:
-            added.append((UNIQUE, unique))
-        headers = (*headers, *added)
-        place = None  # it is unknown if the job is stored later, and with acks=0
-        if is_later or unique:
+            job_headers.append((UNIQUE, unique))
+        headers = (*headers, *job_headers)
+
+        place = None  # it stays unknown if the job is buffered, and with acks=0
+        if start.is_later or unique:
             record = await self.sender.encode(topic, value, key=key, headers=headers)
-            add = functools.partial(self._waiting.add, record, due_ms, delay_ms, id, unique or "", origin)
-            if results is None:
-                place = await add()
+            store_job = functools.partial(
+                self._waiting.add,
+                record,
+                due_ms=start.due_ms,
+                delay_ms=start.delay_ms,
+                id=job_id,
+                unique=unique or "",
+                origin=origin,
+            )
+            if buffer is None:
+                place = await store_job()
             else:
-                results.delay(DelayedJob(record.nbytes, add))
+                buffer.delay(DelayedJob(record.nbytes, store_job))
         else:
-            sent = await self._store(topic, value, key, headers)
+            sent = await self._append_job(topic, value, key, headers)
             if sent.offset >= 0:
-                place = Place(self.sender.engine.topics.all()[topic], sent.partition, id, sent.offset)
-            if origin is not None and results is None:
-                await self._waiting.register(id, origin, place)
-            elif origin is not None and results is not None:
-                results.delay(DelayedJob(0, functools.partial(self._waiting.register, id, origin, None)))
-        is_new = place is None or place.id == id
+                place = Place(self.sender.engine.topics.all()[topic], sent.partition, job_id, sent.offset)
+            if origin is not None and buffer is None:
+                await self._waiting.register(job_id, origin, place)
+            elif origin is not None and buffer is not None:
+                store_state = functools.partial(self._waiting.register, job_id, origin, place=None)
+                buffer.delay(DelayedJob(0, store_state))  # it adds no bytes to the buffer
+
+        stored_id = job_id if place is None else place.id  # that of an earlier job, if that has the same `unique`
+        is_new = stored_id == job_id
         if origin is None:
-            return SentJob(id if place is None else place.id, is_new=is_new)
-        awaited = place and AwaitedJob(self.sender, self.name, place, is_new=is_new)
-        return SentJob(
-            id if place is None else place.id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited
-        )
+            return SentJob(stored_id, is_new=is_new)
+        awaited = None if place is None else AwaitedJob(self.sender, self.name, place, is_new=is_new)
+        return SentJob(stored_id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited)
+
+    def _build_origin(self, value: V, start: StartTime, result: bool | Duration) -> Origin:
+        """Return what the sender stores about a job with `result=`. Raises ValueError if `result` is wrong."""
+        keep_ms = result_keep_ms(result)
+        due_ms = start.due_ms
+        if start.delay_ms:
+            due_ms = self.sender.clock.now_ms() + start.delay_ms
+        call = cast("bytes", value).decode() if self._stores_calls else ""
+        return Origin(self._function_of(value), keep_ms, due_ms, call=call)
 
     def every(
         self,
@@ -310,24 +382,27 @@ class Queue(Generic[V]):
     ) -> None:
         """Declare a job that is sent again and again. The app stores this schedule when it starts.
 
+            reports.every("0 3 * * *", Report("daily"), unique="daily-report")
+
         every    as for cron, "0 3 * * *" for each day at 3:00, or an interval, such as "15m"
         tz       the time zone for cron, such as "Europe/Berlin"
         unique   the name of the schedule. A schedule with the same name is replaced. `cancel` deletes it
 
-        Each time, one job is sent, however many processes there are. Times at which none runs are made up for by
-        one job.
+        Raises ValueError if an argument is wrong, or if another priority has a schedule with this name. Raises
+        RuntimeError if the app is running: use `send` with `every=` then.
 
-        reports.every("0 3 * * *", Report("daily"), unique="daily-report")
+        Each time, one job is sent, however many processes there are. If no process runs at some of the times, the next
+        one that starts sends one job for all of them.
 
         If an hour repeats in autumn, "30 2 * * *" runs once, and hourly jobs run in both hours. If an hour is missing
         in spring, its jobs run once, when it ends. If the clock of Redis is set back, a job can run twice.
         """
         if self.sender.is_running:
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
-        text_of(every, tz)
+        encode_timetable(every, tz)  # raises if one of them is wrong
         check_unique(unique)
         headers = own_headers(headers or ())
-        if any(each["unique"] == unique and each["priority"] != priority for each in self.schedules):
+        if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):
             raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")
         self.sender.to_bytes(self.options.level(priority), None, value)  # raises if it has another type
         self.schedules.append(
@@ -344,37 +419,89 @@ class Queue(Generic[V]):
 
     @sends
     async def cancel(self, unique: str) -> bool:
-        """Cancel a job that waits, or delete a schedule, by its `unique` text.
+        """Cancel the waiting job, or delete the schedule, that has this `unique` key. Return whether there was one.
 
-        A job waits for its time, for a service, or for its next attempt. Returns False if there is none, because it
-        runs or is finished.
+            was_cancelled = await emails.cancel("invoice-42")
+
+        A job waits for its time, for a free worker, or for its next attempt. One that runs or is finished is not
+        cancelled. Raises KafkaError if the call fails, and RuntimeError if the topic of the queue was deleted.
         """
         return await self._waiting.cancel(unique)
 
     @property
     def blocking(self) -> BlockingQueue[V]:
-        """The queue for code without async, such as Django and Flask.
+        """This queue with synchronous `send` and `cancel`, for code such as Django and Flask.
 
         emails.blocking.send(Email("ann"), delay="30m")
         """
         return BlockingQueue(self, self.sender)
 
     async def create(self) -> None:
-        """Create the share group, and store `keep` for `redbroker worker`. That of a process with workers wins."""
+        """Create the share group of this queue, and store `keep` in its configs, where `redbroker worker` reads it.
+
+        Only a process with a worker replaces a stored `keep`. With Apache Kafka, this sets the configs of the group
+        instead, and raises ValueError if the queue needs more than Kafka has.
+        """
         store = self._waiting.store
         keep = str(self.options.keep_ms)
-        stored = (await store.configs()).get(KEEP)
+        stored_keep = (await store.load_configs()).get(KEEP)
         if store.is_plain:
-            await prepare_plain(store, self.options, self.workers, has_schedules=bool(self.schedules))
+            await prepare_kafka_group(store, self.options, self.workers, has_schedules=bool(self.schedules))
             return
-        await store.create(len(self.options.levels) > 1)
-        if stored is None or (self.workers and stored != keep):
-            await store.configure({KEEP: keep})
-            if stored is not None:
-                log.warning("Queue %s: %s was %s, and is now %s, as keep= says.", self.name, KEEP, stored, keep)
+        await store.create(priorities=len(self.options.levels) > 1)
+        if stored_keep is None or (self.workers and stored_keep != keep):
+            await store.set_configs({KEEP: keep})
+            if stored_keep is not None:
+                log.warning("Queue %s: %s was %s, and is now %s, as keep= says.", self.name, KEEP, stored_keep, keep)
 
     async def begin(self) -> None:
-        """Store the schedules, and the configs of the share group unless they were changed."""
+        """Check the topics, store the declared schedules, and set those configs of the share group that are not set.
+
+        Raises ValueError if a topic of the queue is compacted.
+        """
+        self._check_not_compacted()
+        if self.workers:
+            self._warn_of_unread_priorities()
+        for schedule in self.schedules:
+            await self.send(**schedule)
+        store = self._waiting.store
+        if store.is_plain:
+            return
+        await self._warn_of_old_schedules()
+        stored_configs = await store.load_configs()
+        missing_configs = {
+            name: value for name, value in self.options.group_configs.items() if name not in stored_configs
+        }
+        if missing_configs:
+            await repeated(lambda: store.set_configs(missing_configs), STORE_S)
+
+    async def keep_schedules(self) -> None:
+        """Store the schedules again when Redis has lost its data, or the topic was deleted. Runs until cancelled."""
+        topics = self.sender.engine.topics
+        topics_changed = asyncio.Event()
+        unwatch = topics.watch(topics_changed.set)
+        try:
+            known_topic_ids = self._get_topic_ids()
+            while True:
+                await topics_changed.wait()
+                topics_changed.clear()
+                if self._get_topic_ids() == known_topic_ids:
+                    continue
+                log.warning("Queue %s: its topic is gone, so its schedules are stored again.", self.name)
+                try:
+                    await self.begin()
+                    known_topic_ids = self._get_topic_ids()
+                except KafkaError as error:
+                    log.warning("Queue %s: its schedules cannot be stored: %s", self.name, error)
+                    await asyncio.sleep(SCHEDULE_RETRY_S)
+                    topics_changed.set()
+        finally:
+            unwatch()
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _check_not_compacted(self) -> None:
+        """Raise ValueError if a topic of this queue is compacted."""
         for name in self.options.topics:
             topic = self.sender.engine.topics.get(name)
             if topic is not None and topic.compacted:
@@ -382,7 +509,11 @@ class Queue(Generic[V]):
                     f"The topic {name} is compacted, so jobs with the same key would be lost. Fix: redbroker topic"
                     f" config {name} --set cleanup.policy=delete"
                 )
-        for name in set(level_names(self.name)) - self.sender.topics.keys() if self.workers else ():
+
+    def _warn_of_unread_priorities(self) -> None:
+        """Log a warning for each topic of a priority that exists, but that this app has not declared."""
+        undeclared_topics = set(level_names(self.name)) - self.sender.topics.keys()
+        for name in undeclared_topics:
             if name in self.sender.engine.topics.all():
                 log.warning(
                     "Queue %s: its jobs in the topic %s do not run, because the queue has no priorities. Fix:"
@@ -391,106 +522,91 @@ class Queue(Generic[V]):
                     name,
                     self.name,
                 )
-        for schedule in self.schedules:
-            await self.send(**schedule)
-        if (store := self._waiting.store).is_plain:
-            return
-        await self._warn_of_old_schedules()
-        if missing := self.options.group_configs.keys() - (await store.configs()).keys():
-            wanted = {name: self.options.group_configs[name] for name in missing}
-            await repeated(lambda: store.configure(wanted), STORE_S)
-
-    async def keep_schedules(self) -> None:
-        """Store the schedules again when Redis has lost its data, or the topic was deleted. Runs until cancelled."""
-        topics = self.sender.engine.topics
-        changed = asyncio.Event()
-        unwatch = topics.watch(changed.set)
-        try:
-            stored = self._topic_ids()
-            while True:
-                await changed.wait()
-                changed.clear()
-                if self._topic_ids() == stored:
-                    continue
-                log.warning("Queue %s: its topic is gone, so its schedules are stored again.", self.name)
-                try:
-                    await self.begin()
-                    stored = self._topic_ids()
-                except KafkaError as error:
-                    log.warning("Queue %s: its schedules cannot be stored: %s", self.name, error)
-                    await asyncio.sleep(KEEP_S)
-                    changed.set()
-        finally:
-            unwatch()
-
-    # --- inside --------------------------------------------------------------------------------------------------
 
     async def _warn_of_old_schedules(self) -> None:
-        """A schedule stays if its function loses `every`, or is gone: during a deploy, another version may need it."""
-        functions = self._functions.targets
-        declared = {each["unique"] for each in self.schedules}
-        for topic in filter(None, map(self.sender.engine.topics.get, self.options.topics)) if functions else ():
-            with contextlib.suppress(KafkaError):
-                for name, function in sorted((await self._waiting.store.scheduled(topic)).items()):
-                    if name not in declared and (name in functions or function not in functions):
-                        problem = "has no every=" if name in functions else "is not in this process"
-                        log.warning(
-                            "Queue %s: the function %s %s, but its earlier schedule continues. Fix: redbroker queue"
-                            " cancel %s %s",
-                            self.name,
-                            function or name,
-                            problem,
-                            self.name,
-                            shlex.quote(name),
-                        )
+        """Log a warning for each stored schedule whose function has lost `every=`, or is not in this process.
 
-    def _topic_ids(self) -> list[UUID | None]:
-        found = map(self.sender.engine.topics.get, self.options.topics)
-        return [None if topic is None else topic.id for topic in found]
+        Such a schedule is not deleted: during a deployment, another version of the app may need it.
+        """
+        functions = self._functions_worker.targets
+        if not functions:
+            return
+        declared_names = {schedule["unique"] for schedule in self.schedules}
+        for topic_name in self.options.topics:
+            topic = self.sender.engine.topics.get(topic_name)
+            if topic is None:
+                continue
+            try:
+                functions_by_schedule = await self._waiting.store.scheduled(topic)
+            except KafkaError:
+                continue
+            for name, function in sorted(functions_by_schedule.items()):
+                if name in declared_names:
+                    continue
+                if name in functions:  # `@queue.function(every=…)` names a schedule after its function
+                    problem = "has no every="
+                elif function not in functions:
+                    problem = "is not in this process"
+                else:
+                    continue
+                log.warning(
+                    "Queue %s: the function %s %s, but its earlier schedule continues. Fix: redbroker queue"
+                    " cancel %s %s",
+                    self.name,
+                    function or name,
+                    problem,
+                    self.name,
+                    shlex.quote(name),
+                )
 
-    async def _store(self, topic: str, value: V, key: bytes | None, headers: Any) -> Sent:
-        """Store a job that can start now."""
+    def _get_topic_ids(self) -> list[UUID | None]:
+        """Return the id of each topic of this queue, or None for one that does not exist."""
+        topics = map(self.sender.engine.topics.get, self.options.topics)
+        return [None if topic is None else topic.id for topic in topics]
+
+    async def _append_job(self, topic: str, value: V, key: bytes | None, headers: Any) -> Sent:
+        """Append a job that can start now to its topic, with the app's producer."""
         key_bytes, value_bytes = self.sender.to_bytes(topic, key, value)
         return await self.sender.store(topic, value_bytes, key_bytes, headers, self._next_partition(topic, key))
 
-    def _next_partition(self, name: str, key: bytes | None) -> int | None:
-        """The partition of a job that can start now. Without keys, jobs use all partitions in turn.
+    def _next_partition(self, topic_name: str, key: bytes | None) -> int | None:
+        """Return the next partition in turn for a job without a key, or None to let the producer choose.
 
-        A producer would use one of them for a while, but Kafka's clients read only some.
+        A producer would use one partition for a while, but each of Kafka's clients reads only some of them.
         """
-        topic = self.sender.engine.topics.get(name)
+        topic = self.sender.engine.topics.get(topic_name)
         if key is not None or topic is None or topic.partitions == 1:
             return None
-        self._sent += 1
-        return self._sent % topic.partitions
+        self._keyless_count += 1
+        return self._keyless_count % topic.partitions
 
-    def _when(self, delay: Duration | None, at: datetime | None) -> tuple[int, int]:
-        """When a job is due, or 0, and its delay from now. Redis compares both with its own clock."""
+    def _when(self, delay: Duration | None, at: datetime | None) -> StartTime:
+        """Return when a job can start, by the arguments of `send`. Raises ValueError if they are wrong."""
         if at is None:
-            return 0, 0 if delay is None else in_ms("delay", delay)
+            return IMMEDIATELY if delay is None else StartTime(delay_ms=in_ms("delay", delay))
         if delay is not None:
             raise ValueError("delay and at cannot be combined. Fix: remove one of them.")
         if at.tzinfo is None:
             raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
-        return max(1, round(at.timestamp() * 1000)), 0
+        return StartTime(due_ms=max(1, round(at.timestamp() * 1000)))  # 0 would mean that it has no time
 
     def _function_of(self, value: Any) -> str:
-        """The function that a job calls; empty if the queue has a worker."""
-        return function_of(value) if self._functions.targets or self._stores_calls else ONLY
+        """Return the name of the function that a job with this value calls; empty if the queue has one worker."""
+        return function_of(value) if self._functions_worker.targets or self._stores_calls else ONLY
 
 
 def check_unique(unique: object) -> None:
-    """Raise ValueError if a job or schedule cannot have this name."""
+    """Raise ValueError unless `unique` is a string that is not empty."""
     if not (isinstance(unique, str) and unique):
-        raise ValueError(f"unique = {unique!r} is wrong: it is a text, as in unique='invoice-42'.")
+        raise ValueError(f"unique = {unique!r} is wrong: it is a string, as in unique='invoice-42'.")
 
 
 def own_headers(headers: Any) -> Any:
-    """The headers of a sender as pairs. Raises ValueError for one that RedBroker uses for the job itself."""
+    """Return the user's headers of a job as pairs. Raises ValueError for one that RedBroker uses for the job itself."""
     if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
         return headers  # the producer says what is wrong
     pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
-    for each in pairs:
-        if isinstance(each, tuple | list) and each and each[0] in HEADERS:
-            raise ValueError(f"The header {each[0]} is reserved for the job itself. Fix: give yours another name.")
+    for pair in pairs:
+        if isinstance(pair, tuple | list) and pair and pair[0] in HEADERS:
+            raise ValueError(f"The header {pair[0]} is reserved for the job itself. Fix: give yours another name.")
     return pairs

@@ -25,40 +25,48 @@ class BatchDecoder:
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._last: dict[TopicPartition, tuple[StoredBatch, list[ConsumerRecord] | BrokenBatchError]] = {}
+        self._last_decoded: dict[TopicPartition, tuple[StoredBatch, list[ConsumerRecord] | BrokenBatchError]] = {}
 
-    def records(self, topic: str, number: int, delivery: Delivery) -> Iterator[tuple[ConsumerRecord, AcquiredRange]]:
-        """The locked records with their ranges. Those of a batch that cannot be decoded have a `BrokenBatchError`."""
-        partition = TopicPartition(topic, number)
+    def iter_locked_records(
+        self, topic: str, partition: int, delivery: Delivery
+    ) -> Iterator[tuple[ConsumerRecord, AcquiredRange]]:
+        """Yield each record of the delivery's batches that is in one of its locked ranges, with this range.
+
+        If a batch cannot be decoded, each of its locked offsets gets a record whose value is a `BrokenBatchError`.
+        """
+        topic_partition = TopicPartition(topic, partition)
         ranges = delivery.ranges
-        at = 0
-        for stored in delivery.batches:
-            base = stored.base_offset
-            end = stored.next_offset
-            while at < len(ranges) and ranges[at].last_offset < base:
-                at += 1
-            records = self._decode(partition, stored)
-            here = at
-            while here < len(ranges) and ranges[here].first_offset < end:
-                each = ranges[here]
-                here += 1
-                first = max(each.first_offset, base)
-                last = min(each.last_offset, end - 1)
+        first_index = 0  # of the first range that does not end before the current batch
+        for batch in delivery.batches:
+            base_offset = batch.base_offset
+            end_offset = batch.next_offset
+            while first_index < len(ranges) and ranges[first_index].last_offset < base_offset:
+                first_index += 1
+            records = self._decode(topic_partition, batch)
+            index = first_index
+            while index < len(ranges) and ranges[index].first_offset < end_offset:
+                acquired = ranges[index]
+                index += 1
+                first_offset = max(acquired.first_offset, base_offset)
+                last_offset = min(acquired.last_offset, end_offset - 1)
                 if isinstance(records, BrokenBatchError):
-                    locked = [
-                        ConsumerRecord(*partition, offset, -1, None, records) for offset in range(first, last + 1)
+                    locked_records = [
+                        ConsumerRecord(topic, partition, offset, timestamp_ms=-1, key=None, value=records)
+                        for offset in range(first_offset, last_offset + 1)
                     ]
-                elif len(records) == end - base:
-                    locked = records[first - base : last + 1 - base]
+                elif len(records) == end_offset - base_offset:  # the offsets have no gaps
+                    locked_records = records[first_offset - base_offset : last_offset + 1 - base_offset]
                 else:
-                    locked = [record for record in records if first <= record.offset <= last]
-                for record in locked:
-                    yield record, each
+                    locked_records = [record for record in records if first_offset <= record.offset <= last_offset]
+                for record in locked_records:
+                    yield record, acquired
 
     def _decode(self, partition: TopicPartition, stored: StoredBatch) -> list[ConsumerRecord] | BrokenBatchError:
-        last = self._last.get(partition)
-        if last is not None and last[0] is stored:
-            return last[1]
+        """Return the records of a batch, or the error if it is broken. The last batch of a partition is cached."""
+        if cached := self._last_decoded.get(partition):
+            cached_batch, cached_records = cached
+            if cached_batch is stored:
+                return cached_records
         records: list[ConsumerRecord] | BrokenBatchError
         try:
             shape = (ConsumerRecord, tuple(partition), (stored.leader_epoch,))
@@ -67,5 +75,5 @@ class BatchDecoder:
             )
         except KafkaError as error:
             records = BrokenBatchError(error, partition, stored.batch, stored.base_offset, stored.next_offset)
-        self._last[partition] = stored, records
+        self._last_decoded[partition] = stored, records
         return records

@@ -12,7 +12,7 @@ import os
 import socket
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
@@ -27,17 +27,31 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 BOUNDS_S = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
-"""Of the histogram of durations."""
-EVERY_S = 2.0
-AGAIN_S = 60.0
-"""How often changes are stored, and how often jobs that still run are stored again."""
+"""The upper bounds of the buckets in the histogram of durations."""
+REPORT_INTERVAL_S = 2.0
+"""How often changes are stored."""
+REFRESH_INTERVAL_S = 60.0
+"""How often the running jobs are stored again if they are still the same."""
+NO_ERROR = ""
+"""For `note_error`: delete the error of a job, because it is finished."""
 RUNNING_MAX = 200
 ERRORS_MAX = 1_000
 ERROR_CHARACTERS = 300
 
 
+class Totals(NamedTuple):
+    """How many attempts have succeeded and failed, and how long all of them took."""
+
+    succeeded: int
+    failed: int
+    total_s: float
+
+
 class Attempts:
-    """Those of one function that have ended in this process. `longest_s` is since the last report."""
+    """Statistics of the attempts of one function that have ended in this process.
+
+    `durations` is their histogram. `longest_s` covers only the time since the last report.
+    """
 
     __slots__ = ("durations", "failed", "longest_s", "total_s")
 
@@ -47,18 +61,20 @@ class Attempts:
         self.total_s = 0.0
         self.longest_s = 0.0
 
-    def add(self, seconds: float, *, failed: bool = False) -> None:
-        """Count one."""
-        self.durations[bisect_left(BOUNDS_S, seconds)] += 1
-        self.failed += failed
-        self.total_s += seconds
-        if seconds > self.longest_s:
-            self.longest_s = seconds
+    def add(self, duration_s: float, *, failed: bool = False) -> None:
+        """Count an attempt that has ended."""
+        self.durations[bisect_left(BOUNDS_S, duration_s)] += 1
+        if failed:
+            self.failed += 1
+        self.total_s += duration_s
+        if duration_s > self.longest_s:
+            self.longest_s = duration_s
 
     @property
-    def totals(self) -> tuple[int, int, float]:
-        """How many have succeeded and failed, and their time."""
-        return sum(self.durations) - self.failed, self.failed, self.total_s
+    def totals(self) -> Totals:
+        """The totals since the start."""
+        succeeded = sum(self.durations) - self.failed
+        return Totals(succeeded, self.failed, self.total_s)
 
 
 class Reporter:
@@ -69,7 +85,7 @@ class Reporter:
         store: QueueStore,
         clock: Clock,
         queue: str,
-        member: str,
+        member_id: str,
         functions: Iterable[str],
         running: Collection[LockedJob],
         is_busy: Callable[[], bool],
@@ -77,91 +93,108 @@ class Reporter:
         self._store = store
         self._clock = clock
         self._queue = queue
-        self._member = member
+        self._member_id = member_id
         self._running = running
         self._is_busy = is_busy
-        self.attempts = {name: Attempts() for name in functions}
-        self.locked = asyncio.Event()
-        """Set it when jobs were locked."""
-        self._counted = {name: each.totals for name, each in self.attempts.items()}
+        self.stats_by_function = {name: Attempts() for name in functions}
+        self.has_activity = asyncio.Event()
+        """Set it when jobs were locked. That starts the reports."""
+        self._counted_totals = {name: stats.totals for name, stats in self.stats_by_function.items()}
         self._periods = dict[tuple[str, int], Period]()
-        self._has_counts = False
+        self._has_unstored_counts = False
         self._errors = dict[str, bytes]()
-        self._reported = set[tuple[str, float]]()
+        self._reported_jobs = set[tuple[str, float]]()
         self._reported_s = 0.0
-        self._since_ms = clock.now_ms()
+        self._active_since_ms = clock.now_ms()
 
-    def health(self) -> list[dict[str, Any]]:
-        """The attempts since the start. `durations` counts them by `BOUNDS_S`, and then the longer ones."""
+    def describe_functions(self) -> list[dict[str, Any]]:
+        """Return the statistics of each function since the start, for `RedBroker.health`.
+
+        `durations` has a count for each of `BOUNDS_S`, and then one for the longer attempts.
+        """
         return [
-            {"function": name, "durations": [*each.durations]}
-            | dict(zip(("succeeded", "failed", "total_s"), each.totals, strict=True))
-            for name, each in self.attempts.items()
+            {"function": name, "durations": list(stats.durations), **stats.totals._asdict()}
+            for name, stats in self.stats_by_function.items()
         ]
 
     def note_error(self, job: LockedJob, error: str) -> None:
-        """Say why a job is not finished; with an empty text, that it is finished now."""
+        """Note for the next report why a job is not finished. `NO_ERROR` deletes its earlier error."""
         if len(self._errors) < ERRORS_MAX:
-            self._errors[key_of(job)] = error[:ERROR_CHARACTERS].encode(errors="replace")
+            self._errors[build_job_key(job)] = error[:ERROR_CHARACTERS].encode(errors="replace")
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Report regularly while the process has jobs or a report has failed, until cancelled."""
         while True:
-            if not self.locked.is_set():
-                await self.locked.wait()
-                self._since_ms = self._clock.now_ms()
-            await asyncio.sleep(EVERY_S)
+            if not self.has_activity.is_set():
+                await self.has_activity.wait()
+                self._active_since_ms = self._clock.now_ms()
+            await asyncio.sleep(REPORT_INTERVAL_S)
             if not self._is_busy():
-                self.locked.clear()
+                self.has_activity.clear()
             if not await self.report():
-                self.locked.set()
+                self.has_activity.set()
 
     async def report(self) -> bool:
-        """Store what has changed. Returns False if that has failed."""
+        """Store what has changed: running jobs, statistics and errors. Return False if that has failed."""
         try:
             await self._store_running()
             await self._store_functions()
             if errors := self._errors.copy():
                 await self._store.report("errors", errors)
-                self._errors = {key: text for key, text in self._errors.items() if errors.get(key) is not text}
+                # Keep those that were noted during the call.
+                self._errors = {key: error for key, error in self._errors.items() if errors.get(key) is not error}
         except KafkaError as error:
             log.debug("Queue %s: its activity will be stored later: %s", self._queue, error)
             return False
         return True
 
     async def _store_running(self) -> None:
+        """Store the oldest running jobs with their durations, if they have changed or the last report is old."""
         now_s = asyncio.get_running_loop().time()
-        oldest = heapq.nsmallest(RUNNING_MAX, self._running, key=lambda each: each.since_s)
-        report = {(key_of(each), each.since_s) for each in oldest}
-        if report != self._reported or (report and now_s - self._reported_s > AGAIN_S):
-            jobs = {key: round((now_s - since_s) * 1000) for key, since_s in report}
-            text = orjson.dumps({"process": f"{socket.gethostname()}:{os.getpid()}", "jobs": jobs}) if report else b""
-            await self._store.report("running", {self._member: text})
-            self._reported = report
-            self._reported_s = now_s
+        oldest_jobs = heapq.nsmallest(RUNNING_MAX, self._running, key=lambda job: job.since_s)
+        current_jobs = {(build_job_key(job), job.since_s) for job in oldest_jobs}
+        needs_refresh = bool(current_jobs) and now_s - self._reported_s > REFRESH_INTERVAL_S
+        if current_jobs == self._reported_jobs and not needs_refresh:
+            return
+        report = b""  # this deletes the last one
+        if current_jobs:
+            durations_ms = {key: round((now_s - since_s) * 1000) for key, since_s in current_jobs}
+            report = orjson.dumps({"process": f"{socket.gethostname()}:{os.getpid()}", "jobs": durations_ms})
+        await self._store.report("running", {self._member_id: report})
+        self._reported_jobs = current_jobs
+        self._reported_s = now_s
 
     async def _store_functions(self) -> None:
+        """Add the new attempts to the current period. If there are any, store the periods of the last hour."""
         now_ms = self._clock.now_ms()
-        start_ms = now_ms - now_ms % PERIOD_MS
-        for name, each in self.attempts.items():
-            if (totals := each.totals) != (before := self._counted[name]):
-                period = self._periods.get((name, start_ms)) or Period(name, start_ms, self._since_ms)
-                self._periods[name, start_ms] = period._replace(
-                    succeeded=period.succeeded + totals[0] - before[0],
-                    failed=period.failed + totals[1] - before[1],
-                    total_s=period.total_s + totals[2] - before[2],
-                    longest_s=max(period.longest_s, each.longest_s),
-                )
-                self._counted[name] = totals
-                each.longest_s = 0.0
-                self._has_counts = True
-        self._periods = {key: each for key, each in self._periods.items() if each.start_ms >= start_ms - HOUR_MS}
-        if self._has_counts:
-            text = orjson.dumps([*map(tuple, self._periods.values())])
-            await self._store.report("functions", {self._member: text})
-            self._has_counts = False
+        period_start_ms = now_ms - now_ms % PERIOD_MS
+        for name, stats in self.stats_by_function.items():
+            self._add_to_period(name, stats, period_start_ms)
+        cutoff_ms = period_start_ms - HOUR_MS
+        self._periods = {key: period for key, period in self._periods.items() if period.start_ms >= cutoff_ms}
+        if self._has_unstored_counts:
+            rows = [tuple(period) for period in self._periods.values()]
+            await self._store.report("functions", {self._member_id: orjson.dumps(rows)})
+            self._has_unstored_counts = False
+
+    def _add_to_period(self, function: str, stats: Attempts, start_ms: int) -> None:
+        """Add the attempts of a function that have ended since the last call to the period from `start_ms`."""
+        totals = stats.totals
+        counted = self._counted_totals[function]
+        if totals == counted:
+            return
+        period = self._periods.get((function, start_ms)) or Period(function, start_ms, self._active_since_ms)
+        self._periods[function, start_ms] = period._replace(
+            succeeded=period.succeeded + totals.succeeded - counted.succeeded,
+            failed=period.failed + totals.failed - counted.failed,
+            total_s=period.total_s + totals.total_s - counted.total_s,
+            longest_s=max(period.longest_s, stats.longest_s),
+        )
+        self._counted_totals[function] = totals
+        stats.longest_s = 0.0
+        self._has_unstored_counts = True
 
 
-def key_of(job: LockedJob) -> str:
-    """The name of a job in the activity."""
+def build_job_key(job: LockedJob) -> str:
+    """Return the key under which reports name a job: its topic id, partition and offset."""
     return record_key(*job.partition.share.topic_partition, job.record.offset)

@@ -26,58 +26,58 @@ if TYPE_CHECKING:
 log = logging.getLogger(logger_name(__name__))
 
 RETRY_S = 1.0
-PAUSE_MS = 1_000
-"""Pause if a schedule is due again at once."""
+DUE_AGAIN_DELAY_MS = 1_000
+"""The delay before the next call if a schedule is due again at once."""
 
 
 class Scheduler:
-    """Sends the scheduled jobs of one topic. `topic` returns None until the worker has joined."""
+    """Sends the scheduled jobs of one topic. `find_topic` returns None until the worker has joined."""
 
-    def __init__(self, store: QueueStore, clock: Clock, topic: Callable[[], Topic | None]) -> None:
+    def __init__(self, store: QueueStore, clock: Clock, find_topic: Callable[[], Topic | None]) -> None:
         self._store = store
         self._clock = clock
-        self._topic = topic
-        self._changed = asyncio.Event()
+        self._find_topic = find_topic
+        self._topic_changed = asyncio.Event()
 
-    def repartitioned(self) -> None:
-        """The topic may be another one now."""
-        self._changed.set()
+    def notify_topic_changed(self) -> None:
+        """Wake `run`, so that it looks up the topic again: it may be another one now."""
+        self._topic_changed.set()
 
     async def run(self) -> None:
-        """Run until cancelled."""
-        failed = False
+        """Send the jobs of schedules whenever they are due, until cancelled. After a KafkaError, try again."""
+        has_failed = False
         while True:
-            self._changed.clear()
-            topic = self._topic()
+            self._topic_changed.clear()
+            topic = self._find_topic()
             if topic is None:
-                await self._changed.wait()
+                await self._topic_changed.wait()
                 continue
-            wait = self._store.watch_schedules(topic)
+            wait_for_change = self._store.watch_schedules(topic)
             try:
                 wait_ms = await self._send_due(topic)
             except KafkaError as error:
-                if not failed:
+                if not has_failed:
                     log.info("%s: looking for scheduled jobs failed, and is repeated: %s", topic.name, error)
-                failed = True
+                has_failed = True
                 await asyncio.sleep(RETRY_S)
                 continue
-            failed = False
-            waits: list[Coroutine[Any, Any, Any]] = [self._changed.wait(), wait()]
+            has_failed = False
+            waits: list[Coroutine[Any, Any, Any]] = [self._topic_changed.wait(), wait_for_change()]
             if wait_ms is not None:
                 waits.append(self._clock.sleep_until(self._clock.now_ms() + wait_ms))
             await first_of(*waits)
 
     async def _send_due(self, topic: Topic) -> int | None:
-        """Send the jobs that are due. Returns the time until the next one is, or None if there is no schedule.
+        """Send the jobs that are due. Return the milliseconds until the next one is, or None if there is no schedule.
 
-        One call sends at most one job of a schedule. So there is always a pause before the next one, also if another
+        One call sends at most one job of a schedule. So there is always a delay before the next one, also if another
         version or a clock that was changed has stored a time that has passed.
         """
-        sent = list[str]()
+        sent_names = list[str]()
         while True:
-            due, wait_ms = await self._store.send_due(topic, sent)
-            if not due:
+            due_names, wait_ms = await self._store.send_due(topic, sent_names)
+            if not due_names:
                 return wait_ms
-            if set(due) <= set(sent):
-                return PAUSE_MS
-            sent = [*due, *sent][:SENT_MAX]
+            if set(due_names) <= set(sent_names):
+                return DUE_AGAIN_DELAY_MS
+            sent_names = [*due_names, *sent_names][:SENT_MAX]

@@ -9,18 +9,18 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple
 
 from typing_extensions import TypeVar
 
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
-from redbroker.app.jobs.stores import store_of
+from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.durations import Duration, time_left_s
 from redbroker.client.serializers import JSON, reason
 from redbroker.engine.shares.delayed import Place
-from redbroker.jobs.origin import Origin, no_result
-from redbroker.jobs.records import OWN_ID
+from redbroker.jobs.origin import Origin, encode_no_result
+from redbroker.jobs.records import NO_OFFSET, OWN_ID
 from redbroker.jobs.repeated import repeated
 
 if TYPE_CHECKING:
@@ -32,20 +32,21 @@ __all__ = ["BlockingSentJob", "JobStatus", "SentJob"]
 
 R = TypeVar("R", default=Any)
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled"]
-ASK_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
-    """What has become of a job.
+    """The state of a job at one moment: `SentJob.status` returns it.
 
     state     delayed, waiting, running or retrying; at the end succeeded, failed or cancelled
-    function  its name; empty in a queue with `@queue.worker`
-    attempt   the last one that has begun, or 0
+    function  the name of the job's function; empty in a queue with `@queue.worker`
+    attempt   the number of the last attempt that has begun, or 0
     progress  what this attempt has last reported, or None. Up to 64 KiB of JSON, stored up to ten times per second
     result    what the function has returned, up to 1 MiB. It has the annotated type if this process has the function
-    error     why it has failed, or why its last attempt has: class and text of the exception. Do not show it in public
+    error     the class and message of the exception with which the job or its last attempt has failed. Do not show it
+              in public
     """
 
     id: str
@@ -59,14 +60,24 @@ class JobStatus:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has succeeded, has failed or was cancelled."""
+        """Whether the job has succeeded, has failed or was cancelled."""
         return self.state in ("succeeded", "failed", "cancelled")
 
 
-class SentJob(Generic[R]):
-    """A job that is stored. Its methods need `result=True`.
+class LoadedJob(NamedTuple):
+    """What is stored of a job. `place` is None if it is unknown or not needed, or if the topic is gone."""
 
-    id       the same as `Job.id` when it runs. With `result=True`, it cannot be guessed and can stand in a URL
+    state: StoredJob
+    origin: Origin
+    place: Place | None
+
+
+class SentJob(Generic[R]):
+    """A handle for a stored job, to wait for its result, read its status or cancel it.
+
+    `send` and `app.job(id)` return it. Its methods need a job that was sent with `result=True`.
+
+    id       the id of the job, as in `Job.id`. With `result=True`, it cannot be guessed and can stand in a URL
     is_new   False if an unfinished job has the same `unique` key. Then nothing was stored, and `id` is that of this job
 
         sent = await sums.send([1, 2], result=True)
@@ -80,16 +91,16 @@ class SentJob(Generic[R]):
     - While Redis is unreachable, `status` and `cancel` raise KafkaError after 5 s. So does `cancel` while a replica is
       missing. Call it again then: it may be done only in part.
     - While Redis is at `maxmemory`, a result above 4 KiB waits. If its process stops meanwhile, the job runs again.
-    - A running job that is cancelled keeps its `unique` text until it has ended. A job that a share consumer of Kafka
+    - A running job that is cancelled keeps its `unique` key until it has ended. A job that a share consumer of Kafka
       runs cannot be stopped.
     """
 
-    __slots__ = ("_app", "_awaited", "_call", "_function", "_queue", "id", "is_new")
+    __slots__ = ("_awaited", "_call", "_function", "_queue", "_sender", "id", "is_new")
 
     def __init__(
         self,
         id: str,
-        app: Sender | None = None,
+        sender: Sender | None = None,
         queue: str = "",
         function: str = "",
         *,
@@ -98,142 +109,200 @@ class SentJob(Generic[R]):
     ) -> None:
         self.id = id
         self.is_new = is_new
-        self._call = ""
-        self._app = app
+        self._call = ""  # the value of the job, if it is stored with its state. Django's backend reads it
+        self._sender = sender
         self._queue = queue
         self._function = function
         self._awaited = awaited
 
     async def result(self, timeout_s: Duration = 30.0) -> R:
-        """What the job's function returned. Raises JobError if the job failed for the last time, or TimeoutError.
+        """Wait until the job has ended, and return what its function has returned.
 
-        JobError also says if no result can come any more, for example because the job was cancelled.
+            total = await sent.result(timeout_s=10)
 
         The result has the type that the function returns by its annotation, if this process has the function.
         Otherwise it has the types of JSON. It is stored for an hour, unless `result=` was another duration.
+
+        Raises `JobError` if the job has failed for the last time, or if no result can come any more, for example
+        because it was cancelled. Raises TimeoutError after `timeout_s`; the job continues then. Raises RuntimeError if
+        it was sent without `result=`, or by the current handler with `exactly_once`.
         """
-        app = self._running_app()
+        sender = self._get_sender()
         timeout_s = time_left_s("timeout_s", timeout_s)
-        if (results := app.results) is not None and self.id in results.ids:
+        buffer = sender.results
+        if buffer is not None and self.id in buffer.ids:
             raise RuntimeError(
                 "The job is stored when the handler has returned (exactly_once=True), so it cannot wait for the result."
                 " Fix: let the worker send the result to a topic."
             )
-        if not self._queue and await self.status() is None:
+        if not self._queue and await self.status() is None:  # after `app.job(id)`, this finds out the queue
             raise JobError("There is no job with this id: it was sent without result=True, or its result has expired.")
-        stored = await app.calls.run_async(partial(self._store.wait, self.id, timeout_s, self._instead))
-        if stored is None:
+        wait_for_result = partial(self._store.wait_for_result, self.id, timeout_s, self._find_final_error)
+        stored_result = await sender.calls.run_async(wait_for_result)
+        if stored_result is None:
             raise TimeoutError(f"Job {self.id} of queue {self._queue} has no result after {round(timeout_s, 1):g} s.")
-        result: R = self._decoded(stored)
+        result: R = self._decode_result(stored_result)
         return result
 
     async def status(self) -> JobStatus | None:
-        """The state of the job, its progress and its result. None if there is no such job, or not any more."""
-        app = self._running_app()
-        return await app.calls.run_async(partial(repeated, self._status, ASK_S, "")) if self._can_exist else None
+        """Return the state of the job with its progress and result, or None if there is no such job (any more).
+
+            status = await app.job(job_id).status()
+
+        It does not wait for the job. Raises KafkaError if Redis is unreachable for 5 s, and RuntimeError if the job was
+        sent without `result=`.
+        """
+        sender = self._get_sender()
+        if not self._has_valid_id:
+            return None
+        return await sender.calls.run_async(partial(repeated, self._load_status, REQUEST_TIMEOUT_S, setting=""))
 
     async def cancel(self) -> bool:
-        """Cancel the job. Returns False if there is no such job, or if it has succeeded or failed.
+        """Cancel the job. Return False if there is no such job, or if it has succeeded or failed.
 
-        A job that waits does not start. A running one is stopped soon, unless it is a plain function in a thread. If
-        it returns before that, it has succeeded.
+            was_cancelled = await app.job(job_id).cancel()
+
+        A job that waits does not start. A running one is stopped soon, unless it is a synchronous function in a thread:
+        that must call `Job.raise_if_cancelled`. If it returns before it is stopped, it has succeeded.
+
+        Raises KafkaError after 5 s if Redis is unreachable or a replica is missing: call it again then. Raises
+        RuntimeError if the job was sent without `result=`.
         """
-        app = self._running_app()
-        return self._can_exist and await app.calls.run_async(partial(repeated, self._cancel, ASK_S, ""))
+        sender = self._get_sender()
+        if not self._has_valid_id:
+            return False
+        return await sender.calls.run_async(partial(repeated, self._cancel, REQUEST_TIMEOUT_S, setting=""))
 
     @property
     def blocking(self) -> BlockingSentJob[R]:
-        """The job for code without async: `app.job(id).blocking.status()`."""
-        return BlockingSentJob(self._running_app(), self)
+        """This job with synchronous methods, for code such as Django and Flask: `app.job(id).blocking.status()`."""
+        return BlockingSentJob(self._get_sender(), self)
 
     def __repr__(self) -> str:
         return f"SentJob(id={self.id!r})"
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _running_app(self) -> Sender:
-        if self._app is None:
+    def _get_sender(self) -> Sender:
+        """Return the sender of the app. Raises RuntimeError if the job was sent without `result=`, and so has none."""
+        if self._sender is None:
             raise RuntimeError("The result of this job is not stored. Fix: send it with result=True.")
-        return self._app
+        return self._sender
 
     @property
     def _store(self) -> QueueStore:
-        return store_of(self._running_app(), self._queue)
+        return get_queue_store(self._get_sender(), self._queue)
 
     @property
-    def _can_exist(self) -> bool:
-        """Ids come from URLs, so each other text is no reason to ask Redis."""
+    def _has_valid_id(self) -> bool:
+        """Whether the id has the form of those that `send` creates. Ids come from URLs; others need no request."""
         return OWN_ID.fullmatch(self.id) is not None
 
-    async def _read(self) -> tuple[StoredJob, Origin, Place | None] | None:
-        """What is stored of the job, and where it is, if that is known and its topic exists."""
-        engine = self._running_app().engine
-        if (job := await self._store.read(self.id)) is None:
+    async def _load(self) -> LoadedJob | None:
+        """Load the state of the job and find out where it is. Return None if nothing is stored.
+
+        This also updates what this object knows of the job: its queue, function, call and position. If the job can
+        get no result any more, because it was cancelled or its topic is gone, the state has that error as its value.
+        """
+        engine = self._get_sender().engine
+        state = await self._store.read(self.id)
+        if state is None:
             return None
-        origin = Origin.of(job)
+        origin = Origin.of(state)
         self._call = origin.call
-        self._queue = self._queue or job.queue
+        self._queue = self._queue or state.queue
         self._function = self._function or origin.function
-        if job.cancel and job.value is None and not job.is_running:  # its process has stopped, and no other begins it
-            job = job._replace(value=no_result(self.id, self._queue, "cancelled"))
-        if job.sent:
-            self._awaited = None  # after a redrive, it has another place
-        if not origin.topic or (job.value is not None and not job.cancel):  # `_cancel` may have to be finished
-            return job, origin, None
+        if state.cancel and state.value is None and not state.is_running:
+            # Its process has stopped, and no other one begins it.
+            state = state._replace(value=encode_no_result(self.id, self._queue, "cancelled"))
+        if state.sent:
+            self._awaited = None  # after a redrive, it has another position
+        # A cancelled job needs its position even after its end, because `_cancel` may have to be finished.
+        has_ended_by_itself = state.value is not None and not state.cancel
+        if not origin.topic or has_ended_by_itself:
+            return LoadedJob(state, origin, place=None)
         topic = engine.topics.get(origin.topic)
         if topic is None or str(topic.id) != origin.topic_id:
             await engine.topics.reload()
             topic = engine.topics.get(origin.topic)
         if topic is None or str(topic.id) != origin.topic_id:
-            return job._replace(value=job.value or no_result(self.id, job.queue, "lost")), origin, None
+            state = state._replace(value=state.value or encode_no_result(self.id, state.queue, "lost"))
+            return LoadedJob(state, origin, place=None)
         place = Place(topic, origin.partition, self.id, origin.offset, origin.unique)
-        self._awaited = AwaitedJob(self._running_app(), job.queue, place, is_new=True)
-        return job, origin, place
+        self._awaited = AwaitedJob(self._get_sender(), state.queue, place, is_new=True)
+        return LoadedJob(state, origin, place)
 
-    async def _instead(self) -> bytes | None:
-        """The error to return if no result can come any more."""
-        if (found := await self._read()) is not None:
-            return found[0].value or await self._gone(found[0])
-        return None if self._awaited is None else await self._awaited.instead()
+    async def _find_final_error(self) -> bytes | None:
+        """Return the encoded error with which the wait for the result ends, or None if a result can still come.
 
-    async def _gone(self, job: StoredJob) -> bytes | None:
-        """The same for a job that was just read."""
-        waits = job.value is None and not job.is_running
-        return await self._awaited.instead() if waits and self._awaited is not None else None
-
-    async def _status(self) -> JobStatus | None:
-        if (found := await self._read()) is None:
+        If the result itself has just been stored, this returns it.
+        """
+        job = await self._load()
+        if job is not None:
+            return job.state.value or await self._find_error_if_gone(job.state)
+        if self._awaited is None:
             return None
-        job, origin, _ = found
-        if (instead := await self._gone(job)) is not None:
-            job = await self._store.read(self.id) or job  # it may have ended meanwhile
-            is_cancelled = job.value is None and instead == no_result(self.id, job.queue, "cancelled")
-            job = job._replace(value=job.value or instead, cancel=job.cancel or is_cancelled)
-        status = partial(JobStatus, self.id, self._queue, self._function, attempt=job.attempt)
-        status = partial(status, progress=JSON.decode(job.progress))
-        if job.value is not None:
-            ended: State = "succeeded" if has_succeeded(job.value) else "cancelled" if job.cancel else "failed"
+        return await self._awaited.find_error_if_gone()
+
+    async def _find_error_if_gone(self, state: StoredJob) -> bytes | None:
+        """Return an encoded error if a job seems to wait by its `state`, but has left its queue. Otherwise None."""
+        seems_to_wait = state.value is None and not state.is_running
+        if seems_to_wait and self._awaited is not None:
+            return await self._awaited.find_error_if_gone()
+        return None
+
+    async def _load_status(self) -> JobStatus | None:
+        """Load the status once, without retries. A job that has left its queue without a result has ended."""
+        job = await self._load()
+        if job is None:
+            return None
+        state = job.state
+        gone_error = await self._find_error_if_gone(state)
+        if gone_error is not None:
+            state = await self._store.read(self.id) or state  # it may have ended meanwhile
+            is_cancelled = state.value is None and gone_error == encode_no_result(self.id, state.queue, "cancelled")
+            state = state._replace(value=state.value or gone_error, cancel=state.cancel or is_cancelled)
+        return self._build_status(state, job.origin)
+
+    def _build_status(self, state: StoredJob, origin: Origin) -> JobStatus:
+        """Convert the stored state of the job to its public status."""
+        progress = JSON.decode(state.progress)
+        status_with = partial(JobStatus, self.id, self._queue, self._function, attempt=state.attempt, progress=progress)
+        if state.value is not None:
+            final_state: State
+            if has_succeeded(state.value):
+                final_state = "succeeded"
+            elif state.cancel:
+                final_state = "cancelled"
+            else:
+                final_state = "failed"
             try:
-                return status(ended, result=self._decoded(job.value))
+                return status_with(final_state, result=self._decode_result(state.value))
             except JobError as error:
-                return status(ended, error=None if ended == "cancelled" else str(error))
-        if job.is_running:
-            return status("running", error=job.error)
-        if job.attempt > 1 or job.error or (job.attempt and job.until != b"0"):
-            return status("retrying", error=job.error)
-        return status("delayed" if origin.due_ms > job.now_ms else "waiting")
+                return status_with(final_state, error=None if final_state == "cancelled" else str(error))
+        if state.is_running:
+            return status_with("running", error=state.error)
+        # A process that returns a job sets `until` to 0. Otherwise its lock has expired, which uses up the attempt.
+        has_lost_lock = state.attempt > 0 and state.until != b"0"
+        if state.attempt > 1 or state.error or has_lost_lock:
+            return status_with("retrying", error=state.error)
+        return status_with("delayed" if origin.due_ms > state.now_ms else "waiting")
 
     async def _cancel(self) -> bool:
-        if (found := await self._read()) is None:
+        """Try once to cancel the job. Return False if it is unknown, or has ended without being cancelled."""
+        job = await self._load()
+        if job is None:
             return False
-        job, origin, place = found
-        if not job.cancel and (job.value or await self._gone(job)):
+        state = job.state
+        if not state.cancel and (state.value or await self._find_error_if_gone(state)):
             return False
-        topic, number, id, offset, unique = place or (None, 0, self.id, -1, "")
-        return await store_of(self._running_app(), job.queue).cancel(topic, number, id, offset, unique, origin.keep_ms)
+        topic, partition, job_id, offset, unique = job.place or (None, 0, self.id, NO_OFFSET, "")
+        store = get_queue_store(self._get_sender(), state.queue)
+        return await store.cancel(topic, partition, job_id, offset=offset, unique=unique, keep_ms=job.origin.keep_ms)
 
-    def _decoded(self, stored: bytes) -> Any:
-        queue = self._running_app().queues.get(self._queue)
+    def _decode_result(self, stored: bytes) -> Any:
+        """Decode a stored result to the type that the function returns. Raises JobError if it is an error."""
+        queue = self._get_sender().queues.get(self._queue)
         try:
             return decode_result(stored, Any if queue is None else queue.result_type(self._function))
         except ValueError as error:
@@ -243,26 +312,46 @@ class SentJob(Generic[R]):
 
 
 class BlockingSentJob(Generic[R]):
-    """A job that is stored, for code without async; see `SentJob`."""
+    """A handle for a stored job with synchronous methods, to wait for its result, read its status or cancel it.
 
-    def __init__(self, app: Sender, job: SentJob[R]) -> None:
-        self._app = app
+    `.blocking.send` and `SentJob.blocking` return it. Its methods need a job that was sent with `result=True`, and
+    raise RuntimeError otherwise.
+
+    id       the id of the job, as in `Job.id`
+    is_new   False if an unfinished job has the same `unique` key. Then nothing was stored, and `id` is that of this job
+    """
+
+    def __init__(self, sender: Sender, job: SentJob[R]) -> None:
+        self._sender = sender
         self._job = job
         self.id = job.id
         self.is_new = job.is_new
 
     def result(self, timeout_s: Duration = 30.0) -> R:
-        """What the job's function returned, as `SentJob.result`."""
+        """Block until the job has ended, and return what its function has returned.
+
+            total = sums.blocking.send([1, 2], result=True).result(timeout_s=10)
+
+        Raises `JobError` if the job has failed for the last time, or if no result can come any more, for example
+        because it was cancelled. Raises TimeoutError after `timeout_s`; the job continues then.
+        """
         end_s = time.monotonic() + time_left_s("timeout_s", timeout_s)
-        return self._app.calls.run(lambda: self._job.result(end_s - time.monotonic()), only_reads=True)
+        return self._sender.calls.run(lambda: self._job.result(end_s - time.monotonic()), only_reads=True)
 
     def status(self) -> JobStatus | None:
-        """The state of the job, as `SentJob.status`."""
-        return self._app.calls.run(self._job.status, only_reads=True)
+        """Return the state of the job with its progress and result, or None if there is no such job (any more).
+
+        Raises KafkaError if Redis is unreachable for 5 s.
+        """
+        return self._sender.calls.run(self._job.status, only_reads=True)
 
     def cancel(self) -> bool:
-        """Cancel the job, as `SentJob.cancel`."""
-        return self._app.calls.run(self._job.cancel)
+        """Cancel the job. Return False if there is no such job, or if it has succeeded or failed.
+
+        A job that waits does not start. A running one is stopped soon, unless it is a synchronous function in a thread.
+        Raises KafkaError after 5 s if Redis is unreachable or a replica is missing: call it again then.
+        """
+        return self._sender.calls.run(self._job.cancel)
 
     def __repr__(self) -> str:
         return repr(self._job)

@@ -27,6 +27,7 @@ from redbroker.client.serializers import BOTH_NAMES, adapter_for, has_structs, r
 __all__ = ["Signature", "UnknownCall"]
 
 Parameter = inspect.Parameter
+POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 class UnknownCall(Exception):
@@ -34,163 +35,231 @@ class UnknownCall(Exception):
 
 
 class Signature:
-    """The parameters of the function with this `name`. Raises TypeError if one of them cannot be part of a job."""
+    """Converts between the arguments of a function and the value of a job. Jobs call the function by `name`.
+
+    Raises TypeError if one of its parameters cannot be part of a job.
+    """
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
         self._name = name
-        self.head = f'{{"function":"{name}"'.encode()
+        self.value_prefix = f'{{"function":"{name}"'.encode()
         """The value of its jobs up to the first comma, as `encode` writes it."""
-        self._parameters = list(signature_of(function).parameters.values())
-        self._job = next((each.name for each in self._parameters if is_job(each.annotation)), None)
-        self._sent = inspect.Signature([each for each in self._parameters if each.name != self._job])
-        kinds = {each.kind: each.name for each in self._parameters}
-        self._more_args = kinds.get(Parameter.VAR_POSITIONAL)
-        self._more_kwargs = kinds.get(Parameter.VAR_KEYWORD)
-        self._positions = [each.name for each in self._sent.parameters.values() if each.kind < Parameter.VAR_POSITIONAL]
-        self._needs_positions = Parameter.POSITIONAL_ONLY in kinds or self._more_args is not None
-        self._by_position = [each for each in self._parameters if each.kind < Parameter.VAR_POSITIONAL]
-        if not self._needs_positions:  # but a decorator may expect the required ones by position, as in most calls
-            wrapped = is_wrapped(function)
-            self._by_position = [each for each in self._by_position if wrapped and each.default is Parameter.empty]
-        if field := next((each.name for each in self._parameters if isinstance(each.default, FieldInfo)), None):
-            raise TypeError(f"{name} would get a Field as {field}. Fix: `{field}: Annotated[…, Field(…)] = default`.")
-        if self._positions[:1] == ["self"]:
-            raise TypeError(f"{name} has the parameter `self`. Fix: remove it. For the attempt, write `job: Job`.")
-        check_callable(function, name, self._sent.parameters.values())
-        if not any(isinstance(each.annotation, str) for each in self._sent.parameters.values()):
-            _ = self._adapter  # otherwise a type may be defined further down in its module
+        parameters = list(signature_of(function).parameters.values())
+        job_parameters = (parameter.name for parameter in parameters if is_job_annotation(parameter.annotation))
+        self._job_parameter = next(job_parameters, None)
+        # A sender passes all parameters but the `Job`.
+        sent_parameters = [parameter for parameter in parameters if parameter.name != self._job_parameter]
+        self._sent_signature = inspect.Signature(sent_parameters)
+        self._positional_names = [parameter.name for parameter in sent_parameters if parameter.kind in POSITIONAL_KINDS]
+        names_by_kind = {parameter.kind: parameter.name for parameter in parameters}
+        self._var_positional = names_by_kind.get(Parameter.VAR_POSITIONAL)  # the name of *args
+        self._var_keyword = names_by_kind.get(Parameter.VAR_KEYWORD)  # the name of **kwargs
+        self._needs_positions = Parameter.POSITIONAL_ONLY in names_by_kind or self._var_positional is not None
+        self._passed_by_position = self._choose_passed_by_position(parameters)
+        self._check_parameters(parameters)
+        check_callable(function, name, self._sent_signature.parameters.values())
+        # Build the adapter now, so that a wrong type fails early. But the type of an annotation that is still a string
+        # may be defined further down in its module.
+        if not any(isinstance(parameter.annotation, str) for parameter in sent_parameters):
+            _ = self._adapter
+
+    def _choose_passed_by_position(self, parameters: list[Parameter]) -> list[Parameter]:
+        """Return the parameters that a worker passes by position. It passes all others by name."""
+        positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
+        if self._needs_positions:
+            return positional
+        if is_wrapped(self._function):  # a decorator may expect the required ones by position, as in most calls
+            return [parameter for parameter in positional if parameter.default is Parameter.empty]
+        return []
+
+    def _check_parameters(self, parameters: list[Parameter]) -> None:
+        """Raise TypeError if a default is a `Field` of pydantic, or if the first parameter is `self`."""
+        for parameter in parameters:
+            if isinstance(parameter.default, FieldInfo):
+                raise TypeError(
+                    f"{self._name} would get a Field as {parameter.name}. Fix:"
+                    f" `{parameter.name}: Annotated[…, Field(…)] = default`."
+                )
+        if self._positional_names[:1] == ["self"]:
+            raise TypeError(
+                f"{self._name} has the parameter `self`. Fix: remove it. For the attempt, write `job: Job`."
+            )
 
     @property
     def needs_job(self) -> bool:
         """Whether the function has a parameter for the `Job`."""
-        return self._job is not None
+        return self._job_parameter is not None
 
-    def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments of a call by name. Raises TypeError as the call itself would."""
+    def name_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call in one dict, by name. Raises TypeError as the call itself would."""
         try:
-            arguments = self._sent.bind(*args, **kwargs).arguments
+            arguments = self._sent_signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
-        if self._more_kwargs is not None:
-            more = arguments.pop(self._more_kwargs, {})
-            if taken := more.keys() & {self._job, self._more_args, *self._positions}:
-                raise TypeError(f"{self._name}(): {min(taken)!r} is the name of a parameter. Fix: use another name.")
-            arguments |= more
+        if self._var_keyword is not None:
+            extra_keywords = arguments.pop(self._var_keyword, {})
+            if conflicts := extra_keywords.keys() & {
+                self._job_parameter,
+                self._var_positional,
+                *self._positional_names,
+            }:
+                raise TypeError(
+                    f"{self._name}(): {min(conflicts)!r} is the name of a parameter. Fix: use another name."
+                )
+            arguments |= extra_keywords
         return arguments
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        """The value of a job. Raises TypeError unless a worker would get equal arguments."""
-        arguments = dict(zip(self._positions, args, strict=False), **kwargs)
-        if len(arguments) != len(args) + len(kwargs) or self._more_kwargs or self._needs_positions:
-            arguments = self.named(args, kwargs)
+        """Return the value of a job that calls the function with these arguments.
+
+        The JSON is decoded again as a check. Raises TypeError unless a worker would get equal arguments.
+        """
+        # This shortcut names the arguments of a simple call. `name_arguments` handles all others, but is slower.
+        arguments = dict(zip(self._positional_names, args, strict=False), **kwargs)
+        has_named_all = len(arguments) == len(args) + len(kwargs)
+        if not has_named_all or self._var_keyword or self._needs_positions:
+            arguments = self.name_arguments(args, kwargs)
         call = {"function": self._name, "arguments": arguments}
-        adapter = self._adapter
-        first = None
+        serializer = self._adapter.serializer
+        first_problem = None
+        # Some models survive the round trip only with other options of the serializer.
         for by_alias, round_trip in (True, False), (True, True), (False, True):
             try:
-                value = adapter.serializer.to_json(call, by_alias=by_alias, warnings=False, round_trip=round_trip)
+                value = serializer.to_json(call, by_alias=by_alias, warnings=False, round_trip=round_trip)
                 problem = difference(arguments, self.decode(value))
             except UnknownCall as error:
-                problem = explained(error.__cause__)
+                problem = explain_mismatch(error.__cause__)
             except Exception as error:
                 problem = reason(error)
             if problem is None:
                 return value
-            first = first or problem
-        self.named(args, kwargs)
+            first_problem = first_problem or problem
+        self.name_arguments(args, kwargs)  # if an argument is missing or unknown, this raises a clearer error
         raise TypeError(
-            f"A service would not call {self._name} with these arguments: {first}. Fix: pass values of the annotated"
-            " types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a UUID. A type"
-            " that is imported under TYPE_CHECKING counts as none."
+            f"A service would not call {self._name} with these arguments: {first_problem}. Fix: pass values of the"
+            " annotated types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a"
+            " UUID. A type that is imported under TYPE_CHECKING counts as none."
         )
 
     def decode(self, value: bytes) -> dict[str, Any]:
-        """The arguments of a job by name. Raises UnknownCall if they do not fit, and ValueError if it is not JSON."""
+        """Return the arguments in the value of a job, by name.
+
+        Raises UnknownCall if they do not fit the function, and ValueError if the value is not JSON.
+        """
         try:
-            found: dict[str, Any] = self._adapter.validator.validate_json(value, **BOTH_NAMES)
+            call: dict[str, Any] = self._adapter.validator.validate_json(value, **BOTH_NAMES)
         except ValidationError as error:
             if error.errors()[0]["type"] == "json_invalid":
                 raise ValueError(f"The job is not JSON: {reason(error)}.") from None
-            raise UnknownCall(f"The arguments do not fit {self._name}: {explained(error)}.") from error
-        arguments: dict[str, Any] = found["arguments"]
+            raise UnknownCall(f"The arguments do not fit {self._name}: {explain_mismatch(error)}.") from error
+        arguments: dict[str, Any] = call["arguments"]
         return arguments
 
     def bind(self, arguments: dict[str, Any], job: Job | None) -> tuple[list[Any], dict[str, Any]]:
-        """What the function is called with, by position and by name. It takes them out of `arguments`."""
-        if self._job is not None:
-            arguments[self._job] = job
-        if not (self._by_position or self._more_args):
+        """Return the `args` and `kwargs` for a call of the function, with `job` if it has such a parameter.
+
+        This changes `arguments`: what is not passed by position remains in it, and it is returned as `kwargs`.
+        """
+        if self._job_parameter is not None:
+            arguments[self._job_parameter] = job
+        if not (self._passed_by_position or self._var_positional):
             return [], arguments
-        args = [arguments.pop(each.name, each.default) for each in self._by_position]
-        return [*args, *(arguments.pop(self._more_args, ()) if self._more_args else ())], arguments
+        args = [arguments.pop(parameter.name, parameter.default) for parameter in self._passed_by_position]
+        if self._var_positional:
+            args += arguments.pop(self._var_positional, ())
+        return args, arguments
 
     # --- inside --------------------------------------------------------------------------------------------------
 
     @functools.cached_property
     def _adapter(self) -> TypeAdapter[Any]:
-        def schema(_: Any, handler: Any) -> core_schema.CoreSchema:
-            fields = {}
-            more = None
-            now = signature_of(self._function).parameters
-            for each in self._sent.parameters.values():
-                kind = now[each.name].annotation
-                kind = Any if kind is Parameter.empty or isinstance(kind, str) else kind
-                try:
-                    found = strictly(handler.generate_schema(with_structs(kind)))
-                except Exception:
-                    if isinstance(self._function, functools.partial) and each.name in self._function.keywords:
-                        continue
-                    raise TypeError(
-                        f"A job cannot have the parameter `{each}` of {self._name}: JSON cannot store this type. Fix:"
-                        " pass an id, or use a dataclass or a pydantic model whose types are not under TYPE_CHECKING."
-                    ) from None
-                if each.kind is Parameter.VAR_KEYWORD:
-                    more = found
-                elif each.kind is Parameter.VAR_POSITIONAL:
-                    found = core_schema.tuple_schema([found], variadic_item_index=0)
-                    fields[each.name] = core_schema.typed_dict_field(found, required=False)
-                else:
-                    found = core_schema.nullable_schema(found) if each.default is None else found
-                    fields[each.name] = core_schema.typed_dict_field(found, required=each.default is Parameter.empty)
-            arguments = core_schema.typed_dict_schema(
-                fields, extra_behavior="forbid" if more is None else "allow", extras_schema=more
-            )
-            parts = {"function": core_schema.str_schema(), "arguments": arguments}
-            return core_schema.typed_dict_schema({name: core_schema.typed_dict_field(at) for name, at in parts.items()})
+        """The adapter of pydantic that encodes and validates the value of a job."""
+        return adapter_for(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
 
-        return adapter_for(Annotated[Any, GetPydanticSchema(schema)])
+    def _build_job_schema(self, _source_type: Any, handler: Any) -> core_schema.CoreSchema:
+        """Return pydantic's schema for `{"function": …, "arguments": {…}}`. `handler` generates those of the types."""
+        fields = {}
+        extra_keywords_schema = None
+        resolved_parameters = signature_of(self._function).parameters  # more annotations may be known by now
+        for parameter in self._sent_signature.parameters.values():
+            schema = self._build_parameter_schema(parameter, resolved_parameters[parameter.name].annotation, handler)
+            if schema is None:
+                continue
+            if parameter.kind is Parameter.VAR_KEYWORD:
+                extra_keywords_schema = schema
+            elif parameter.kind is Parameter.VAR_POSITIONAL:
+                tuple_schema = core_schema.tuple_schema([schema], variadic_item_index=0)
+                fields[parameter.name] = core_schema.typed_dict_field(tuple_schema, required=False)
+            else:
+                if parameter.default is None:
+                    schema = core_schema.nullable_schema(schema)
+                is_required = parameter.default is Parameter.empty
+                fields[parameter.name] = core_schema.typed_dict_field(schema, required=is_required)
+        arguments_schema = core_schema.typed_dict_schema(
+            fields,
+            extra_behavior="forbid" if extra_keywords_schema is None else "allow",
+            extras_schema=extra_keywords_schema,
+        )
+        return core_schema.typed_dict_schema(
+            {
+                "function": core_schema.typed_dict_field(core_schema.str_schema()),
+                "arguments": core_schema.typed_dict_field(arguments_schema),
+            }
+        )
+
+    def _build_parameter_schema(self, parameter: Parameter, annotation: Any, handler: Any) -> Any:
+        """Return pydantic's schema for one parameter. Raises TypeError if JSON cannot store its type.
+
+        If a `functools.partial` has bound such a parameter, no job needs to pass it, and the result is None.
+        """
+        if annotation is Parameter.empty or isinstance(annotation, str):
+            annotation = Any
+        try:
+            return make_numbers_strict(handler.generate_schema(adapt_msgspec_structs(annotation)))
+        except Exception:
+            if isinstance(self._function, functools.partial) and parameter.name in self._function.keywords:
+                return None
+            raise TypeError(
+                f"A job cannot have the parameter `{parameter}` of {self._name}: JSON cannot store this type. Fix:"
+                " pass an id, or use a dataclass or a pydantic model whose types are not under TYPE_CHECKING."
+            ) from None
 
 
-def is_job(kind: Any) -> bool:
-    """Whether an annotation is `Job` or `Job | None`."""
-    if isinstance(kind, str):  # imported for type checkers only
-        return re.fullmatch(r"'?(\w+\.)*(Optional\[)?(\w+\.)*Job(\]| \| None)?'?", kind) is not None
-    return kind is Job or (get_origin(kind) in (Union, UnionType) and Job in get_args(kind))
+def is_job_annotation(annotation: Any) -> bool:
+    """Return whether an annotation is `Job` or `Job | None`."""
+    if isinstance(annotation, str):  # imported for type checkers only
+        return re.fullmatch(r"'?(\w+\.)*(Optional\[)?(\w+\.)*Job(\]| \| None)?'?", annotation) is not None
+    return annotation is Job or (get_origin(annotation) in (Union, UnionType) and Job in get_args(annotation))
 
 
-def strictly(schema: Any) -> Any:
-    """The same schema without conversions of numbers, such as "007" to 7. Classes keep their own rules."""
+def make_numbers_strict(schema: Any) -> Any:
+    """Return a copy of a pydantic schema that converts nothing to a number or bool, such as "007" to 7.
+
+    This also applies inside unions and containers. Classes keep their own rules.
+    """
+    if isinstance(schema, list):
+        return [make_numbers_strict(item) for item in schema]
     if not isinstance(schema, dict):
-        return [strictly(each) for each in schema] if isinstance(schema, list) else schema
+        return schema
     if schema["type"] in ("int", "float", "bool"):
         return schema | {"strict": True}
     if schema["type"] not in ("nullable", "union", "list", "tuple", "set", "frozenset", "dict"):
         return schema
-    parts = schema.keys() & {"schema", "choices", "items_schema", "values_schema"}
-    return schema | {part: strictly(schema[part]) for part in parts}
+    nested_keys = schema.keys() & {"schema", "choices", "items_schema", "values_schema"}
+    return schema | {key: make_numbers_strict(schema[key]) for key in nested_keys}
 
 
-def with_structs(kind: Any) -> Any:
-    """The same type for pydantic, which does not know the structs of msgspec."""
-    if not has_structs(kind):
-        return kind
+def adapt_msgspec_structs(annotation: Any) -> Any:
+    """Return an annotation that pydantic can use: if it contains structs of msgspec, msgspec converts the values."""
+    if not has_structs(annotation):
+        return annotation
     import msgspec
 
-    decode = PlainValidator(lambda value: msgspec.json.decode(msgspec.json.encode(value), type=kind))
+    decode = PlainValidator(lambda value: msgspec.json.decode(msgspec.json.encode(value), type=annotation))
     return Annotated[Any, decode, PlainSerializer(msgspec.to_builtins)]
 
 
-def explained(error: Any) -> str:
-    """Which argument does not fit, and why. Without its value, which may be secret."""
+def explain_mismatch(error: Any) -> str:
+    """Return which argument does not fit and why, from pydantic's error. The value is left out: it may be secret."""
     return reason(error).removeprefix("arguments.").replace("Extra inputs are not permitted", "there is no such name")

@@ -14,13 +14,15 @@ if TYPE_CHECKING:
     from redbroker.remote.engine import RemoteEngine
 
 
-def store_of(app: Sender, queue: str) -> QueueStore:
-    """That of a running app. It is another one after a restart."""
-    if isinstance(engine := app.engine, Engine):
-        return RedisStore(engine, queue, store_s(app))
-    return cast("RemoteEngine", engine).queue_store(queue, store_s(app))
+def get_queue_store(sender: Sender, queue: str) -> QueueStore:
+    """Return the store of a queue in the running app. Do not keep it: after a restart, it is another one."""
+    engine = sender.engine
+    timeout_s = get_store_timeout_s(sender)
+    if isinstance(engine, Engine):
+        return RedisStore(engine, queue, timeout_s)
+    return cast("RemoteEngine", engine).queue_store(queue, timeout_s)
 
 
-def store_s(app: Sender) -> float:
-    """For how long a change is repeated."""
-    return min(STORE_S, app.config.delivery_timeout_ms / 1000)
+def get_store_timeout_s(sender: Sender) -> float:
+    """Return for how long a change in the store is repeated if it fails."""
+    return min(STORE_S, sender.config.delivery_timeout_ms / 1000)

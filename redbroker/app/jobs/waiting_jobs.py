@@ -1,7 +1,7 @@
 """Stores jobs that are not in the topic yet: they wait for their time, or belong to a schedule.
 
-They wait in Redis beside the partition, see `engine.delayed`. Jobs with a unique text are always in partition 0. So
-Redis finds the other job with this text, also after partitions were added.
+They wait in Redis beside the partition, see `engine.delayed`. Jobs with a unique key are always in partition 0. So
+Redis finds the other job with this key, also after partitions were added.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.stores import store_of, store_s
+from redbroker.app.jobs.stores import get_queue_store, get_store_timeout_s
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import partition_of_key
 from redbroker.engine.shares.delayed import Place
 from redbroker.jobs.origin import Origin
-from redbroker.jobs.records import UNIQUE_PARTITION
-from redbroker.jobs.repeated import PAUSE_S, repeated
-from redbroker.jobs.timetable import text_of
+from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION
+from redbroker.jobs.repeated import BACKOFF_S, repeated
+from redbroker.jobs.timetable import encode_timetable
 from redbroker.wire.records import Record, build_batch
 
 if TYPE_CHECKING:
@@ -40,86 +40,114 @@ log = logging.getLogger(logger_name(__name__))
 class WaitingJobs:
     """The waiting jobs and the schedules of one queue."""
 
-    def __init__(self, app: Sender, options: QueueOptions) -> None:
-        self._app = app
+    def __init__(self, sender: Sender, options: QueueOptions) -> None:
+        self._sender = sender
         self._options = options
-        self._store_s = store_s(app)
+        self._timeout_s = get_store_timeout_s(sender)
 
     async def add(
         self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
     ) -> Place:
-        """Store a job that can start at `due_ms`; 0 is `delay_ms` from now. Raises DeliveryError.
+        """Store a job beside the log until it is due, and return where it is. Raises DeliveryError.
 
-        If there is an unfinished job with the same `unique` text, nothing is stored, and the result is that job.
-        `origin`: of a job with `result=`, see `register`.
+        due_ms, delay_ms   the job can start at `due_ms`, or if that is 0, after `delay_ms` by the clock of Redis
+        unique             if an unfinished job has this key, nothing is stored, and the result describes that job
+        origin             for a job with `result=`: it is stored, too, so that `app.job(id)` finds the job
         """
-        due_by_app_ms = due_ms or self._app.clock.now_ms() + delay_ms
-        batch = batch_of(record, due_by_app_ms)
+        due_by_app_ms = due_ms or self._sender.clock.now_ms() + delay_ms
+        batch = build_job_batch(record, due_by_app_ms)
 
-        async def add() -> Place:
-            topic = await self._app.existing_topic(record.topic)
+        async def store_job() -> Place:
+            topic = await self._sender.existing_topic(record.topic)
             key = id.encode() if record.key is None else record.key  # a repeated id leads to the same partition
-            number = UNIQUE_PARTITION if unique else partition_of_key(key, topic.partitions)
-            stored = await self.store.add(topic, number, id, batch, due_ms, delay_ms, unique, origin is not None)
-            return Place(topic, number, stored, unique=unique)
+            partition = UNIQUE_PARTITION if unique else partition_of_key(key, topic.partitions)
+            stored_id = await self.store.add(
+                topic,
+                partition,
+                id,
+                batch,
+                due_ms=due_ms,
+                delay_ms=delay_ms,
+                unique=unique,
+                findable=origin is not None,
+            )
+            return Place(topic, partition, stored_id, unique=unique)
 
         try:
-            place = await repeated(add, self._store_s)
+            place = await repeated(store_job, self._timeout_s)
         except KafkaError as error:
-            failed = ProducerRecord(record.topic, record.value, record.key, record.headers, None, due_by_app_ms)
-            raise DeliveryError(error.code, error.message, failed) from error
+            partition = None
+            failed_record = ProducerRecord(
+                record.topic, record.value, record.key, record.headers, partition, due_by_app_ms
+            )
+            raise DeliveryError(error.code, error.message, failed_record) from error
         if origin is not None and place.id == id:
             await self.register(id, origin, place)
         return place
 
-    async def register(self, id: str, origin: Origin, place: Place | None) -> None:
-        """Store what `app.job(id)` needs. The job is stored already, so an error is only logged."""
-        where = place or (None, 0, id, -1, "")
-        delay_ms = max(0, origin.due_ms - self._app.clock.now_ms())
-        queue = self._options.name
-        note = partial(
+    async def register(self, job_id: str, origin: Origin, place: Place | None) -> None:
+        """Store the first state of a job with `result=`, so that `app.job(id)` finds it.
+
+        `place` is None if it is unknown where the job is. The job itself is stored already, so an error is only logged.
+        """
+        topic, partition, place_id, offset, unique = place or (None, 0, job_id, NO_OFFSET, "")
+        delay_ms = max(0, origin.due_ms - self._sender.clock.now_ms())
+        store_state = partial(
             self.store.register,
-            *where,
+            topic,
+            partition,
+            place_id,
+            offset,
+            unique,
             function=origin.function,
             keep_ms=origin.keep_ms,
             due_ms=origin.due_ms,
             delay_ms=delay_ms,
-            durable=self._app.config.acks == -1,
+            durable=self._sender.config.acks == -1,  # Kafka's value for acks=all
             data=origin.call.encode(),
         )
         try:
-            await repeated(note, self._store_s)
+            await repeated(store_state, self._timeout_s)
         except KafkaError as error:
-            log.warning("Queue %s: job %s is stored, but has no status until it begins: %s", queue, id, error)
+            queue = self._options.name
+            log.warning("Queue %s: job %s is stored, but has no status until it begins: %s", queue, job_id, error)
 
     async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
-        """Store a schedule. It replaces one with the same name, of any priority."""
-        text = text_of(every, tz)
-        batch = batch_of(record, 0)
+        """Store a schedule with the name `unique`. It replaces one with the same name, of any priority."""
+        timetable = encode_timetable(every, tz)
+        batch = build_job_batch(record, timestamp_ms=0)  # each job gets its time when it is sent
 
-        async def store() -> bool:
-            return await self.store.schedule(await self._app.existing_topic(record.topic), unique, text, batch)
+        async def store_schedule() -> bool:
+            store = self.store
+            topic = await self._sender.existing_topic(record.topic)
+            return await store.schedule(topic, unique, timetable, batch)
 
-        while not await repeated(store, self._store_s):  # noqa: ASYNC110
-            await asyncio.sleep(random.uniform(0, PAUSE_S))  # another process may store it, too, with its own priority
+        while not await repeated(store_schedule, self._timeout_s):  # noqa: ASYNC110
+            await asyncio.sleep(
+                random.uniform(0, BACKOFF_S)
+            )  # another process may store it, too, with its own priority
 
     async def cancel(self, unique: str) -> bool:
-        """Cancel a job that does not run, or delete a schedule, with this text. Returns whether there was one."""
-        return any([await self.store.cancel_unique(self._topic(name), unique) for name in self._options.topics])
+        """Cancel the waiting jobs and the schedules with this key, in all priorities. Return whether there was one."""
+        has_cancelled = False
+        for name in self._options.topics:
+            if await self.store.cancel_unique(self._get_topic(name), unique):
+                has_cancelled = True
+        return has_cancelled
 
     @property
     def store(self) -> QueueStore:
-        """That of the running app."""
-        return store_of(self._app, self._options.name)
+        """The store of this queue in the running app."""
+        return get_queue_store(self._sender, self._options.name)
 
-    def _topic(self, name: str) -> Topic:
-        """The topic with this name, which the app has created."""
-        topic = self._app.engine.topics.get(name)
+    def _get_topic(self, name: str) -> Topic:
+        """Return a topic that the app has created. Raises RuntimeError if it was deleted since."""
+        topic = self._sender.engine.topics.get(name)
         if topic is None:
             raise RuntimeError(f"The topic {name} was deleted. Fix: restart the app, which creates it.")
         return topic
 
 
-def batch_of(record: EncodedRecord, time_ms: int) -> bytes:
-    """A batch with one record."""
-    return build_batch([Record(0, time_ms, record.key, record.value, record.headers)])
+def build_job_batch(record: EncodedRecord, timestamp_ms: int) -> bytes:
+    """Return a record batch that has only this job."""
+    return build_batch([Record(0, timestamp_ms, record.key, record.value, record.headers)])

@@ -20,14 +20,17 @@ CONCURRENCY = 16
 CONCURRENCY_MAX = 10_000
 DRAIN_S = 10.0
 ONLY = ""
-"""The name of the function of `@queue.worker`."""
+"""The name under which `Worker.targets` has the one function of `@queue.worker`."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """A function for jobs, and how it is called; `Queue.function` describes the fields.
+    """A function for jobs, and how it is called. Raises TypeError if it cannot be called in this way.
 
-    signature   None for the function of `@queue.worker`, which is called with the value of the job
+    timeout_s     the time limit of an attempt, or None
+    signature     None for the function of `@queue.worker`, which is called with the value of the job
+    own_process   whether it runs in child processes
+    has_result    whether it was declared with `result=`
     """
 
     function: Callable[..., Any]
@@ -42,17 +45,18 @@ class Target:
             raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
         if not isinstance(self.own_process, bool):
             raise TypeError(f"own_process = {self.own_process!r} is wrong: True or False. `concurrency` is the number.")
-        handler = Handler(self.function, kind=Job, signature=self.signature)  # raises TypeError if it cannot be called
+        # This raises TypeError if the function cannot be called.
+        handler = Handler(self.function, kind=Job, signature=self.signature)
         if self.own_process and handler.is_async:
             raise TypeError(
-                f"{handler.name} is async, but own_process=True is for plain functions. Fix: remove own_process=True,"
-                " or write `def` and call asyncio.run(…) in it."
+                f"{handler.name} is async, but own_process=True is for synchronous functions. Fix: remove"
+                " own_process=True, or write `def` and call asyncio.run(…) in it."
             )
 
 
 @dataclass(frozen=True)
 class Worker:
-    """The functions of a queue by name, and their limits; `Queue.worker` describes these."""
+    """The functions of a queue by name, how many jobs run at once, and for how long they may finish at a stop."""
 
     concurrency: int
     drain_s: float
@@ -64,19 +68,25 @@ class Worker:
             raise ValueError(f"concurrency = {self.concurrency} is wrong: 1 to {CONCURRENCY_MAX}.")
 
     @property
-    def attempts(self) -> tuple[int, int]:
-        """The attempts that Redis allows a job, and the first one that can be the last. See acquire.lua.
+    def attempt_limits(self) -> tuple[int, int]:
+        """The number of attempts that Redis allows a job, and the first attempt that can be the last. See acquire.lua.
 
         Functions count their attempts themselves: another version of the app may have one with more.
         """
-        counts = [each.retry.attempts for each in self.targets.values()]
+        attempt_counts = [target.retry.attempts for target in self.targets.values()]
         if ONLY in self.targets:
-            return counts[0], counts[0]
-        return ATTEMPTS_MAX, min((each for each in counts if each > 2), default=ATTEMPTS_MAX)
+            return attempt_counts[0], attempt_counts[0]
+        earliest_last_attempt = min((count for count in attempt_counts if count > 2), default=ATTEMPTS_MAX)
+        return ATTEMPTS_MAX, earliest_last_attempt
 
     def check_annotation(self, value_type: Any) -> str | None:
-        """Return the log line for a wrong annotation. Raises TypeError if the worker cannot take such values."""
-        if (target := self.targets.get(ONLY)) is None:
+        """Compare the annotation of the `@queue.worker` function with the type of the queue's values.
+
+        Return a line for the log if the annotation is wrong, or else None. Raises TypeError if the function cannot take
+        such values at all.
+        """
+        target = self.targets.get(ONLY)
+        if target is None:
             return None
         handler = Handler(target.function, kind=Job)
         return check_value_type(target.function, handler.name, handler.value_type, value_type, "queue")

@@ -19,13 +19,20 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
-LANES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING, "job polls")
-"""A quota pauses a whole connection."""
-FULL_BYTES = 1 << 19
+CONNECTION_NAMES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING, "job polls")
+"""The connection for each call that does not use "job calls". They are separate, because a quota pauses a whole one."""
+FULL_REQUEST_BYTES = 1 << 19
+
+
+QueuedCall = tuple[dict[str, Any], asyncio.Future[Any]]
+"""The fields of a call in the request, and the future for its result or exception."""
 
 
 class QueueCalls:
-    """Any worker serves any queue. A process chooses one at random, and another one if that fails or stops."""
+    """Sends the requests for queues to one worker. Any worker serves any queue.
+
+    A process chooses one at random, and another one if that fails or stops.
+    """
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics, tasks: Tasks) -> None:
         self.brokers = brokers
@@ -33,69 +40,96 @@ class QueueCalls:
         self._tasks = tasks
         self.is_plain = not brokers.has("call_queues")
         self._worker: Address | None = None
-        self._failed: Address | None = None
-        self._waiting: dict[str, deque[tuple[dict[str, Any], asyncio.Future[Any]]]] = {}  # by lane, while it sends
+        self._failed_worker: Address | None = None
+        self._queued_calls: dict[str, deque[QueuedCall]] = {}  # by connection, while a task sends on it
 
-    async def ask(self, api: str, **fields: Any) -> Any:
-        """Return the response of the worker, or raise its error."""
-        if self._worker not in (live := self.brokers.nodes.values()):
-            self._worker = random.choice([each for each in live if each != self._failed] or [*live])
+    async def send_request(self, api: str, **fields: Any) -> Any:
+        """Send a request to the chosen worker, and return its response or raise its error.
+
+        If the worker is lost or lacks the API, this raises a retriable KafkaError, and the next request goes to
+        another.
+        """
+        live_workers = self.brokers.nodes.values()
+        if self._worker not in live_workers:
+            candidates = [worker for worker in live_workers if worker != self._failed_worker]
+            self._worker = random.choice(candidates or list(live_workers))
         worker = self._worker
         try:
-            return self._checked(await self.brokers.ask(api, to=worker, **fields))
+            response = await self.brokers.ask(api, to=worker, **fields)
+            return self._check_result(response)
         except KafkaError as error:
-            if not (is_lost(error) or error.code is ErrorCode.UNSUPPORTED_VERSION):  # as during an update
+            lacks_api = error.code is ErrorCode.UNSUPPORTED_VERSION  # as during an update
+            if not (is_lost(error) or lacks_api):
                 raise
             if self._worker == worker:
                 self._worker = None
-                self._failed = worker
+                self._failed_worker = worker
             self.topics.changed()
             raise KafkaError(ErrorCode.NETWORK_EXCEPTION, error.message) from None
 
     async def call(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
-        """Return the result of a call."""
+        """Let a worker run the method `name` of `Calls` for a queue, and return its result. Raises KafkaError.
+
+        `data` and `topic` are removed from `arguments`: they have fields of their own.
+        """
         call = {"queue": queue, "call": name, "data": arguments.pop("data", b"")}
-        if (topic := arguments.pop("topic", None)) is not None:
+        topic = arguments.pop("topic", None)
+        if topic is not None:
             call["topic_id"] = topic.id
         call["arguments"] = to_json(arguments, bytes_mode="base64")
-        lane = LANES.get(name, "job calls")
-        if lane not in self._waiting:
-            self._waiting[lane] = deque()
-            self._tasks.start(self._send(lane))
+        connection_name = CONNECTION_NAMES.get(name, "job calls")
+        if connection_name not in self._queued_calls:
+            self._queued_calls[connection_name] = deque()
+            self._tasks.start(self._send_queued_calls(connection_name))
         future = asyncio.get_running_loop().create_future()
-        self._waiting[lane].append((call, future))
-        return format_of(name).result.validate_json(bytes(self._checked(await future).json))
+        self._queued_calls[connection_name].append((call, future))
+        result = self._check_result(await future)
+        return format_of(name).result.validate_json(bytes(result.json))
 
-    def _checked(self, result: Any) -> Any:
+    def _check_result(self, result: Any) -> Any:
+        """Return a response or the result of a call, or raise its error. An unknown topic reloads the topics."""
         if isinstance(result, Exception):
             raise result
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_ID:
             self.topics.changed()
         return checked(result)
 
-    async def _send(self, lane: str) -> None:
-        waiting = self._waiting[lane]
-        sent = list[tuple[dict[str, Any], asyncio.Future[Any]]]()
+    async def _send_queued_calls(self, connection_name: str) -> None:
+        """Send the queued calls of a connection, one request at a time, and resolve their futures until none is left.
+
+        A call that a quota has rejected is queued again. If this task is cancelled, all calls get a network error.
+        """
+        queued = self._queued_calls[connection_name]
+        in_flight = list[QueuedCall]()
         try:
-            while waiting:
-                sent = []
-                nbytes = 0
-                while waiting and len(sent) < CALLS_MAX and nbytes < FULL_BYTES:
-                    call, future = waiting.popleft()
-                    if not future.done():
-                        sent.append((call, future))
-                        nbytes += len(call["data"]) + len(call["arguments"])
+            while queued:
+                in_flight = _take_calls_for_request(queued)
                 try:
-                    results = (await self.ask("call_queues", lane=lane, calls=[call for call, _ in sent])).results
+                    calls = [call for call, _ in in_flight]
+                    response = await self.send_request("call_queues", lane=connection_name, calls=calls)
+                    results = response.results
                 except Exception as error:
-                    results = [error] * len(sent)
-                for (call, future), result in zip(sent, results, strict=True):
-                    if getattr(result, "error_code", 0) == ErrorCode.THROTTLING_QUOTA_EXCEEDED:
-                        waiting.append((call, future))  # it has not begun
+                    results = [error] * len(in_flight)
+                for (call, future), result in zip(in_flight, results, strict=True):
+                    if getattr(result, "error_code", None) == ErrorCode.THROTTLING_QUOTA_EXCEEDED:
+                        queued.append((call, future))  # it has not begun
                     elif not future.done():
                         future.set_result(result)
                 await asyncio.sleep(0)  # their callers often have a next call
         finally:
-            for _, future in (*sent, *self._waiting.pop(lane)):
+            del self._queued_calls[connection_name]
+            for _, future in (*in_flight, *queued):
                 if not future.done():
                     future.set_result(KafkaError(ErrorCode.NETWORK_EXCEPTION, "The connection was closed."))
+
+
+def _take_calls_for_request(queued: deque[QueuedCall]) -> list[QueuedCall]:
+    """Remove and return the first calls, until a request is full. Those whose callers were cancelled are dropped."""
+    calls = list[QueuedCall]()
+    request_bytes = 0
+    while queued and len(calls) < CALLS_MAX and request_bytes < FULL_REQUEST_BYTES:
+        call, future = queued.popleft()
+        if not future.done():
+            calls.append((call, future))
+            request_bytes += len(call["data"]) + len(call["arguments"])
+    return calls

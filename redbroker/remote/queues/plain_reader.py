@@ -1,7 +1,7 @@
 """Locks jobs with ShareFetch and ShareAcknowledge (KIP-932), for brokers without LockJobs.
 
 A session allows one request at a time, so a fetch that waits would hold up acknowledgements: the member polls. Kafka
-cannot release a job for later, so the member keeps it locked during the pause before its next attempt.
+cannot release a job for later, so the member keeps it locked during the backoff before its next attempt.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine.shares.reader import Delivery, divide
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.remote.brokers import GROUP, checked
-from redbroker.remote.queues.reader import job_batches
+from redbroker.remote.queues.reader import parse_job_batches
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -31,160 +31,229 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
-TYPES = {"accept": 1, "release": 2, "return": 2, "reject": 3, "renew": 4}
+ACKNOWLEDGE_TYPES = {"accept": 1, "release": 2, "return": 2, "reject": 3, "renew": 4}
+"""Kafka's codes for the types of acknowledgements."""
 RECORD_LIMIT = 1
+"""Kafka's code for the acquire mode that locks no more than `max_records`."""
 EPOCH_MAX = 2**31 - 1
-Configs = Callable[["Address"], Awaitable[Mapping[str, str]]]
+LoadConfigs = Callable[["Address"], Awaitable[Mapping[str, str]]]
 POLL_S = 0.005
 POLL_S_MAX = 0.25
 
 
 @dataclass
 class Session:
-    """That with one broker. When it ends, the broker releases its jobs."""
+    """The share session with one broker. When it ends, the broker releases its jobs.
+
+    `epoch` is 0 while there is none. `lock` lets one request use it at a time.
+    """
 
     epoch: int = 0
     partitions: set[tuple[UUID, int]] = field(default_factory=set)
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class PlainShare(NamedTuple):
-    """See `Share`."""
+    """A partition in which the member acknowledges jobs with ShareAcknowledge: a `Share`."""
 
     topic_partition: tuple[Topic, int]
     acknowledge: Callable[[str, ShareLimits, Sequence[Acknowledgement]], Awaitable[list[int]]]
 
 
 class PlainReader:
-    """See `Reader`. `configs` returns those of the group that a broker knows."""
+    """A `Reader` that uses only Kafka's APIs. `load_configs` returns the configs of the group that a broker knows."""
 
     new_first = False
     unread = 0
     oldest_ms = None
 
-    def __init__(self, brokers: Brokers, topics: RemoteTopics, queue: str, member: str, configs: Configs) -> None:
+    def __init__(
+        self, brokers: Brokers, topics: RemoteTopics, queue: str, member_id: str, load_configs: LoadConfigs
+    ) -> None:
         self._brokers = brokers
         self._topics = topics
         self._queue = queue
-        self._member = member
+        self._member_id = member_id
         self._sessions: dict[Address, Session] = defaultdict(Session)
-        self._configs = configs
-        self._pauses = Tasks()
-        self._polls = Backoff(POLL_S, POLL_S_MAX)
+        self._load_configs = load_configs
+        self._backoff_tasks = Tasks()
+        self._poll_backoff = Backoff(POLL_S, POLL_S_MAX)
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
-        self._polls.failures = 0
+        """Poll quickly again, because the partitions have changed."""
+        self._poll_backoff.failures = 0
 
-    def share(self, topic: Topic, number: int) -> Any:
-        return PlainShare((topic, number), partial(self._acknowledge, topic, number))
+    def share(self, topic: Topic, partition: int) -> Any:
+        """Return the object with which the member acknowledges the jobs of a partition."""
+        return PlainShare((topic, partition), partial(self._acknowledge, topic, partition))
 
     async def wait(self, partitions: Partitions, timeout_s: float) -> None:
+        """Sleep until the next poll. The delay grows while there are no jobs."""
         self.unread = 0
-        await self._polls.pause()
+        await self._poll_backoff.pause()
 
     async def look(self, partitions: Partitions) -> None:
-        """Kafka also counts the jobs that run."""
-        self.unread = sum(max(0, each.lag) for each in (await progress(self._brokers, self._queue)).values())
+        """Set `unread` to the lag of the group. In that, Kafka also counts the jobs that run."""
+        offsets = await load_group_offsets(self._brokers, self._queue)
+        self.unread = sum(max(0, partition.lag) for partition in offsets.values())
 
     async def close(self) -> None:
-        await self._pauses.stop()
-        self._brokers.close_lane(self._member)
+        """Stop holding jobs for their retries, and close the member's connections."""
+        await self._backoff_tasks.stop()
+        self._brokers.close_lane(self._member_id)
 
     async def read(self, partitions: Partitions, *, max_records: int, max_bytes: int) -> list[Delivery | KafkaError]:
-        """The partitions are those of one topic. Their leaders are asked one after another, until one has jobs."""
-        found = dict[int, Delivery | KafkaError]()
-        led = defaultdict[Any, list[int]](list)
-        for topic, number in partitions:
-            led[self._topics.leader(topic, number)].append(number)
-        for leader, numbers in led.items():
+        """Lock jobs in partitions of one topic, and return a delivery or an error for each partition.
+
+        Their leaders are asked one after another, until one has jobs.
+        """
+        deliveries = dict[int, Delivery | KafkaError]()
+        partitions_by_leader = defaultdict[Any, list[int]](list)  # without a leader, the key is a KafkaError
+        for topic, partition in partitions:
+            partitions_by_leader[self._topics.leader(topic, partition)].append(partition)
+        for leader, led_partitions in partitions_by_leader.items():
             try:
-                for result in await self._fetch(raised(leader), topic, numbers, max_records, max_bytes):
-                    found[result.partition_index] = self._error(result, topic) or await self._delivery(topic, result)
+                results = await self._fetch(raised(leader), topic, led_partitions, max_records, max_bytes)
+                for result in results:
+                    partition_error = self._find_error(result, topic)
+                    deliveries[result.partition_index] = partition_error or await self._build_delivery(topic, result)
             except KafkaError as error:
                 self._topics.changed()
-                found |= dict.fromkeys(numbers, error)
-            if any(isinstance(each, Delivery) and each.ranges for each in found.values()):
-                self._polls.failures = 0
+                deliveries |= dict.fromkeys(led_partitions, error)
+            if any(isinstance(delivery, Delivery) and delivery.ranges for delivery in deliveries.values()):
+                self._poll_backoff.failures = 0
                 break
-        return [found.get(number, Delivery()) for _, number in partitions]
+        return [deliveries.get(partition, Delivery()) for _, partition in partitions]
 
-    async def _fetch(self, leader: Address, topic: Topic, numbers: list[int], most: int, max_bytes: int) -> list[Any]:
+    async def _fetch(
+        self, leader: Address, topic: Topic, partitions: list[int], max_records: int, max_bytes: int
+    ) -> list[Any]:
+        """Send a ShareFetch for exactly these partitions, and return its results for them.
+
+        Raises KafkaError if a session would begin before the leader knows the configs of the group.
+        """
         session = self._sessions[leader]
-        wanted = {(topic.id, each) for each in numbers}
-        if not session.epoch and "share.auto.offset.reset" not in await self._configs(leader):
+        requested = {(topic.id, partition) for partition in partitions}
+        if not session.epoch and "share.auto.offset.reset" not in await self._load_configs(leader):
             raise KafkaError(ErrorCode.INVALID_CONFIG, f"{leader} lacks the configs of the group, and would skip jobs.")
-        async with session.turn:
-            others = session.partitions - wanted if session.epoch else ()
-            session.partitions = wanted
-            return await self._ask(
+        async with session.lock:
+            forgotten = session.partitions - requested if session.epoch else set()
+            session.partitions = requested
+            return await self._send_request(
                 "share_fetch",
                 leader,
                 topic,
-                [{"partition_index": each} for each in numbers],
-                max_records=most,
-                batch_size=most,
+                [{"partition_index": partition} for partition in partitions],
+                max_records=max_records,
+                batch_size=max_records,
                 max_bytes=max_bytes,
                 min_bytes=1,
                 share_acquire_mode=RECORD_LIMIT,
-                forgotten_topics_data=[{"topic_id": topic_id, "partitions": [number]} for topic_id, number in others],
+                forgotten_topics_data=[
+                    {"topic_id": topic_id, "partitions": [partition]} for topic_id, partition in forgotten
+                ],
             )
 
-    async def _delivery(self, topic: Topic, result: Any) -> Delivery:
-        """Kafka also locks offsets without a job."""
-        batches = job_batches(result.records)
-        locked = result.acquired_records
+    async def _build_delivery(self, topic: Topic, result: Any) -> Delivery:
+        """Return the locked jobs in the result of a partition. Kafka also locks offsets without a job: accept those."""
+        batches = parse_job_batches(result.records)
         ranges = [
-            AcquiredRange(each.first_offset, each.last_offset, each.delivery_count, False, b"") for each in locked
+            AcquiredRange(locked.first_offset, locked.last_offset, locked.delivery_count, expired=False, owner=b"")
+            for locked in result.acquired_records
         ]
-        jobs, gaps = divide(sorted(ranges), [(each.base_offset, each.next_offset) for each in batches])
+        batch_spans = [(batch.base_offset, batch.next_offset) for batch in batches]
+        job_ranges, gaps = divide(sorted(ranges), batch_spans)
+        accepts = [Acknowledgement("accept", gap.first_offset, gap.last_offset) for gap in gaps]
         with contextlib.suppress(KafkaError):
-            await self._send(topic, result.partition_index, [Acknowledgement("accept", *each[:2]) for each in gaps])
-        return Delivery(batches, jobs)
+            await self._send_acknowledgements(topic, result.partition_index, accepts)
+        return Delivery(batches, job_ranges)
 
     async def _acknowledge(
-        self, topic: Topic, number: int, member: str, limits: ShareLimits, ends: Sequence[Acknowledgement]
+        self,
+        topic: Topic,
+        partition: int,
+        member_id: str,
+        limits: ShareLimits,
+        acknowledgements: Sequence[Acknowledgement],
     ) -> list[int]:
-        """Kafka applies all acknowledgements of a request, or none. Then each job gets a request of its own."""
-        send = partial(self._send, topic, number)
-        lost = set[int]()
-        applied = [*ends] if await send(ends) else []
-        for index, each in enumerate(() if applied else ends):
-            for offset in range(each.first_offset, each.last_offset + 1):
-                if await send([one := each._replace(first_offset=offset, last_offset=offset)]):
-                    applied.append(one)
-                else:
-                    lost.add(index)
-        for each in applied:
-            if each.delay_ms:
-                self._pauses.start(self._pause(topic, number, limits, each))
-        return sorted(lost)
+        """Apply acknowledgements, and return the indexes of those with a job whose lock is lost.
 
-    async def _pause(self, topic: Topic, number: int, limits: ShareLimits, end: Acknowledgement) -> None:
-        """After an error, the lock ends by itself."""
-        await asyncio.sleep((step_ms := min(end.delay_ms, limits.lock_ms // 3)) / 1000)
+        Kafka applies all acknowledgements of a request, or none. If none, each job gets a request of its own. Jobs that
+        are released with a delay stay locked in a background task until it has passed.
+        """
+        lost_indexes = set[int]()
+        applied = []
+        if await self._send_acknowledgements(topic, partition, acknowledgements):
+            applied = list(acknowledgements)
+        else:
+            for index, acknowledgement in enumerate(acknowledgements):
+                for offset in range(acknowledgement.first_offset, acknowledgement.last_offset + 1):
+                    single = acknowledgement._replace(first_offset=offset, last_offset=offset)
+                    if await self._send_acknowledgements(topic, partition, [single]):
+                        applied.append(single)
+                    else:
+                        lost_indexes.add(index)
+        for acknowledgement in applied:
+            if acknowledgement.delay_ms:
+                self._backoff_tasks.start(self._hold_during_backoff(topic, partition, limits, acknowledgement))
+        return sorted(lost_indexes)
+
+    async def _hold_during_backoff(
+        self, topic: Topic, partition: int, limits: ShareLimits, acknowledgement: Acknowledgement
+    ) -> None:
+        """Sleep for a part of the delay of an acknowledgement, and then send it again with the rest of the delay.
+
+        That renews the lock while some delay is left, and at last releases the jobs. After an error, the lock ends by
+        itself.
+        """
+        step_ms = min(acknowledgement.delay_ms, limits.lock_ms // 3)
+        await asyncio.sleep(step_ms / 1000)
+        remainder = acknowledgement._replace(delay_ms=acknowledgement.delay_ms - step_ms)
         with contextlib.suppress(KafkaError):
-            await self._acknowledge(topic, number, "", limits, [end._replace(delay_ms=end.delay_ms - step_ms)])
+            await self._acknowledge(topic, partition, self._member_id, limits, [remainder])
 
-    async def _send(self, topic: Topic, number: int, ends: Sequence[Acknowledgement]) -> bool:
-        """Returns False if the member has lost one of the locks. Jobs with a delay are renewed."""
-        if not ends:
+    async def _send_acknowledgements(
+        self, topic: Topic, partition: int, acknowledgements: Sequence[Acknowledgement]
+    ) -> bool:
+        """Send one ShareAcknowledge. Return False if the member has lost one of the locks, or its session.
+
+        An acknowledgement with a delay is sent as a renewal. Other errors are raised as KafkaError.
+        """
+        if not acknowledgements:
             return True
-        types = [TYPES["renew" if each.delay_ms else each.type] for each in ends]
-        batches = [
-            {"first_offset": each.first_offset, "last_offset": each.last_offset, "acknowledge_types": [kind]}
-            for each, kind in zip(ends, types, strict=True)
-        ]
-        leader = raised(self._topics.leader(topic, number))
-        async with self._sessions[leader].turn:
-            if not self._sessions[leader].epoch:
+        batches = []
+        has_renewal = False
+        for acknowledgement in acknowledgements:
+            type_name = "renew" if acknowledgement.delay_ms else acknowledgement.type
+            has_renewal |= type_name == "renew"
+            batches.append(
+                {
+                    "first_offset": acknowledgement.first_offset,
+                    "last_offset": acknowledgement.last_offset,
+                    "acknowledge_types": [ACKNOWLEDGE_TYPES[type_name]],
+                }
+            )
+        leader = raised(self._topics.leader(topic, partition))
+        session = self._sessions[leader]
+        async with session.lock:
+            if not session.epoch:
                 return False
-            asked = [{"partition_index": number, "acknowledgement_batches": batches}]
-            [result] = await self._ask("share_acknowledge", leader, topic, asked, is_renew_ack=TYPES["renew"] in types)
-        if (error := self._error(result, topic)) and error.code is not ErrorCode.INVALID_RECORD_STATE:
+            partitions = [{"partition_index": partition, "acknowledgement_batches": batches}]
+            [result] = await self._send_request(
+                "share_acknowledge", leader, topic, partitions, is_renew_ack=has_renewal
+            )
+        error = self._find_error(result, topic)
+        if error is not None and error.code is not ErrorCode.INVALID_RECORD_STATE:
             raise error
         return error is None
 
-    async def _ask(self, api: str, leader: Address, topic: Topic, partitions: list[Any], **fields: Any) -> list[Any]:
+    async def _send_request(
+        self, api: str, leader: Address, topic: Topic, partitions: list[Any], **fields: Any
+    ) -> list[Any]:
+        """Send the next request of the session with a leader, and return its results for the partitions of `topic`.
+
+        The caller holds the lock of the session. After a KafkaError, the next fetch begins a new session.
+        """
         session = self._sessions[leader]
         epoch = session.epoch
         session.epoch = session.epoch % EPOCH_MAX + 1
@@ -192,9 +261,9 @@ class PlainReader:
             response = await self._brokers.ask(
                 api,
                 to=leader,
-                lane=self._member,
+                lane=self._member_id,
                 group_id=self._queue,
-                member_id=self._member,
+                member_id=self._member_id,
                 share_session_epoch=epoch,
                 topics=[{"topic_id": topic.id, "partitions": partitions}],
                 **fields,
@@ -203,19 +272,27 @@ class PlainReader:
         except KafkaError:
             session.epoch = 0
             raise
-        return [result for each in response.responses if each.topic_id == topic.id for result in each.partitions]
+        results = []
+        for topic_response in response.responses:
+            if topic_response.topic_id == topic.id:
+                results += topic_response.partitions
+        return results
 
-    def _error(self, result: Any, topic: Topic) -> KafkaError | None:
+    def _find_error(self, result: Any, topic: Topic) -> KafkaError | None:
+        """Return the error in the result of a partition, or None. After an error, the topics are loaded again."""
         if result.error_code:
             self._topics.changed()
         return self._brokers.error(result, (Permission.READ_TOPIC, topic.name))
 
 
-async def progress(brokers: Brokers, queue: str) -> dict[tuple[UUID, int], Any]:
-    """The `start_offset` and the `lag` of each partition that a share group has read."""
-    async with brokers.coordinator(GROUP, queue) as to:
-        [group] = (await brokers.ask("describe_share_group_offsets", to=to, groups=[{"group_id": queue}])).groups
+async def load_group_offsets(brokers: Brokers, queue: str) -> dict[tuple[UUID, int], Any]:
+    """Return the `start_offset` and `lag` of each partition that a share group has read, by topic id and partition."""
+    async with brokers.coordinator(GROUP, queue) as coordinator:
+        response = await brokers.ask("describe_share_group_offsets", to=coordinator, groups=[{"group_id": queue}])
+        [group] = response.groups
         brokers.check(group, (Permission.DESCRIBE_GROUP, queue))
-    return {
-        (topic.topic_id, each.partition_index): checked(each) for topic in group.topics for each in topic.partitions
-    }
+    offsets = {}
+    for topic in group.topics:
+        for partition in topic.partitions:
+            offsets[topic.topic_id, partition.partition_index] = checked(partition)
+    return offsets

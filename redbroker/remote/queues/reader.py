@@ -21,89 +21,113 @@ if TYPE_CHECKING:
     from redbroker.remote.queues.calls import QueueCalls
 
 WAIT_S_MAX = 5.0
-ERROR_PAUSE_S = 0.1
+ERROR_BACKOFF_S = 0.1
 
 
 class WorkerShare(NamedTuple):
-    """See `Share`."""
+    """A partition in which the member acknowledges jobs through a worker: a `Share`."""
 
     calls: QueueCalls
     queue: str
     topic_partition: tuple[Topic, int]
 
-    async def acknowledge(self, member: str, limits: ShareLimits, ends: Sequence[Acknowledgement]) -> list[int]:
-        topic, number = self.topic_partition
-        lost = list[int]()
-        own = limits.lock_ms, limits.in_flight_max
-        for first in range(0, len(ends), TOGETHER_MAX):
-            some = ends[first : first + TOGETHER_MAX]
-            arguments = {"topic": topic, "number": number, "member": member, "limits": own, "endings": some}
-            lost += [first + index for index in await self.calls.call(self.queue, "acknowledge", arguments)]
-        return lost
+    async def acknowledge(
+        self, member_id: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement]
+    ) -> list[int]:
+        """Send acknowledgements in chunks, and return the indexes of those whose jobs the member has not locked."""
+        topic, partition = self.topic_partition
+        lost_indexes = list[int]()
+        for chunk_start in range(0, len(acknowledgements), TOGETHER_MAX):
+            arguments = {
+                "topic": topic,
+                "number": partition,
+                "member": member_id,
+                "limits": (limits.lock_ms, limits.in_flight_max),
+                "endings": acknowledgements[chunk_start : chunk_start + TOGETHER_MAX],
+            }
+            lost_in_chunk = await self.calls.call(self.queue, "acknowledge", arguments)
+            lost_indexes += [chunk_start + index for index in lost_in_chunk]
+        return lost_indexes
 
 
 class WorkerReader:
-    """See `Reader`. It has a connection of its own."""
+    """A `Reader` that lets a worker lock the jobs. It has a connection of its own."""
 
     def __init__(
-        self, calls: QueueCalls, queue: str, member: str, rules: Callable[[], ShareRules], on_dead: OnDead
+        self, calls: QueueCalls, queue: str, member_id: str, rules: Callable[[], ShareRules], on_dead: OnDead
     ) -> None:
         self._calls = calls
         self._queue = queue
-        self._member = member
+        self._member_id = member_id
         self._rules = rules
         self._on_dead = on_dead
-        self._known: dict[tuple[UUID, int], StoredBatch] = {}  # the last batch of each partition
-        self._counts: dict[UUID, tuple[int, int]] = {}  # `unread` and `oldest_ms` of each topic
+        self._last_batches: dict[tuple[UUID, int], StoredBatch] = {}  # by partition; a worker does not send it again
+        self._backlogs: dict[UUID, tuple[int, int]] = {}  # `unread` and `oldest_ms` of each topic
         self._was_throttled = False
         self.new_first = False
 
     @property
     def unread(self) -> int:
-        return sum(count for count, _ in self._counts.values())
+        """The number of jobs that no member has locked, by the last responses."""
+        return sum(count for count, _ in self._backlogs.values())
 
     @property
     def oldest_ms(self) -> int | None:
-        return min((time_ms for _, time_ms in self._counts.values() if time_ms >= 0), default=None)
+        """The timestamp of the oldest job that no member has locked, or None."""
+        return min((time_ms for _, time_ms in self._backlogs.values() if time_ms >= 0), default=None)
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
-        self._known = {}
-        self._counts = {}
+        """Forget the cached batches and counts, because the partitions have changed."""
+        self._last_batches = {}
+        self._backlogs = {}
 
-    def share(self, topic: Topic, number: int) -> WorkerShare:
-        return WorkerShare(self._calls, self._queue, (topic, number))
+    def share(self, topic: Topic, partition: int) -> WorkerShare:
+        """Return the object with which the member acknowledges the jobs of a partition."""
+        return WorkerShare(self._calls, self._queue, (topic, partition))
 
     async def read(self, partitions: Partitions, *, max_records: int, max_bytes: int) -> list[Delivery | KafkaError]:
-        """The partitions are those of one topic."""
+        """Lock jobs in partitions of one topic, and return a delivery or an error for each partition.
+
+        Jobs that must become dead letters go to `on_dead` instead.
+        """
         if not partitions:
             return []
-        known = self._known
-        found = list[Delivery | KafkaError]()
+        last_batches = self._last_batches  # the response refers to these, even if `use` replaces them meanwhile
         try:
-            response = await self._ask(partitions, max_records=max_records, max_bytes=max_bytes)
+            response = await self._send_lock_jobs(partitions, max_records=max_records, max_bytes=max_bytes)
         except KafkaError as error:
             return [error] * len(partitions)
         except asyncio.CancelledError:
             await self.close()  # after a pause for a quota, the worker would still lock jobs
             raise
-        if response.unread < 0:
+        if response.unread < 0:  # a quota has prevented the read
             self._was_throttled = True
         else:
-            self._counts[partitions[0][0].id] = response.unread, response.oldest_ms
-        for (topic, number), result in zip(partitions, response.partitions, strict=True):
+            topic, _ = partitions[0]
+            self._backlogs[topic.id] = response.unread, response.oldest_ms
+        deliveries = list[Delivery | KafkaError]()
+        for (topic, partition), result in zip(partitions, response.partitions, strict=True):
             ranges = [
-                AcquiredRange(each.first_offset, each.last_offset, each.attempts, each.expired, bytes(each.dead))
-                for each in result.ranges
+                AcquiredRange(
+                    locked.first_offset, locked.last_offset, locked.attempts, locked.expired, bytes(locked.dead)
+                )
+                for locked in result.ranges
             ]
-            if dead := [each for each in ranges if each.dead]:
-                self._on_dead(self.share(topic, number), dead)
-            if batches := job_batches(result.records) + ([known[topic.id, number]] if result.uses_known else []):
+            dead_ranges = [locked for locked in ranges if locked.dead]
+            job_ranges = [locked for locked in ranges if not locked.dead]
+            if dead_ranges:
+                self._on_dead(self.share(topic, partition), dead_ranges)
+            batches = parse_job_batches(result.records)
+            if result.uses_known:
+                batches.append(last_batches[topic.id, partition])
+            if batches:
                 batches.sort(key=NEXT_OFFSET)
-                known[topic.id, number] = batches[-1]
-            found.append(error_of(result) or Delivery(batches, [each for each in ranges if not each.dead]))
-        return found
+                last_batches[topic.id, partition] = batches[-1]
+            deliveries.append(error_of(result) or Delivery(batches, job_ranges))
+        return deliveries
 
     async def wait(self, partitions: Partitions, timeout_s: float) -> None:
+        """Let the worker wait until a `read` may return jobs, for `timeout_s` but at most `WAIT_S_MAX`."""
         wait_s = min(timeout_s, WAIT_S_MAX)
         if not partitions:
             return await asyncio.sleep(wait_s)
@@ -111,41 +135,53 @@ class WorkerReader:
             self._was_throttled = False
             return None
         try:
-            await self._ask(partitions, max_wait_ms=int(wait_s * 1000), wait_s=wait_s)
+            await self._send_lock_jobs(partitions, max_wait_ms=int(wait_s * 1000), wait_s=wait_s)
         except KafkaError:
-            await asyncio.sleep(ERROR_PAUSE_S)  # if it lasts, `read` returns it
+            await asyncio.sleep(ERROR_BACKOFF_S)  # if it lasts, `read` returns it
         except asyncio.CancelledError:
             await self.close()  # the next request would wait behind this one
             raise
 
     async def look(self, partitions: Partitions) -> None:
+        """Update `unread` and `oldest_ms`, with a read for each topic that locks no job."""
         for topic in {topic for topic, _ in partitions}:
-            await self.read([each for each in partitions if each[0] == topic], max_records=0, max_bytes=0)
+            topic_partitions = [(other, partition) for other, partition in partitions if other == topic]
+            await self.read(topic_partitions, max_records=0, max_bytes=0)
 
     async def close(self) -> None:
-        self._calls.brokers.close_lane(self._member)
+        """Close the member's connection. The next request opens a new one."""
+        self._calls.brokers.close_lane(self._member_id)
 
-    async def _ask(self, partitions: Partitions, **fields: Any) -> Any:
+    async def _send_lock_jobs(self, partitions: Partitions, **fields: Any) -> Any:
+        """Send a LockJobs request with these additional fields, and return the response.
+
+        It names the last batch that this reader has of each partition, or -1, so that the worker need not send it
+        again.
+        """
         limits = self._rules().limits
-        asked = []
-        for topic, number in partitions:
-            _, offset, _, epoch = self._known.get((topic.id, number), (b"", -1, -1, -1))
-            asked.append({"topic_id": topic.id, "partition": number, "known_offset": offset, "known_epoch": epoch})
-        return await self._calls.ask(
+        requested = []
+        for topic, partition in partitions:
+            last_batch = self._last_batches.get((topic.id, partition))
+            offset = -1 if last_batch is None else last_batch.base_offset
+            epoch = -1 if last_batch is None else last_batch.leader_epoch
+            requested.append(
+                {"topic_id": topic.id, "partition": partition, "known_offset": offset, "known_epoch": epoch}
+            )
+        return await self._calls.send_request(
             "lock_jobs",
-            lane=self._member,
+            lane=self._member_id,
             queue=self._queue,
-            member_id=self._member,
+            member_id=self._member_id,
             lock_ms=limits.lock_ms,
             attempts_max=limits.attempts_max,
             in_flight_max=min(limits.in_flight_max, IN_FLIGHT_MAX),
             alone_from=limits.alone_from,
             new_first=self.new_first,
-            partitions=asked,
+            partitions=requested,
             **fields,
         )
 
 
-def job_batches(records: Any) -> list[StoredBatch]:
-    """The batches of a response, without the markers of transactions."""
-    return [each for each in batches_in(records or b"") if not read_header(each.batch).control]
+def parse_job_batches(records: Any) -> list[StoredBatch]:
+    """Return the batches in the `records` field of a response, without the markers of transactions."""
+    return [stored for stored in batches_in(records or b"") if not read_header(stored.batch).control]

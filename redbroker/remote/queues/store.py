@@ -1,4 +1,4 @@
-"""The `QueueStore` of an app with a `kafka://` URL. Where Redis would announce a change, it asks again and again."""
+"""The `QueueStore` of an app with a `kafka://` URL. Where Redis would publish a notification, it polls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from redbroker.jobs.call_format import format_of
 from redbroker.jobs.repeated import repeated
 from redbroker.jobs.store import Calls, OnDead, Reader, Wait
 from redbroker.remote.brokers import GROUP
-from redbroker.remote.queues.plain_reader import PlainReader, progress
+from redbroker.remote.queues.plain_reader import PlainReader, load_group_offsets
 from redbroker.remote.queues.reader import WorkerReader
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
@@ -31,40 +31,53 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 GROUP_RESOURCE = 32
-POLLS_S = (0.001, 0.005, 0.02, 0.1, 0.5, 1.0)
-SCHEDULES_S = 2.0
-IF_PLAIN = {"begin_unique": True, "begin": True, "note": False, "end": None, "report": None}
-"""As Kafka's clients do, a member runs each job that it gets, and stores nothing about it."""
+POLL_INTERVALS_S = (0.001, 0.005, 0.02, 0.1, 0.5, 1.0)
+SCHEDULES_POLL_S = 2.0
+RESULTS_WITHOUT_WORKER = {"begin_unique": True, "begin": True, "note": False, "end": None, "report": None}
+"""What these calls return if the brokers have only Kafka's APIs. As with Kafka's clients, a member then runs each job
+that it gets, and stores nothing about it."""
 
 
-def asked(method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
-    """A method of `Calls` that a worker runs."""
+def forward_to_worker(method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
+    """Return a method for `RemoteStore` that lets a worker run this method of `Calls`.
+
+    If the brokers have only Kafka's APIs, it returns a fixed result where there is one, and else raises KafkaError.
+    """
     name = method.__name__
 
-    async def call(store: RemoteStore, *values: Any, **named: Any) -> Any:
+    async def call(store: RemoteStore, *args: Any, **kwargs: Any) -> Any:
         if not store.is_plain:
-            return await store.calls.call(
-                store.queue, name, dict(zip(format_of(name).types, values, strict=False), **named)
-            )
-        if name not in IF_PLAIN:
+            parameter_names = format_of(name).types
+            arguments = dict(zip(parameter_names, args, strict=False), **kwargs)
+            return await store.calls.call(store.queue, name, arguments)
+        if name not in RESULTS_WITHOUT_WORKER:
             raise KafkaError(
                 ErrorCode.UNSUPPORTED_VERSION,
                 "A job has no status and cannot be cancelled here: the brokers are Apache Kafka, or older workers of"
                 " RedBroker. Fix: use workers with the version of this SDK.",
             )
-        return IF_PLAIN[name]
+        return RESULTS_WITHOUT_WORKER[name]
 
     return cast("Any", call)  # type: ignore[no-any-return]
 
 
-async def next_poll(waited_s: float) -> None:
-    """Pause for up to a quarter of the time so far. Pauses end together, so that their calls share a request."""
-    pause_s = max(each for each in POLLS_S if each <= max(POLLS_S[0], waited_s / 4))
-    await asyncio.sleep(max(min(pause_s, POLLS_S[1]), pause_s - asyncio.get_running_loop().time() % pause_s))
+async def sleep_until_next_poll(waited_s: float) -> None:
+    """Sleep for up to a quarter of the time that the caller has waited so far.
+
+    Sleeps end at multiples of their interval, so that the polls of many callers share a request.
+    """
+    longest_s = max(POLL_INTERVALS_S[0], waited_s / 4)
+    interval_s = max(candidate_s for candidate_s in POLL_INTERVALS_S if candidate_s <= longest_s)
+    until_multiple_s = interval_s - asyncio.get_running_loop().time() % interval_s
+    shortest_s = min(interval_s, POLL_INTERVALS_S[1])
+    await asyncio.sleep(max(shortest_s, until_multiple_s))
 
 
 class RemoteStore:
-    """`timeout_s`: for so long, `cancel_unique` waits for a worker."""
+    """The store of one queue, through the Kafka port. `Calls` and `QueueStore` describe its methods in full.
+
+    `timeout_s` is for how long `cancel_unique` waits for a worker.
+    """
 
     def __init__(self, calls: QueueCalls, log: RemoteLog, queue: str, timeout_s: float) -> None:
         self.calls = calls
@@ -74,103 +87,144 @@ class RemoteStore:
         self._log = log
         self._timeout_s = timeout_s
 
-    create = asked(Calls.create)
-    add = asked(Calls.add)
-    register = asked(Calls.register)
-    schedule = asked(Calls.schedule)
-    scheduled = asked(Calls.scheduled)
-    send_due = asked(Calls.send_due)
-    read = asked(Calls.read)
-    find = asked(Calls.find)
-    cancel = asked(Calls.cancel)
-    begin = asked(Calls.begin)
-    note = asked(Calls.note)
-    end = asked(Calls.end)
-    acknowledge = asked(Calls.acknowledge)
-    copied = asked(Calls.copied)
-    report = asked(Calls.report)
-    begin_unique = asked(Calls.begin_unique)
-    _cancel_unique = asked(Calls.cancel_unique)
+    create = forward_to_worker(Calls.create)
+    add = forward_to_worker(Calls.add)
+    register = forward_to_worker(Calls.register)
+    schedule = forward_to_worker(Calls.schedule)
+    scheduled = forward_to_worker(Calls.scheduled)
+    send_due = forward_to_worker(Calls.send_due)
+    read = forward_to_worker(Calls.read)
+    find = forward_to_worker(Calls.find)
+    cancel = forward_to_worker(Calls.cancel)
+    begin = forward_to_worker(Calls.begin)
+    note = forward_to_worker(Calls.note)
+    end = forward_to_worker(Calls.end)
+    acknowledge = forward_to_worker(Calls.acknowledge)
+    copied = forward_to_worker(Calls.copied)
+    report = forward_to_worker(Calls.report)
+    begin_unique = forward_to_worker(Calls.begin_unique)
+    _cancel_unique = forward_to_worker(Calls.cancel_unique)
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
-        """It cannot be repeated, so it first finds a worker that responds."""
-        await repeated(partial(self.read, "0" * ID_CHARACTERS), self._timeout_s)
+        """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one.
+
+        This call cannot be repeated, so a harmless read first finds a worker that responds.
+        """
+        unused_id = "0" * ID_CHARACTERS
+        await repeated(partial(self.read, unused_id), self._timeout_s)
         return await self._cancel_unique(topic, unique)
 
-    async def configs(self, to: Any = None) -> Mapping[str, str]:
-        wanted = {"resource_type": GROUP_RESOURCE, "resource_name": self.queue, "configuration_keys": None}
-        [result] = (await self._brokers.ask("describe_configs", to=to, resources=[wanted])).results
+    async def load_configs(self, broker: Any = None) -> Mapping[str, str]:
+        """Return the configs that are set on the share group, as this broker, or any, knows them."""
+        resource = {"resource_type": GROUP_RESOURCE, "resource_name": self.queue, "configuration_keys": None}
+        response = await self._brokers.ask("describe_configs", to=broker, resources=[resource])
+        [result] = response.results
         self._brokers.check(result, (Permission.DESCRIBE_CONFIGS_GROUP, self.queue))
-        return {each.name: each.value for each in result.configs if each.config_source == ConfigSource.GROUP}
+        return {config.name: config.value for config in result.configs if config.config_source == ConfigSource.GROUP}
 
-    async def configure(self, configs: Mapping[str, str]) -> None:
-        named = [{"name": name, "value": value} for name, value in configs.items()]
-        wanted = {"resource_type": GROUP_RESOURCE, "resource_name": self.queue, "configs": named}
-        [result] = (await self._brokers.ask("incremental_alter_configs", resources=[wanted])).responses
+    async def set_configs(self, configs: Mapping[str, str]) -> None:
+        """Set these configs of the share group. Others stay as they are."""
+        entries = [{"name": name, "value": value} for name, value in configs.items()]
+        resource = {"resource_type": GROUP_RESOURCE, "resource_name": self.queue, "configs": entries}
+        response = await self._brokers.ask("incremental_alter_configs", resources=[resource])
+        [result] = response.responses
         self._brokers.check(result, (Permission.ALTER_CONFIGS_GROUP, self.queue))
 
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
-        async with self._brokers.coordinator(GROUP, self.queue) as to:
+        """Send a heartbeat. Return the member's epoch, the ids of its topics if new, and the wait for the next one."""
+        async with self._brokers.coordinator(GROUP, self.queue) as coordinator:
             response = await self._brokers.ask(
                 "share_group_heartbeat",
-                to=to,
+                to=coordinator,
                 group_id=self.queue,
                 member_id=heartbeat.member_id,
                 member_epoch=heartbeat.member_epoch,
                 subscribed_topic_names=heartbeat.topics,
             )
             self._brokers.check(response, (Permission.READ_GROUP, self.queue))
-        ids = [str(each.topic_id) for each in response.assignment.topic_partitions] if response.assignment else []
-        return response.member_epoch, ids, partial(asyncio.sleep, response.heartbeat_interval_ms / 1000)
+        topic_ids = []
+        if response.assignment:
+            topic_ids = [str(topic.topic_id) for topic in response.assignment.topic_partitions]
+        return response.member_epoch, topic_ids, partial(asyncio.sleep, response.heartbeat_interval_ms / 1000)
 
-    def reader(
+    def create_reader(
         self, member: str, rules: Callable[[], ShareRules], on_dead: OnDead, now_s: Callable[[], float]
     ) -> Reader:
         if self.is_plain:
-            return PlainReader(self._brokers, self.calls.topics, self.queue, member, self.configs)
+            return PlainReader(self._brokers, self.calls.topics, self.queue, member, self.load_configs)
         return WorkerReader(self.calls, self.queue, member, rules, on_dead)
 
     def watch_schedules(self, topic: Topic) -> Wait:
-        return partial(asyncio.sleep, SCHEDULES_S)
+        """Return a function that sleeps until the schedules are polled again."""
+        return partial(asyncio.sleep, SCHEDULES_POLL_S)
 
-    async def wait(self, id: str, timeout_s: float, instead: Callable[[], Awaitable[bytes | None]]) -> bytes | None:
+    async def wait_for_result(
+        self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]
+    ) -> bytes | None:
+        """Poll for the encoded result of a job and return it, or None after `timeout_s`.
+
+        `find_error` is called at growing intervals, and at the end. If it returns an error, this returns that instead.
+        A retriable KafkaError is only raised at the end.
+        """
         now_s = asyncio.get_running_loop().time
         began_s = now_s()
-        check_s = CHECK_S
+        next_check_s = CHECK_S  # since `began_s`
 
-        async def value() -> bytes | None:
-            return None if (job := await self.read(id)) is None else job.value
+        async def read_result() -> bytes | None:
+            job = await self.read(job_id)
+            return None if job is None else job.value
 
         while True:
             waited_s = now_s() - began_s
-            found = None
+            remaining_s = timeout_s - waited_s
+            result = None
             try:
-                async with timeout(max(LAST_CALL_S, timeout_s - waited_s)):
-                    if (found := await value()) is None and waited_s >= min(check_s, timeout_s):
-                        check_s = waited_s + min(2 * check_s, CHECK_S_MAX)
-                        if (other := await instead()) is not None:
-                            found = await value() or other  # it may have been stored meanwhile
+                async with timeout(max(LAST_CALL_S, remaining_s)):
+                    result = await read_result()
+                    if result is None and waited_s >= min(next_check_s, timeout_s):
+                        next_check_s = waited_s + min(2 * next_check_s, CHECK_S_MAX)
+                        final_error = await find_error()
+                        if final_error is not None:
+                            result = await read_result() or final_error  # it may have been stored meanwhile
             except TimeoutError:
                 return None
             except KafkaError as error:
                 if not error.retriable or waited_s >= timeout_s:
                     raise
-            if found is not None or waited_s >= timeout_s:
-                return found
-            await next_poll(min(waited_s, 4 * (timeout_s - waited_s)))
+            if result is not None or waited_s >= timeout_s:
+                return result
+            await sleep_until_next_poll(
+                min(waited_s, 4 * remaining_s)
+            )  # it sleeps up to a quarter, so not past the end
 
-    async def wait_for_cancel(self, id: str) -> None:
+    async def wait_for_cancel(self, job_id: str) -> None:
+        """Poll until a job should be cancelled. Errors are ignored."""
         now_s = asyncio.get_running_loop().time
-        began_s = now_s() - 1
+        began_s = now_s() - 1  # as if it had waited for a second, to skip the shortest intervals
         while True:
             with contextlib.suppress(KafkaError):
-                if (job := await self.read(id)) is not None and job.cancel:
+                job = await self.read(job_id)
+                if job is not None and job.cancel:
                     return
-            await next_poll(now_s() - began_s)
+            await sleep_until_next_poll(now_s() - began_s)
 
-    async def delete_finished(self, topic: Topic, number: int, keep_ms: int, now_ms: int) -> None:
-        """Otherwise workers do it themselves."""
-        if self.is_plain and (read := (await progress(self._brokers, self.queue)).get((topic.id, number))):
-            kept = raised(*await self._log.find_time([(topic, number, max(0, now_ms - keep_ms))]))
-            if (offset := read.start_offset if kept is None else min(read.start_offset, kept[0])) > 0:
-                raised(*await self._log.trim([(topic, number, offset)]))
+    async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
+        """Delete the finished jobs that are older than `keep_ms`, if the brokers have only Kafka's APIs.
+
+        Workers of RedBroker do it themselves.
+        """
+        if not self.is_plain:
+            return
+        offsets = await load_group_offsets(self._brokers, self.queue)
+        progress = offsets.get((topic.id, partition))
+        if not progress:
+            return
+        [search_result] = await self._log.find_time([(topic, partition, max(0, now_ms - keep_ms))])
+        first_recent = raised(search_result)
+        delete_before = progress.start_offset  # all earlier jobs are finished
+        if first_recent is not None:
+            first_recent_offset = first_recent[0]
+            delete_before = min(delete_before, first_recent_offset)
+        if delete_before > 0:
+            [trim_result] = await self._log.trim([(topic, partition, delete_before)])
+            raised(trim_result)

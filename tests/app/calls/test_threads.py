@@ -80,5 +80,5 @@ async def test_a_cancelled_caller_stops_waiting_and_the_thread_is_used_again() -
         await asyncio.wait_for(waiting, 5)
     assert await asyncio.wait_for(threads.run(threading.active_count), 5)
     free.set()
-    await until(lambda: threads._idle >= 2, 5)
+    await until(lambda: threads._idle_count >= 2, 5)
     threads.close()

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.app.jobs import job_processor, options, runner
+from redbroker.app.jobs import fetcher, job_processor, options
 from tests.support.servers import Server
 from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
@@ -115,7 +115,7 @@ async def test_only_the_chosen_queues_run() -> None:
 
 async def test_two_versions_work_side_by_side(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """A job that the old version cannot run loses no attempt there, although it has only one."""
-    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS", 20)
+    monkeypatch.setattr(job_processor, "UNKNOWN_DELAY_MS", 20)
     old = RedBroker(valkey.url)
     new = RedBroker(valkey.url)
     seen = list[Any]()
@@ -149,8 +149,8 @@ async def test_two_versions_work_side_by_side(valkey: Server, monkeypatch: pytes
 async def test_a_job_that_no_version_knows_fails_after_an_hour(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS", 600_000)
-    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS_MAX", 600_000)
+    monkeypatch.setattr(job_processor, "UNKNOWN_DELAY_MS", 600_000)
+    monkeypatch.setattr(job_processor, "UNKNOWN_DELAY_MS_MAX", 600_000)
     app = RedBroker()
     known = app.queue("work").function(name="known")(lambda: None)
     async with app.test() as t:
@@ -278,15 +278,15 @@ def test_type_checkers_know_the_parameters(tmp_path: Path) -> None:
 @pytest.mark.virtual_time
 async def test_jobs_of_an_unknown_function_hold_up_no_other(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are due again faster than they are returned, and are more than may be in flight."""
-    monkeypatch.setattr(job_processor, "UNKNOWN_PAUSE_MS_MAX", 15)
-    monkeypatch.setattr(runner, "AHEAD_MAX", 0)
-    lock = runner.QueueRunner._lock
+    monkeypatch.setattr(job_processor, "UNKNOWN_DELAY_MS_MAX", 15)
+    monkeypatch.setattr(fetcher, "PREFETCH_MAX", 0)
+    lock = fetcher.JobFetcher._lock_jobs
 
-    async def slowly(self: runner.QueueRunner, most: int) -> bool:
+    async def slowly(self: fetcher.JobFetcher, max_jobs: int) -> bool:
         await asyncio.sleep(0.02)
-        return await lock(self, most)
+        return await lock(self, max_jobs)
 
-    monkeypatch.setattr(runner.QueueRunner, "_lock", slowly)
+    monkeypatch.setattr(fetcher.JobFetcher, "_lock_jobs", slowly)
     monkeypatch.setattr(options, "IN_FLIGHT_MAX", 50)
     app = RedBroker(valkey.url)
     known = app.queue("work").function(name="known", result=True)(lambda: 7)

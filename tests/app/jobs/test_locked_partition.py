@@ -52,7 +52,7 @@ class Place:
         self.partition.begin_read()
         [found] = (await self.share.acquire("ann", LIMITS, end=offset + 1, most=1, begin=0)).ranges
         assert found.first_offset == offset
-        return self.partition.lock(
+        return self.partition.add_job(
             ConsumerRecord("jobs", 0, offset, 0, None, b""), found.attempts, 0.0, expired=found.expired
         )
 

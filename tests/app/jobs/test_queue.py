@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from redbroker.app.app import RedBroker
-from redbroker.app.jobs import runner
+from redbroker.app.jobs import fetcher
 from redbroker.app.jobs.job import Job, TryAgain
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.queue import Queue
@@ -261,7 +261,9 @@ async def test_jobs_of_a_transaction_run_after_its_commit() -> None:
 async def test_wrong_texts_for_unique_are_rejected(unique: Any) -> None:
     app, emails, _ = service()
     async with app.test():
-        with pytest.raises(ValueError, match=f"unique = {unique!r} is wrong: it is a text, as in unique='invoice-42'"):
+        with pytest.raises(
+            ValueError, match=f"unique = {unique!r} is wrong: it is a string, as in unique='invoice-42'"
+        ):
             await emails.send(Email("ann"), unique=unique)
 
 
@@ -510,7 +512,7 @@ async def test_the_sender_receives_the_result_or_the_error() -> None:
 
 
 async def test_jobs_with_a_high_priority_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "AHEAD_MAX", 0)  # else, the speed of the machine decides how many jobs a turn has
+    monkeypatch.setattr(fetcher, "PREFETCH_MAX", 0)  # else, the speed of the machine decides how many jobs a turn has
     app = RedBroker()
     seen = list[str]()
     free = asyncio.Event()

@@ -19,7 +19,10 @@ def locked(batches: list[StoredBatch], *ranges: tuple[int, int, int]) -> list[tu
     delivery = Delivery(batches, [AcquiredRange(*each, False, b"=ann") for each in ranges])
     decoder = BatchDecoder(1 << 20)
     found, again = (
-        [(record.offset, record.value, each.attempts) for record, each in decoder.records("jobs", 0, delivery)]
+        [
+            (record.offset, record.value, each.attempts)
+            for record, each in decoder.iter_locked_records("jobs", 0, delivery)
+        ]
         for _ in range(2)
     )
     assert found == again, "also from the last decoded batch"

@@ -21,7 +21,7 @@ import pytest
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.queues import cancel_job, pause_queue, queue_snapshot, resume_queue
 from redbroker.app.app import RedBroker
-from redbroker.app.jobs import runner
+from redbroker.app.jobs import fetcher, runner
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.queue import Queue
 from redbroker.client.errors import DeliveryError
@@ -260,7 +260,7 @@ async def test_jobs_that_wait_for_too_long_are_returned(valkey: Server) -> None:
 
 @pytest.mark.virtual_time
 async def test_a_busy_process_counts_the_jobs_that_wait(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "LOOK_S", 0.1)
+    monkeypatch.setattr(fetcher, "COUNT_INTERVAL_S", 0.1)
     service = Service(valkey.url, concurrency=1, drain_s=0)
     service.slow = {1: 60}
     async with service.app:
@@ -573,7 +573,7 @@ async def test_a_few_quick_jobs_do_not_make_a_process_lock_many(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each locked job would lose an attempt if the process died."""
-    monkeypatch.setattr(runner, "SOON_S", 10.0)
+    monkeypatch.setattr(fetcher, "SOON_S", 10.0)
     sender = RedBroker(valkey.url)
     service = Service(valkey.url, concurrency=2, drain_s=0)
     numbers = sender.queue("numbers", value=int, partitions=1, lock="1m")

@@ -211,7 +211,7 @@ async def test_a_job_counts_as_running_only_while_a_process_has_it(
 ) -> None:
     service = Service(valkey.url, lock=1.5 if dies else 60)
     if dies:
-        monkeypatch.setattr(Attempt, "returned", mock.AsyncMock())  # it stores nothing at its end
+        monkeypatch.setattr(Attempt, "store_returned", mock.AsyncMock())  # it stores nothing at its end
     async with service.app:
         jobs = [await service.export.send(1) for _ in range(2)]
         await reaches(web, jobs[1].id, "running")
@@ -320,7 +320,7 @@ async def test_a_job_that_has_ended_without_a_result_has_failed(valkey: Server, 
 
 
 async def test_without_redis_a_question_fails_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sent_job, "ASK_S", 0.3)
+    monkeypatch.setattr(sent_job, "REQUEST_TIMEOUT_S", 0.3)
     with Server() as server:
         async with RedBroker(server.url) as app:
             server.kill()

@@ -11,10 +11,10 @@ from uuid import uuid4
 import pytest
 
 from redbroker import Job, Producer, RedBroker, Retry
-from redbroker.app.jobs.stores import store_of
+from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.errors import KafkaError
 from redbroker.remote.brokers import Brokers
-from redbroker.remote.queues.plain_reader import progress
+from redbroker.remote.queues.plain_reader import load_group_offsets
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
@@ -53,7 +53,7 @@ class Service:
         """Wait until so many have begun, and the brokers know no unfinished job."""
 
         async def is_done() -> bool:
-            read = await progress(self.app.connection.engine.brokers, self.queue.name)
+            read = await load_group_offsets(self.app.connection.engine.brokers, self.queue.name)
             return max(each.lag for each in read.values()) == 0  # -1 for an empty partition
 
         await until(lambda: len(self.began) >= attempts, 60)
@@ -79,7 +79,7 @@ async def test_jobs_from_before_the_first_member_run_once_and_are_deleted_later(
         last = await web.send(name, "unfinished", partition=0)
         place = engine.topics.all()[name], 0
         for keep_ms, starts in ((3_600_000, [0]), (0, range(1, last.offset + 1))):  # Kafka reports the last ones late
-            await store_of(jobs.sender, name).delete_finished(*place, keep_ms, int(time.time() * 1000) + 1_000)
+            await get_queue_store(jobs.sender, name).delete_finished(*place, keep_ms, int(time.time() * 1000) + 1_000)
             assert (await engine.log.bounds([place]))[0].log_start_offset in starts
 
 

@@ -12,12 +12,12 @@ import pytest
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.app.jobs.job_results import JobError
-from redbroker.app.jobs.stores import store_of
+from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.remote.log import RemoteLog
 from redbroker.remote.queues.calls import QueueCalls
-from redbroker.remote.queues.store import next_poll
+from redbroker.remote.queues.store import sleep_until_next_poll
 from tests.app.jobs.test_runner import Service
 from tests.support.remote_engines import redirect
 from tests.support.secure_servers import PASSWORDS
@@ -150,7 +150,7 @@ async def test_locks_are_renewed_while_states_wait_and_large_results_all_arrive(
     async with service.app:
         sent = await service.queue.send(0, result=True)
         assert await sent.result() is None
-        store = store_of(service.queue.sender, "numbers")
+        store = get_queue_store(service.queue.sender, "numbers")
         assert {each.value for each in await asyncio.gather(*(store.read(sent.id) for _ in range(30)))} == {b"="}
 
 
@@ -160,7 +160,7 @@ async def test_a_fast_result_is_found_soon_and_a_slow_one_needs_few_polls() -> N
     began_s = now_s()
     polls_s = [0.0]
     while polls_s[-1] < 10:
-        await next_poll(polls_s[-1])
+        await sleep_until_next_poll(polls_s[-1])
         polls_s.append(now_s() - began_s)
     assert polls_s[5] < 0.01 and len(polls_s) < 90
 

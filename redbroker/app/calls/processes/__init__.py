@@ -1,4 +1,4 @@
-"""Runs plain functions in child processes, which can be ended at any time: `own_process=True`.
+"""Runs synchronous functions in child processes, which can be ended at any time: `own_process=True`.
 
     app ──forks at its start──► template ──forks on demand──► child ──► programs that a job starts
      └───────────────────── calls, progress, results ───────────┘

@@ -13,8 +13,8 @@ from typing import Any
 
 from redbroker.app.calls.log_fields import log_fields
 from redbroker.app.calls.processes.failures import rebuild
-from redbroker.app.calls.processes.forking import ending_of
-from redbroker.app.calls.processes.logs import write
+from redbroker.app.calls.processes.forking import describe_exit
+from redbroker.app.calls.processes.logs import emit_in_app
 from redbroker.app.calls.processes.messages import Message, encode, receive
 from redbroker.app.calls.processes.programs import kill_with_programs
 from redbroker.app.calls.processes.template import Template, TemplateError
@@ -41,7 +41,7 @@ class ProcessDiedError(RuntimeError):
 
 
 class Child:
-    """Asks the template for a child at once."""
+    """One child process. Creating this object asks the template for the process at once."""
 
     def __init__(self, template: Template) -> None:
         self.pid = 0
@@ -51,68 +51,76 @@ class Child:
         self._template = template
         self._context = contextvars.copy_context()
         self._writer: asyncio.StreamWriter | None = None
-        self._answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
-        self._reported: Callable[[Any], None] | None = None
-        self._killed = asyncio.Event()
-        self.life = asyncio.create_task(self._live())
-        """Ends after the process and its programs. Its result is the error for a call that had not ended."""
+        self._response: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
+        self._on_progress: Callable[[Any], None] | None = None
+        self._kill_requested = asyncio.Event()
+        self.lifetime = asyncio.create_task(self._run_lifetime())
+        """This task ends after the process and its programs. It returns the error for a call that had not ended."""
 
     @property
     def is_usable(self) -> bool:
-        """Whether it waits for a call."""
+        """Whether the child is alive and waits for a call."""
         return self._is_idle and not self._has_ended
 
     async def start(self) -> None:
         """Wait until the hooks at the start of the child have run. Raises their exception."""
         try:
             async with timeout(START_S) as limit:
-                await self._outcome()
+                await self._wait_for_outcome()
         except TimeoutError:
             if limit.expired():
                 raise TimeoutError(f"The around_process hooks of a child took longer than {START_S:g} s.") from None
             raise
 
-    async def run(self, function: Callable[..., Any], *args: Any, reported: Callable[[Any], None] | None = None) -> Any:
-        """Call one of the template's functions in the child, and return its result. `reported` receives its progress.
+    async def run(
+        self, function: Callable[..., Any], *args: Any, on_progress: Callable[[Any], None] | None = None
+    ) -> Any:
+        """Call one of the template's functions in the child, and return its result. `on_progress` gets its progress.
 
-        Raises its exception, ProcessDiedError or TemplateError. A cancellation returns when the child and its programs
-        have ended.
+        Raises its exception, ProcessDiedError or TemplateError. A cancellation kills the child, and is raised when the
+        child and its programs have ended.
         """
         assert self._writer is not None
         api = opentelemetry()
-        trace = {name: (value or b"").decode() for name, value in context_headers(api)} if api else {}
+        trace = {}
+        if api:
+            trace = {name: (value or b"").decode() for name, value in context_headers(api)}
         self._send("call", id(function), args, trace, log_fields())
-        self._is_idle, self._reported, self._context = False, reported, contextvars.copy_context()
-        self._answer = asyncio.get_running_loop().create_future()
-        return await self._outcome()
+        self._is_idle = False
+        self._on_progress = on_progress
+        self._context = contextvars.copy_context()
+        self._response = asyncio.get_running_loop().create_future()
+        return await self._wait_for_outcome()
 
     async def end(self) -> None:
         """Let the child run its last hooks and end. If they take too long, kill it."""
         self._is_idle = False
         self._send("end")
         try:
-            if not (await asyncio.wait([self.life], timeout=END_S))[0] and not self._killed.is_set():
+            done, _ = await asyncio.wait([self.lifetime], timeout=END_S)
+            if not done and not self._kill_requested.is_set():
                 log.warning("Child process %d is killed: its around_process hooks took over %g s.", self.pid, END_S)
         finally:
             await self._kill()
 
     def _send(self, *message: Any) -> None:
+        """Send a message to the child, unless the connection is not open."""
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(encode(*message))
 
-    async def _outcome(self) -> Any:
-        """Return the next result of the child, or raise its exception."""
+    async def _wait_for_outcome(self) -> Any:
+        """Return the next result of the child, or raise its exception or that of its death. A cancellation kills it."""
         try:
-            either: list[asyncio.Future[Any]] = [self._answer, self.life]
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            response_or_end: list[asyncio.Future[Any]] = [self._response, self.lifetime]
+            await asyncio.wait(response_or_end, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             await self._kill()
             raise
         finally:
-            self._reported = None
-        if not self._answer.done():
-            raise self.life.result()
-        kind, value, is_last = self._answer.result()
+            self._on_progress = None
+        if not self._response.done():
+            raise self.lifetime.result()
+        kind, value, is_last = self._response.result()
         self._is_idle = not is_last
         if kind == "raised":
             raise rebuild(value)
@@ -120,24 +128,25 @@ class Child:
 
     async def _kill(self) -> None:
         """Kill the child, and wait for its end. Further cancellations are raised only after that."""
-        self._killed.set()
+        self._kill_requested.set()
         loop = asyncio.get_running_loop()
-        cancelled = None
+        cancellation = None
         end_s = loop.time() + KILL_S
-        while not self.life.done() and loop.time() < end_s:
+        while not self.lifetime.done() and loop.time() < end_s:
             try:
-                await asyncio.wait([self.life], timeout=end_s - loop.time())
+                await asyncio.wait([self.lifetime], timeout=end_s - loop.time())
             except asyncio.CancelledError as error:
-                cancelled = error
-        if not self.life.done():
+                cancellation = error
+        if not self.lifetime.done():
             log.warning("Child process %d has not ended within %g s after SIGKILL.", self.pid, KILL_S)
-        if cancelled is not None:
-            raise cancelled
+        if cancellation is not None:
+            raise cancellation
 
-    async def _live(self) -> Exception:
+    async def _run_lifetime(self) -> Exception:
+        """Start the process and wait for its end. Return the error for a call that has not ended by then."""
         try:
             async with contextlib.AsyncExitStack() as stack:
-                return await self._follow(stack)
+                return await self._start_and_watch(stack)
         except OSError as error:
             return OSError(error.errno, f"No child process can be started: {error.strerror}. Fix: lower concurrency.")
         except TemplateError as error:
@@ -147,59 +156,77 @@ class Child:
         finally:
             self._has_ended = True
 
-    async def _follow(self, stack: contextlib.AsyncExitStack) -> Exception:
-        """Start the process, and pass on its messages until it has ended."""
-        async with self._template.forking:
-            with contextlib.ExitStack() as passed:
-                calls, self._writer, its_calls = await _connect(stack, passed)
-                status, killer, its_status = await _connect(stack, passed)
-                self._template.request(its_calls, its_status)
-            if (pid := await _number(status)) < 0:
-                raise OSError(-pid, os.strerror(-pid))
+    async def _start_and_watch(self, stack: contextlib.AsyncExitStack) -> Exception:
+        """Let the template fork the process, and pass on its messages until it has ended. Return a ProcessDiedError.
+
+        `stack` closes the connections and stops the tasks afterwards. Raises OSError if the fork fails, and
+        TemplateError if the template has ended.
+        """
+        async with self._template.fork_lock:
+            with contextlib.ExitStack() as passed_sockets:
+                calls_reader, self._writer, calls_socket = await _connect(stack, passed_sockets)
+                status_reader, status_writer, status_socket = await _connect(stack, passed_sockets)
+                self._template.request_child(calls_socket, status_socket)
+            pid = await _read_status_number(status_reader)
+            if pid < 0:
+                errno = -pid
+                raise OSError(errno, os.strerror(errno))
         self.pid = pid
-        reading = asyncio.create_task(self._read(calls))
-        killing = asyncio.create_task(self._pass_kill(killer))
-        stack.push_async_callback(stop, reading, killing)
-        code = await _number(status)
+        read_task = asyncio.create_task(self._read_messages(calls_reader))
+        kill_task = asyncio.create_task(self._forward_kill_request(status_writer))
+        stack.push_async_callback(stop, read_task, kill_task)
+        exit_code = await _read_status_number(status_reader)
         self._has_ended = True
-        await asyncio.wait([reading], timeout=LAST_MESSAGE_S)
-        if self._is_logging and not (await asyncio.wait([reading], timeout=LAST_LOGS_S))[0] and self._is_logging:
-            log.error("The last log lines of child process %d may be lost: a log handler is too slow.", pid)
+        await asyncio.wait([read_task], timeout=LAST_MESSAGE_S)
+        if self._is_logging:
+            done, _ = await asyncio.wait([read_task], timeout=LAST_LOGS_S)
+            if not done and self._is_logging:
+                log.error("The last log lines of child process %d may be lost: a log handler is too slow.", pid)
         if self._is_idle:
-            log.warning("Child process %d %s. It had no job.", pid, ending_of(code))
-        return ProcessDiedError(f"The process of the job ({pid}) {ending_of(code)}.")
+            log.warning("Child process %d %s. It had no job.", pid, describe_exit(exit_code))
+        return ProcessDiedError(f"The process of the job ({pid}) {describe_exit(exit_code)}.")
 
-    async def _read(self, calls: asyncio.StreamReader) -> None:
-        while (message := await receive(calls)) is not None:
-            if message[0] == "log":  # a handler may block, and may look for the span of the call
+    async def _read_messages(self, reader: asyncio.StreamReader) -> None:
+        """Pass on the log records, progress and responses of the child, until it closes the connection."""
+        while message := await receive(reader):
+            kind, *content = message
+            if kind == "log":
+                handler_id, fields, failure, line = content
+                handler = self._template.log_handlers[handler_id]
                 self._is_logging = True
-                await asyncio.to_thread(self._context.run, write, self._template.log_handlers[message[1]], *message[2:])
+                # A handler may block, and may look for the span of the call.
+                await asyncio.to_thread(self._context.run, emit_in_app, handler, fields, failure, line)
                 self._is_logging = False
-            elif message[0] != "progress":
-                self._answer.set_result(message)
-            elif self._reported is not None:
-                self._reported(message[1])
+            elif kind == "progress":
+                if self._on_progress is not None:
+                    self._on_progress(content[0])
+            else:
+                self._response.set_result(message)
         self._has_ended = True
 
-    async def _pass_kill(self, killer: asyncio.StreamWriter) -> None:
-        await self._killed.wait()
+    async def _forward_kill_request(self, status_writer: asyncio.StreamWriter) -> None:
+        """Wait until the child should be killed. Then end the status stream, which makes the template kill it."""
+        await self._kill_requested.wait()
         with contextlib.suppress(OSError, RuntimeError):  # the template has closed it
-            killer.write_eof()
+            status_writer.write_eof()
 
 
 async def _connect(
-    kept: contextlib.AsyncExitStack, passed: contextlib.ExitStack
+    local_stack: contextlib.AsyncExitStack, remote_stack: contextlib.ExitStack
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, socket.socket]:
-    """A new connection: the streams of this process, and the socket of the other one."""
-    own, other = socket.socketpair()
-    passed.enter_context(other)
-    reader, writer = await asyncio.open_unix_connection(sock=own)
-    kept.callback(writer.transport.abort)
-    return reader, writer, other
+    """Create a connection. Return the reader and writer of this process, and the socket for the other process.
+
+    `local_stack` closes this end of the connection, and `remote_stack` the other one, once it has been passed on.
+    """
+    local_socket, remote_socket = socket.socketpair()
+    remote_stack.enter_context(remote_socket)
+    reader, writer = await asyncio.open_unix_connection(sock=local_socket)
+    local_stack.callback(writer.transport.abort)
+    return reader, writer, remote_socket
 
 
-async def _number(status: asyncio.StreamReader) -> int:
-    """The next line of the template."""
+async def _read_status_number(status: asyncio.StreamReader) -> int:
+    """Read the next number that the template reports: a process id or an exit code. Raises TemplateError at its end."""
     try:
         return int(await status.readline())
     except (ValueError, OSError):

@@ -15,7 +15,7 @@ from typing import Any
 from redbroker.app.calls.log_fields import LogFields
 from redbroker.app.calls.processes.failures import describe
 from redbroker.app.calls.processes.inherited import flush_output
-from redbroker.app.calls.processes.logs import pass_on
+from redbroker.app.calls.processes.logs import forward_to_app
 from redbroker.app.calls.processes.messages import read, send
 from redbroker.app.calls.processes.progress import Progress
 from redbroker.base.earlier_names import logger_name
@@ -32,18 +32,25 @@ GROWTH_BYTES = 256 << 20
 
 
 def serve(
-    functions: Mapping[int, Callable[..., Any]], around: Around, logs: dict[int, logging.Handler], calls: socket.socket
+    functions: Mapping[int, Callable[..., Any]],
+    around: Around,
+    log_handlers: dict[int, logging.Handler],
+    calls: socket.socket,
 ) -> None:
-    """Run the calls of the app within `around`. Each function gets one that reports progress, and its arguments."""
-    pass_on(logs, calls)
+    """Run the calls that the app sends through the socket `calls`, within the context manager `around`.
+
+    This is the main function of a child. It first reports whether `around` has started. Each of `functions` is called
+    with a function that reports progress, and then with its arguments.
+    """
+    forward_to_app(log_handlers, calls)
     try:
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(around())
             except BaseException as error:
-                send(calls, "raised", describe(as_exception(error)), True)
+                _respond(calls, "raised", describe(as_exception(error)), is_last=True)
                 return
-            send(calls, "returned", None, False)
+            _respond(calls, "returned", value=None, is_last=False)
             _run_calls(functions, calls)
     except Exception:
         log.exception("The end of child process %d has failed.", os.getpid())
@@ -51,27 +58,40 @@ def serve(
         _finish()
 
 
+def _respond(calls: socket.socket, kind: str, value: Any, *, is_last: bool) -> None:
+    """Send the app what a call has returned or raised. With `is_last`, the app must end this child."""
+    send(calls, kind, value, is_last)
+
+
 def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket) -> None:
+    """Run one call after the other, until the app sends "end" or dies. Ask for the end if memory has grown too much."""
     stream = calls.makefile("rb")
     pid = os.getpid()
-    bytes_max = 0
-    while (message := read(stream)) and message[0] == "call":
-        function = functions[message[1]]
+    memory_limit = None
+    while message := read(stream):
+        if message[0] != "call":
+            return
+        _, function_id, *call = message
+        function = functions[function_id]
         progress = Progress(calls)
         try:
-            outcome = "returned", contextvars.copy_context().run(_call, function, progress, *message[2:])
+            value = contextvars.copy_context().run(_call, function, progress, *call)
+            kind = "returned"
         except BaseException as error:
-            outcome = "raised", describe(as_exception(error))
+            value = describe(as_exception(error))
+            kind = "raised"
         flush_output()
         if os.getpid() != pid:  # the function has forked, and has returned in both processes
             os._exit(0)
         progress.close()
-        used = _memory_bytes()
-        bytes_max = bytes_max or used + max(used, GROWTH_BYTES)
-        if used > bytes_max:
-            log.info("Child process %d has grown to %d MiB, so a new one replaces it.", pid, used >> 20)
-        send(calls, *outcome, used > bytes_max)
-        del message, outcome
+        used_bytes = _measure_memory_bytes()
+        if memory_limit is None:
+            memory_limit = used_bytes + max(used_bytes, GROWTH_BYTES)
+        is_too_large = used_bytes > memory_limit
+        if is_too_large:
+            log.info("Child process %d has grown to %d MiB, so a new one replaces it.", pid, used_bytes >> 20)
+        _respond(calls, kind, value, is_last=is_too_large)
+        del message, call, value  # they may be large, and the next call may not come soon
 
 
 def _call(
@@ -81,27 +101,32 @@ def _call(
     trace: dict[str, str],
     fields: dict[str, Any],
 ) -> Any:
-    if (api := opentelemetry()) is not None:
+    """Call a function in the trace and with the log fields that the app has sent, and return its result."""
+    if api := opentelemetry():
         api.context.attach(api.propagate.extract(trace, api.context.Context()))
     with LogFields(dict, fields):
         return function(progress.report, *arguments)
 
 
-def _memory_bytes() -> int:
-    """The resident memory of this process. Without /proc, the most that it has had."""
+def _measure_memory_bytes() -> int:
+    """Return the resident memory of this process. Without /proc, return the most that it has ever had."""
     try:
         with open("/proc/self/statm", "rb") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            resident_pages = int(file.read().split()[1])
+            return resident_pages * os.sysconf("SC_PAGE_SIZE")
     except OSError:
         import resource
 
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+        unit_bytes = 1 if sys.platform == "darwin" else 1024
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
 
 def _finish() -> None:
     """Do what the end of a program does. Functions of `atexit` run only if this process has registered them."""
     run_exit_functions()
     close_all()
-    if (api := opentelemetry()) is not None:
-        getattr(api.trace.get_tracer_provider(), "force_flush", lambda: None)()
+    if api := opentelemetry():
+        provider = api.trace.get_tracer_provider()
+        if hasattr(provider, "force_flush"):
+            provider.force_flush()
     logging.shutdown()

@@ -20,7 +20,7 @@ BYTES_MAX = 1 << 20
 FRAMES_MAX = 200
 CAUSES_MAX = 10
 MEMBERS_MAX = 100
-PLAIN = (bool, int, float, str, type(None))
+PRIMITIVE_TYPES = (bool, int, float, str, type(None))
 
 
 class ClassName(NamedTuple):
@@ -32,7 +32,10 @@ class ClassName(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """An exception as plain values. `classes` begins with its own; `frames` has file, line and function."""
+    """An exception as values that can always be pickled.
+
+    `classes` has its class and then the base classes. `frames` has the file, line and function of each frame.
+    """
 
     classes: tuple[ClassName, ...]
     text: str
@@ -44,34 +47,45 @@ class Failure(NamedTuple):
     members: list[Failure]  # of an exception group
 
 
-def describe(error: BaseException, causes: int = CAUSES_MAX) -> Failure:
-    """In the child: describe an exception."""
+def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
+    """Convert an exception in the child to a `Failure`, with its causes and members up to `depth` levels deep."""
     pickled = None
     with contextlib.suppress(Exception):
         pickled = pickle.dumps(error)
-    attributes = {name: value for name, value in vars(error).items() if _is_plain(value)}
-    walked = traceback.walk_tb(error.__traceback__)
-    frames = [(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in walked]
-    cause = error.__cause__
-    context = None if error.__suppress_context__ else error.__context__
-    members = error.exceptions if causes and isinstance(error, BaseExceptionGroup) else ()
+    attributes = {name: value for name, value in vars(error).items() if _is_small_primitive(value)}
+    frames = [
+        (frame.f_code.co_filename, line or 0, frame.f_code.co_name)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+    ]
+    classes = tuple(_identify_class(base) for base in type(error).__mro__ if issubclass(base, BaseException))
+    text = to_string(error)[:BYTES_MAX]
+    cause = None
+    context = None
+    members = []
+    if depth:
+        if error.__cause__ is not None:
+            cause = describe(error.__cause__, depth - 1)
+        elif error.__context__ is not None and not error.__suppress_context__:
+            context = describe(error.__context__, depth - 1)
+        if isinstance(error, BaseExceptionGroup):
+            members = [describe(member, depth // 2) for member in error.exceptions[:MEMBERS_MAX]]
     return Failure(
-        tuple(_name_of(each) for each in type(error).__mro__ if issubclass(each, BaseException)),
-        text_of(error)[:BYTES_MAX],
-        pickled if pickled and len(pickled) <= BYTES_MAX else None,
-        attributes,
-        frames[-FRAMES_MAX:],
-        describe(cause, causes - 1) if causes and cause is not None else None,
-        describe(context, causes - 1) if causes and cause is None and context is not None else None,
-        [describe(each, causes // 2) for each in members[:MEMBERS_MAX]],
+        classes=classes,
+        text=text,
+        pickled=pickled if pickled and len(pickled) <= BYTES_MAX else None,
+        attributes=attributes,
+        frames=frames[-FRAMES_MAX:],
+        cause=cause,
+        context=context,
+        members=members,
     )
 
 
 def rebuild(failure: Failure) -> BaseException:
-    """In the app: create the exception again."""
-    error = None if failure.members else _unpickled(failure)  # pickle would lose the tracebacks of the members
+    """Create the exception that a `Failure` describes, with its causes and a traceback. Call this in the app."""
+    error = None if failure.members else _unpickle(failure)  # pickle would lose the tracebacks of the members
     if error is None:
-        error = _substitute(failure)
+        error = _build_substitute(failure)
     if failure.cause is not None:
         BaseException.__setattr__(error, "__cause__", rebuild(failure.cause))  # also of a frozen dataclass
     if failure.context is not None:
@@ -79,56 +93,70 @@ def rebuild(failure: Failure) -> BaseException:
     trace = None
     for file, line, function in reversed(failure.frames):
         code = _no_code.__code__.replace(co_filename=file, co_name=function, co_firstlineno=line)
-        trace = TracebackType(trace, FunctionType(code, {})().gi_frame, -1, line)
+        generator = FunctionType(code, {})()
+        trace = TracebackType(tb_next=trace, tb_frame=generator.gi_frame, tb_lasti=-1, tb_lineno=line)
     return error.with_traceback(trace)
 
 
 def _no_code() -> Iterator[None]:
-    """A generator has a frame before it runs, which a traceback can show under another name."""
+    """Serve as the code of rebuilt frames: a generator has a frame before it runs, and its code can be renamed."""
     yield
 
 
-def _is_plain(value: Any) -> bool:
-    """Whether an attribute is small and needs no class. Lists are for `__notes__`."""
+def _is_small_primitive(value: Any) -> bool:
+    """Return whether an attribute is a small primitive value, or a list of them, as `__notes__` is."""
     items = value if type(value) is list else [value]
-    return all(type(each) in PLAIN for each in items) and sum(map(sys.getsizeof, items)) <= BYTES_MAX
+    return all(type(item) in PRIMITIVE_TYPES for item in items) and sum(map(sys.getsizeof, items)) <= BYTES_MAX
 
 
-def _name_of(kind: type) -> ClassName:
-    return ClassName(kind.__module__, kind.__qualname__, id(kind))
+def _identify_class(error_class: type) -> ClassName:
+    return ClassName(error_class.__module__, error_class.__qualname__, id(error_class))
 
 
-def text_of(value: object) -> str:
+def to_string(value: object) -> str:
+    """Return `str(value)`, or a placeholder if that raises."""
     try:
         return str(value)
-    except Exception as wrong:
-        return f"its text cannot be made ({type(wrong).__name__})"
+    except Exception as error:
+        return f"its text cannot be made ({type(error).__name__})"
 
 
 class _Unpickler(pickle.Unpickler):
+    """An unpickler that imports no modules."""
+
     def find_class(self, module: str, name: str) -> Any:
         if module not in sys.modules:
             raise pickle.UnpicklingError(f"{module} is not imported")
         return super().find_class(module, name)
 
 
-def _unpickled(failure: Failure) -> BaseException | None:
-    """The exception itself, if pickle keeps its class and text."""
+def _unpickle(failure: Failure) -> BaseException | None:
+    """Return the unpickled exception, or None if that fails or changes its class or message."""
+    original_class = failure.classes[0]
     with contextlib.suppress(Exception):
         error: BaseException = _Unpickler(io.BytesIO(failure.pickled or b"")).load()
-        if _name_of(type(error))[:2] == failure.classes[0][:2] and text_of(error) == failure.text:
+        loaded_class = _identify_class(type(error))
+        has_same_class = loaded_class.module == original_class.module and loaded_class.name == original_class.name
+        if has_same_class and to_string(error) == failure.text:
             return error
     return None
 
 
-def _substitute(failure: Failure) -> BaseException:
-    """An exception with the same name, text and plain attributes. It has the classes that this process knows."""
-    known = tuple(kind for each in failure.classes if (kind := _find(each)) is not None)
-    arguments = (failure.text, [rebuild(each) for each in failure.members]) if failure.members else ()
-    for first in range(len(known)):
+def _build_substitute(failure: Failure) -> BaseException:
+    """Return an exception with the name, message and primitive attributes of one that cannot be unpickled.
+
+    It inherits from as many of the original's classes as this process knows and can subclass.
+    """
+    original_class = failure.classes[0]
+    local_classes = [_find_class(name) for name in failure.classes]
+    bases = tuple(base for base in local_classes if base is not None)
+    arguments: tuple[Any, ...] = ()
+    if failure.members:
+        arguments = (failure.text, [rebuild(member) for member in failure.members])
+    for skipped_count in range(len(bases)):
         with contextlib.suppress(Exception):  # a class may forbid subclasses, or need arguments
-            kind = _subclass(failure.classes[0][:2], known[first:])
-            error = kind.__new__(kind, *arguments)
+            error_class = _create_subclass(original_class.module, original_class.name, bases[skipped_count:])
+            error = error_class.__new__(error_class, *arguments)
             vars(error).update(failure.attributes)
             error.args = (failure.text,)
             return error
@@ -136,17 +164,25 @@ def _substitute(failure: Failure) -> BaseException:
 
 
 @functools.lru_cache(maxsize=256)
-def _subclass(name: tuple[str, str], bases: tuple[type[BaseException], ...]) -> type[BaseException]:
-    own = {each: getattr(BaseException, each) for each in ("__str__", "__repr__", "__setattr__")}
-    own |= {"__module__": name[0], "__qualname__": name[1], "_is_substitute": True}
-    return type(name[1].rpartition(".")[2], bases, own)
+def _create_subclass(module: str, qualified_name: str, bases: tuple[type[BaseException], ...]) -> type[BaseException]:
+    """Create an exception class with this name. It ignores how its bases format themselves and set attributes."""
+    namespace = {method: getattr(BaseException, method) for method in ("__str__", "__repr__", "__setattr__")}
+    namespace |= {"__module__": module, "__qualname__": qualified_name, "_is_substitute": True}
+    _, _, name = qualified_name.rpartition(".")
+    return type(name, bases, namespace)
 
 
 @functools.lru_cache(maxsize=1024)
-def _find(name: ClassName) -> type[BaseException] | None:
-    """The class of this process with the name, also if it is defined in a function."""
+def _find_class(name: ClassName) -> type[BaseException] | None:
+    """Return the exception class of this process with a name, also if it is defined in a function; or None.
+
+    If several have the name, that with the same address is preferred.
+    """
     classes: list[type[BaseException]] = [BaseException]
-    for each in classes:
-        classes += [kind for kind in type.__subclasses__(each) if "_is_substitute" not in vars(kind)]
-    found = [each for each in classes if each.__qualname__ == name.name and each.__module__ == name.module]
-    return min(found, key=lambda each: id(each) != name.address, default=None)
+    for base in classes:  # the list grows, until it has all subclasses
+        classes += [subclass for subclass in type.__subclasses__(base) if "_is_substitute" not in vars(subclass)]
+    matches = [cls for cls in classes if cls.__qualname__ == name.name and cls.__module__ == name.module]
+    for match in matches:
+        if id(match) == name.address:
+            return match
+    return matches[0] if matches else None

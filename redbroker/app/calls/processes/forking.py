@@ -18,32 +18,38 @@ from redbroker.base.stop_signals import NEW_PROCESS, ignore_stop_signals
 def fork(main: Callable[[], None]) -> int:
     """Run `main` in a new process, and return the id of the process. Raises OSError."""
     flush_output()  # both processes would write it
-    parent = os.getpid()
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)
+    parent_pid = os.getpid()
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)
     try:
         if pid := os.fork():
             return pid
     finally:
-        if os.getpid() == parent:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    code = 1
+        if os.getpid() == parent_pid:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+    exit_code = 1
     try:
         os.setsid()
         signal.set_wakeup_fd(-1)  # it would pass signals to the event loop of the parent
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         ignore_stop_signals()
         main()
-        code = 0
+        exit_code = 0
     except BaseException:
         traceback.print_exc()
     finally:
         flush_output()
-        os._exit(code)
+        os._exit(exit_code)
 
 
-def ending_of(code: int) -> str:
-    """`was killed by SIGSEGV`, for an exit code as `subprocess` has it."""
-    if code >= 0:
-        return f"has exited with status {code}"
-    name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
-    return f"was killed by {name}" + (", for example because memory ran out" if -code == signal.SIGKILL else "")
+def describe_exit(exit_code: int) -> str:
+    """Return a phrase such as `was killed by SIGSEGV`. As in `subprocess`, a negative exit code is a signal."""
+    if exit_code >= 0:
+        return f"has exited with status {exit_code}"
+    signal_number = -exit_code
+    try:
+        description = f"was killed by {signal.Signals(signal_number).name}"
+    except ValueError:
+        description = f"was killed by signal {signal_number}"
+    if signal_number == signal.SIGKILL:
+        description += ", for example because memory ran out"
+    return description

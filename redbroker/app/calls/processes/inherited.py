@@ -19,15 +19,20 @@ from redbroker.base.python_internals import forget_exit_functions, forget_runnin
 from redbroker.client.blocking import BEFORE_FORK
 from redbroker.client.connection import Connection
 
+STANDARD_STREAMS = (0, 1, 2)
 
-def leave_app(own: socket.socket) -> None:
-    """Call this first in the template. `own` is the only connection that stays."""
+
+def leave_app(control: socket.socket) -> None:
+    """Detach this process from the app's event loop, exit functions and connections. Only `control` stays connected.
+
+    Call this first in the template.
+    """
     gc.freeze()  # no object of the app is deleted here, and the processes continue to share its memory
     forget_running_loop()
     asyncio.set_event_loop(None)
     sys.set_asyncgen_hooks(None, None)
     forget_exit_functions()
-    _disconnect(own)
+    _disconnect(control)
     Connection.logs_risks = False  # the app logs them; each child that sends would repeat it
     BEFORE_FORK.append(forget_connections())
     if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
@@ -41,30 +46,32 @@ def flush_output() -> None:
             stream.flush()
 
 
-def _disconnect(own: socket.socket) -> None:
+def _disconnect(control: socket.socket) -> None:
     """Replace each connection and listening socket with one that the other side has closed.
 
     So the number of the descriptor stays in use, and a library that finds the socket connects again. Files, pipes and
     datagram sockets stay: logs use them. Standard output can be a socket, too, for example with systemd.
     """
-    kept = {_socket_id(each) for each in (0, 1, 2, own.fileno())} | {None}
-    numbers = map(int, os.listdir("/proc/self/fd" if os.path.exists("/proc/self/fd") else "/dev/fd"))
-    inherited = [each for each in numbers if _socket_id(each) not in kept]
+    kept_ids = {_get_socket_id(descriptor) for descriptor in (*STANDARD_STREAMS, control.fileno())}
+    kept_ids.add(None)  # all that is no socket
+    folder = "/proc/self/fd" if os.path.exists("/proc/self/fd") else "/dev/fd"
+    descriptors = map(int, os.listdir(folder))
+    inherited = [descriptor for descriptor in descriptors if _get_socket_id(descriptor) not in kept_ids]
     timeout_s = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)  # with a timeout, a new socket object changes the mode of the app's socket
-    closed, other = socket.socketpair()
-    with closed, other:
-        for number in inherited:
-            with socket.socket(fileno=os.dup(number)) as found:
-                if found.type == socket.SOCK_STREAM:
-                    os.dup2(closed.fileno(), number, inheritable=False)
+    dead_end, peer = socket.socketpair()
+    with dead_end, peer:
+        for descriptor in inherited:
+            with socket.socket(fileno=os.dup(descriptor)) as inherited_socket:
+                if inherited_socket.type == socket.SOCK_STREAM:
+                    os.dup2(dead_end.fileno(), descriptor, inheritable=False)
     socket.setdefaulttimeout(timeout_s)
 
 
-def _socket_id(descriptor: int) -> int | None:
-    """A number that all descriptors of one socket share; None if it is no socket."""
+def _get_socket_id(descriptor: int) -> int | None:
+    """Return a number that all descriptors of one socket share, or None if the descriptor is no socket."""
     try:
-        found = os.fstat(descriptor)
+        status = os.fstat(descriptor)
     except OSError:
         return None
-    return found.st_ino if stat.S_ISSOCK(found.st_mode) else None
+    return status.st_ino if stat.S_ISSOCK(status.st_mode) else None

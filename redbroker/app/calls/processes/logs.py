@@ -10,25 +10,26 @@ import socket
 import sys
 from typing import Any
 
-from redbroker.app.calls.processes.failures import PLAIN, Failure, describe, rebuild, text_of
+from redbroker.app.calls.processes.failures import PRIMITIVE_TYPES, Failure, describe, rebuild, to_string
 from redbroker.app.calls.processes.messages import send
 
 DEPTH_MAX = 8
 
 
-def handlers_of_app() -> dict[int, logging.Handler]:
-    """The handlers by id, except those that only write to a file or a terminal: a child does that itself."""
-    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-    return {
-        id(each): each
-        for logger in loggers
-        for each in getattr(logger, "handlers", ())
-        if type(each) is not logging.FileHandler and getattr(each, "stream", 0) not in (sys.stdout, sys.stderr)
-    }
+def find_app_handlers() -> dict[int, logging.Handler]:
+    """Return all log handlers by id, except those that only write to a file or a terminal: a child does that itself."""
+    handlers = {}
+    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
+        for handler in getattr(logger, "handlers", ()):  # a placeholder has none
+            writes_to_file = type(handler) is logging.FileHandler
+            writes_to_terminal = hasattr(handler, "stream") and handler.stream in (sys.stdout, sys.stderr)
+            if not (writes_to_file or writes_to_terminal):
+                handlers[id(handler)] = handler
+    return handlers
 
 
-def pass_on(handlers: dict[int, logging.Handler], calls: socket.socket) -> None:
-    """In the child: let the handlers send each record that their filters accept."""
+def forward_to_app(handlers: dict[int, logging.Handler], calls: socket.socket) -> None:
+    """Patch the handlers in a child, so that they send each record that their filters accept to the app."""
     pid = os.getpid()
 
     def emit(handler: logging.Handler, record: logging.LogRecord) -> None:
@@ -39,41 +40,50 @@ def pass_on(handlers: dict[int, logging.Handler], calls: socket.socket) -> None:
             if handler.formatter is not None:  # only here does it find the objects and the context variables
                 with contextlib.suppress(Exception):  # then the app tries it
                     line = handler.format(record)
-            text = record.msg if isinstance(record.msg, dict) and not record.args else record.getMessage()
+            message = record.msg if isinstance(record.msg, dict) and not record.args else record.getMessage()
             error = record.exc_info[1] if record.exc_info else None
-            fields = _plain(vars(record) | {"msg": text, "args": None, "exc_info": None})
+            fields = _to_json_types(vars(record) | {"msg": message, "args": None, "exc_info": None})
             failure = None if error is None else describe(error)
             send(calls, "log", id(handler), fields, failure, line if type(line) is str else None)
         except Exception:
             handler.handleError(record)
 
-    for each in handlers.values():
-        vars(each).update(emit=functools.partial(emit, each), flush=lambda: None, close=lambda: None)
+    for patched_handler in handlers.values():
+        vars(patched_handler).update(
+            emit=functools.partial(emit, patched_handler), flush=lambda: None, close=lambda: None
+        )
 
 
-def write(handler: logging.Handler, fields: dict[str, Any], failure: Failure | None, line: str | None) -> None:
-    """In the app: give a handler the record of a child."""
+def emit_in_app(handler: logging.Handler, fields: dict[str, Any], failure: Failure | None, line: str | None) -> None:
+    """Give a handler of the app the log record of a child. If the child has formatted it, the handler uses `line`."""
     record = logging.makeLogRecord(fields)
     try:
         if failure is not None:
-            record.exc_info = type(error := rebuild(failure)), error, error.__traceback__
+            error = rebuild(failure)
+            record.exc_info = type(error), error, error.__traceback__
         with handler.lock or contextlib.nullcontext(), contextlib.ExitStack() as stack:
             if line is not None and "format" not in vars(handler):
-                usual = handler.format
-                vars(handler)["format"] = lambda each: line if each is record else usual(each)
+                # Replace `format` of this one object, until the record is emitted.
+                original_format = handler.format
+                vars(handler)["format"] = lambda emitted: line if emitted is record else original_format(emitted)
                 stack.callback(delattr, handler, "format")
             handler.emit(record)
     except Exception:
         handler.handleError(record)
 
 
-def _plain(value: Any, *outer: int) -> Any:
-    """The same with texts instead of what JSON does not have. `outer`: the ids of what contains it."""
-    if id(value) in outer:
+def _to_json_types(value: Any, *container_ids: int) -> Any:
+    """Return a copy of a value in which all that JSON does not have is a string, as is all that is nested too deeply.
+
+    `container_ids` are the ids of the containers around the value. They reveal cycles.
+    """
+    if id(value) in container_ids:
         return "..."
-    if len(outer) < DEPTH_MAX and isinstance(value, dict):
-        names = [each if type(each) in PLAIN else text_of(each) for each in value]
-        return {name: _plain(each, id(value), *outer) for name, each in zip(names, value.values(), strict=False)}
-    if len(outer) < DEPTH_MAX and isinstance(value, list | tuple):
-        return [_plain(each, id(value), *outer) for each in value]
-    return value if type(value) in PLAIN else text_of(value)
+    can_descend = len(container_ids) < DEPTH_MAX
+    if can_descend and isinstance(value, dict):
+        keys = [key if type(key) in PRIMITIVE_TYPES else to_string(key) for key in value]
+        items = zip(keys, value.values(), strict=False)
+        return {key: _to_json_types(item, id(value), *container_ids) for key, item in items}
+    if can_descend and isinstance(value, list | tuple):
+        return [_to_json_types(item, id(value), *container_ids) for item in value]
+    return value if type(value) in PRIMITIVE_TYPES else to_string(value)

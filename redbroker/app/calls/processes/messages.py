@@ -18,32 +18,36 @@ from typing import Any, BinaryIO
 
 Message = tuple[Any, ...]
 LENGTH_BYTES = 8
-SENDING = threading.RLock()
+SEND_LOCK = threading.RLock()
 
 
 def encode(*message: Any) -> bytes:
-    """A message as it is sent."""
+    """Return the bytes of a message: its length, and the pickled tuple."""
     pickled = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
     return len(pickled).to_bytes(LENGTH_BYTES) + pickled
 
 
 def send(calls: socket.socket, *message: Any) -> None:
     """Send a message of a child. Any thread can call this."""
-    with SENDING:
+    with SEND_LOCK:
         calls.sendall(encode(*message))
 
 
 def read(stream: BinaryIO) -> Message | None:
-    """Wait for the next message. Returns None if the other process has ended."""
+    """Block until the next message arrives, and return it. Return None if the other process has ended."""
     length = int.from_bytes(stream.read(LENGTH_BYTES))
     pickled = stream.read(length)
-    return pickle.loads(pickled) if 0 < length == len(pickled) else None
+    if length == 0 or len(pickled) != length:
+        return None
+    message: Message = pickle.loads(pickled)
+    return message
 
 
 async def receive(stream: asyncio.StreamReader) -> Message | None:
-    """The same in an event loop."""
+    """Await the next message, and return it. Return None if the other process has ended."""
     try:
-        pickled = await stream.readexactly(int.from_bytes(await stream.readexactly(LENGTH_BYTES)))
+        length = int.from_bytes(await stream.readexactly(LENGTH_BYTES))
+        pickled = await stream.readexactly(length)
     except (asyncio.IncompleteReadError, OSError):
         return None
     message: Message = pickle.loads(pickled)

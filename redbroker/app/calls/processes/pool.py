@@ -12,37 +12,40 @@ from redbroker.base.background import Tasks
 
 
 class Processes:
-    """At most `most` children, including those that start or end."""
+    """A pool of at most `max_children` child processes, including those that start or end."""
 
-    def __init__(self, template: Template, most: int) -> None:
+    def __init__(self, template: Template, max_children: int) -> None:
         self._template = template
-        self._room = asyncio.Semaphore(most)
-        self._idle: list[Child] = []
-        self._ending = Tasks()
+        self._free_slots = asyncio.Semaphore(max_children)
+        self._idle_children: list[Child] = []
+        self._ending_tasks = Tasks()
 
     @contextlib.asynccontextmanager
     async def child(self) -> AsyncIterator[Child]:
-        """A child that has started, for one call. So a time limit within the block does not include the start.
+        """Lend an idle or a new child for one call. After the block, it returns to the pool, or is ended if unusable.
+
+        The child has started when the block begins, so a time limit within the block does not include the start:
 
         async with processes.child() as child, timeout(60):
             await child.run(resize, 7)
         """
-        await self._room.acquire()
-        self._idle = [each for each in self._idle if each.is_usable]
-        child = self._idle.pop() if self._idle else Child(self._template)
+        await self._free_slots.acquire()
+        self._idle_children = [idle_child for idle_child in self._idle_children if idle_child.is_usable]
+        child = self._idle_children.pop() if self._idle_children else Child(self._template)
         try:
             if not child.is_usable:
                 await child.start()
             yield child
         finally:
             if child.is_usable:
-                self._idle.append(child)
-                self._room.release()
+                self._idle_children.append(child)
+                self._free_slots.release()
             else:
-                self._ending.start(child.end()).add_done_callback(lambda _: self._room.release())
+                end_task = self._ending_tasks.start(child.end())
+                end_task.add_done_callback(lambda _: self._free_slots.release())
 
     async def close(self) -> None:
         """End the children that have no call. `child` must not be called any more."""
-        while self._idle:
-            self._ending.start(self._idle.pop().end())
-        await self._ending.wait()
+        while self._idle_children:
+            self._ending_tasks.start(self._idle_children.pop().end())
+        await self._ending_tasks.wait()

@@ -11,48 +11,64 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 WAIT_S = 3.0
 """A process that waits for a disk can need longer to end. It runs none of its code any more."""
-PAUSE_S = 0.002
+POLL_S = 0.002
 
 
-def kill_with_programs(child: int) -> None:
-    """Kill the processes, and wait until they have ended. The child itself may have ended before."""
-    _signal(os.killpg, child, signal.SIGSTOP)  # so it starts no program during the search
-    sessions = {child}
+class Process(NamedTuple):
+    """A process as /proc shows it."""
+
+    pid: int
+    parent_pid: int
+    session: int
+
+
+def kill_with_programs(child_pid: int) -> None:
+    """Kill a child and all programs that it has started, and block until they have ended, or for `WAIT_S`.
+
+    The child itself may have ended before.
+    """
+    _try_to_signal(os.killpg, child_pid, signal.SIGSTOP)  # so it starts no program during the search
+    sessions = {child_pid}
     end_s = time.monotonic() + WAIT_S
     while True:
-        found = _members(sessions)
-        _signal(os.killpg, child, signal.SIGKILL)
-        for pid in found:
-            _signal(os.kill, pid, signal.SIGKILL)
-        if not found or time.monotonic() > end_s:
+        pids = _find_session_members(sessions)
+        _try_to_signal(os.killpg, child_pid, signal.SIGKILL)
+        for pid in pids:
+            _try_to_signal(os.kill, pid, signal.SIGKILL)
+        if not pids or time.monotonic() > end_s:
             return
-        time.sleep(PAUSE_S)
+        time.sleep(POLL_S)
 
 
-def _signal(send: Callable[[int, int], None], pid: int, number: int) -> None:
+def _try_to_signal(send: Callable[[int, int], None], pid: int, signal_number: int) -> None:
+    """Send a signal with `os.kill` or `os.killpg`, unless the process is gone or belongs to another user."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        send(pid, number)
+        send(pid, signal_number)
 
 
-def _members(sessions: set[int]) -> set[int]:
-    """The processes of some sessions. Sessions that they have started are added."""
-    processes = list(_processes())
+def _find_session_members(sessions: set[int]) -> set[int]:
+    """Return the ids of the processes in these sessions. Sessions that they have started are added to `sessions`."""
+    processes = list(_iter_processes())
     while True:
-        found = {pid for pid, _, session in processes if session in sessions}
-        started = {session for _, parent, session in processes if parent in found} - sessions
-        if not started:
-            return found
-        sessions |= started
+        pids = {process.pid for process in processes if process.session in sessions}
+        started_sessions = {process.session for process in processes if process.parent_pid in pids}
+        if started_sessions <= sessions:
+            return pids
+        sessions |= started_sessions
 
 
-def _processes() -> Iterator[tuple[int, int, int]]:
-    """Id, parent and session of each process that has not ended. Nothing without /proc."""
-    for name in os.listdir("/proc") if os.path.exists("/proc/self/stat") else ():
+def _iter_processes() -> Iterator[Process]:
+    """Yield each process that has not ended. Without /proc, yield nothing."""
+    if not os.path.exists("/proc/self/stat"):
+        return
+    for name in os.listdir("/proc"):
         if name.isdigit():
             with contextlib.suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:
-                state, parent, _, session, *_ = file.read().rpartition(b")")[2].split()
-                if state not in b"ZX":
-                    yield int(name), int(parent), int(session)
+                _, _, fields = file.read().rpartition(b")")  # the command before them can contain spaces
+                state, parent_pid, _, session, *_ = fields.split()
+                if state not in b"ZX":  # neither a zombie nor dead
+                    yield Process(int(name), int(parent_pid), int(session))

@@ -12,7 +12,7 @@ from typing import Any
 
 from redbroker.app.calls.processes.messages import send
 
-PAUSE_S = 0.05
+SEND_INTERVAL_S = 0.05
 
 
 class Progress:
@@ -24,44 +24,46 @@ class Progress:
         self._lock = threading.Lock()
         self._unsent: list[Any] = []  # at most one value
         self._timer: threading.Timer | None = None
-        self._next_s = 0.0
-        self._closed = False
+        self._next_send_s = 0.0
+        self._is_closed = False
 
     def report(self, value: Any) -> None:
         """Send a value now or soon. It does not wait for an app that reads nothing."""
-        if os.getpid() != self._pid:
+        if os.getpid() != self._pid:  # the function has forked
             return
         with self._lock:
-            if not self._closed:
+            if not self._is_closed:
                 self._unsent = [value]
                 if self._timer is None:
-                    self._send_or_wait()
+                    self._send_or_set_timer()
 
     def close(self) -> None:
         """The call has ended: send the last value, and ignore later ones."""
         with self._lock:
-            self._closed = True
+            self._is_closed = True
             if self._timer is not None:
                 self._timer.cancel()
-            self._send()
+            self._send_unsent()
 
-    def _send_or_wait(self) -> None:
-        writable = select.poll()
-        writable.register(self._calls, select.POLLOUT)
-        if time.monotonic() >= self._next_s and writable.poll(0):
-            self._send()  # not in the timer: the function may next call a library that lets no other thread run
+    def _send_or_set_timer(self) -> None:
+        """Send the unsent value if the interval has passed and the socket has room. Otherwise, try again in a timer."""
+        poller = select.poll()
+        poller.register(self._calls, select.POLLOUT)
+        if time.monotonic() >= self._next_send_s and poller.poll(0):
+            self._send_unsent()  # not in the timer: the function may next call a library that lets no other thread run
         else:
-            self._timer = threading.Timer(PAUSE_S, self._waited)
+            self._timer = threading.Timer(SEND_INTERVAL_S, self._on_timer)
             self._timer.start()
 
-    def _waited(self) -> None:
+    def _on_timer(self) -> None:
         with self._lock:
             self._timer = None
             if self._unsent:
-                self._send_or_wait()
+                self._send_or_set_timer()
 
-    def _send(self) -> None:
+    def _send_unsent(self) -> None:
+        """Send the unsent value, if there is one. This blocks while the socket is full."""
         if self._unsent:
             with contextlib.suppress(OSError):  # the app has died
                 send(self._calls, "progress", self._unsent.pop())
-            self._next_s = time.monotonic() + PAUSE_S
+            self._next_send_s = time.monotonic() + SEND_INTERVAL_S

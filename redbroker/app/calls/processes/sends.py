@@ -20,27 +20,28 @@ T = TypeVar("T")
 
 
 class ChildCall(HandlerCall):
-    """One call in a child."""
+    """Tracks what one call of a function sends in a child process."""
 
     def __init__(self) -> None:
         super().__init__()
         self._calls: AppLoop | None = None
 
     def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        """Start the app's event loop in a thread if it does not run yet, and add a send to this call."""
         self._calls = calls
         if calls.loop is None:
             calls.run(lambda: asyncio.sleep(0))
         return super().add(calls, send)
 
     def wait(self) -> None:
-        """`finish` without async."""
+        """Block until all that the call has sent is stored."""
         if self._calls is not None and (self._new or self._running):
             self._calls.run(self.finish)
 
 
 @contextlib.contextmanager
-def child_sends() -> Iterator[None]:
-    """At the end of the block, all that it has sent is stored, also without `await`."""
+def track_child_sends() -> Iterator[None]:
+    """Track what the block sends. At its end, wait until all is stored, also what was sent without `await`."""
     call = ChildCall()
     token = CURRENT.set(call)
     try:

@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from redbroker.app.calls.processes.child_loop import Around, serve
-from redbroker.app.calls.processes.forking import ending_of, fork
-from redbroker.app.calls.processes.logs import handlers_of_app
+from redbroker.app.calls.processes.forking import describe_exit, fork
+from redbroker.app.calls.processes.logs import find_app_handlers
 from redbroker.app.calls.processes.template_loop import TemplateLoop
 from redbroker.base.background import shielded, stop
 
 END_S = 5.0
-PAUSE_S = 0.002
+POLL_S = 0.002
 
 
 class TemplateError(RuntimeError):
@@ -43,49 +43,55 @@ class Template:
                 "own_process=True needs fork(), which this system does not have. Fix: run the workers on Linux, for"
                 " example in WSL or a container, or remove own_process=True to use threads."
             )
-        self._functions = {id(each): each for each in functions}  # a fork keeps the ids
-        self.log_handlers = handlers_of_app()
+        self._functions = {id(function): function for function in functions}  # a fork keeps the ids
+        self.log_handlers = find_app_handlers()
         in_child = functools.partial(serve, self._functions, around, self.log_handlers)
-        app = os.getpid()
-        self._control, control = socket.socketpair()
-        with control, contextlib.ExitStack() as on_error:
+        app_pid = os.getpid()
+        self._control, template_control = socket.socketpair()
+        with template_control, contextlib.ExitStack() as on_error:
             on_error.enter_context(self._control)
-            self.pid = fork(lambda: TemplateLoop(control, app, in_child).run())
+            self.pid = fork(lambda: TemplateLoop(template_control, app_pid, in_child).run())
             on_error.pop_all()
         self._control.setblocking(False)
-        self.forking = asyncio.Lock()
-        """Locked from a request until its answer, so that `_control` always has room."""
-        self._ending = asyncio.create_task(self._until_ended())
+        self.fork_lock = asyncio.Lock()
+        """Hold it from a request until its response, so that `_control` always has room."""
+        self._exit_task = asyncio.create_task(self._wait_for_exit())
 
-    def request(self, calls: socket.socket, status: socket.socket) -> None:
-        """Ask for a child; `template_loop` describes the sockets. Raises TemplateError."""
+    def request_child(self, calls: socket.socket, status: socket.socket) -> None:
+        """Ask the template to fork a child. Raises TemplateError if it has ended.
+
+        The child gets the socket `calls`. Through `status`, the template reports its process id and its exit code.
+        """
         try:
             socket.send_fds(self._control, [b"+"], [calls.fileno(), status.fileno()])
         except ConnectionError:
             raise TemplateError from None
 
     async def watch(self) -> None:
-        """Raise TemplateError when the template has ended."""
-        raise TemplateError(await shielded(self._ending))
+        """Wait until the template has ended, and then raise TemplateError."""
+        raise TemplateError(await shielded(self._exit_task))
 
     async def close(self) -> None:
         """End the template. It kills the children that are left."""
         try:
             with contextlib.suppress(OSError):
                 self._control.shutdown(socket.SHUT_WR)
-            if not (await asyncio.wait([self._ending], timeout=END_S))[0]:
+            done, _ = await asyncio.wait([self._exit_task], timeout=END_S)
+            if not done:
                 os.kill(self.pid, signal.SIGKILL)
-                await asyncio.wait([self._ending], timeout=END_S)
+                await asyncio.wait([self._exit_task], timeout=END_S)
         finally:
-            await stop(self._ending)
+            await stop(self._exit_task)
             self._control.close()
 
-    async def _until_ended(self) -> str:
-        """Wait until the process has ended, and return how."""
+    async def _wait_for_exit(self) -> str:
+        """Wait until the template has ended, and return a phrase that says how."""
         with contextlib.suppress(OSError):
             await asyncio.get_running_loop().sock_recv(self._control, 1)  # the template never writes
         with contextlib.suppress(ChildProcessError):  # other code of this process has waited for it
-            while not (found := os.waitpid(self.pid, os.WNOHANG))[0]:  # noqa: ASYNC110, ASYNC222
-                await asyncio.sleep(PAUSE_S)
-            return ending_of(os.waitstatus_to_exitcode(found[1]))
+            while True:
+                ended_pid, wait_status = os.waitpid(self.pid, os.WNOHANG)  # noqa: ASYNC222
+                if ended_pid:
+                    return describe_exit(os.waitstatus_to_exitcode(wait_status))
+                await asyncio.sleep(POLL_S)
         return "has ended"

@@ -24,9 +24,10 @@ from redbroker.app.calls.processes.forking import fork
 from redbroker.app.calls.processes.inherited import leave_app
 from redbroker.app.calls.processes.programs import kill_with_programs
 
-LOOK_S = 0.25
+CHECK_INTERVAL_S = 0.25
 """How often the template checks that the app lives. Another fork of the app can keep `control` open."""
 PR_SET_CHILD_SUBREAPER = 36
+ANY_CHILD = -1
 
 
 class Forked(NamedTuple):
@@ -37,35 +38,39 @@ class Forked(NamedTuple):
 
 
 class TemplateLoop:
-    """Create it in the template. `serve` runs in each child, with its socket. `app`: the id of that process."""
+    """The main loop of the template process. Creating it detaches the process from the app.
 
-    def __init__(self, control: socket.socket, app: int, serve: Callable[[socket.socket], None]) -> None:
+    `serve` is the main function of each child, and gets the child's socket.
+    """
+
+    def __init__(self, control: socket.socket, app_pid: int, serve: Callable[[socket.socket], None]) -> None:
         leave_app(control)
         _adopt_orphans()
         self._control = control
-        self._app = app
+        self._app_pid = app_pid
         self._serve = serve
         self._children: dict[int, Forked] = {}
-        self._signals, self._wakeup = socket.socketpair()
-        self._wakeup.setblocking(False)
+        self._signal_reader, self._signal_writer = socket.socketpair()
+        self._signal_writer.setblocking(False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.set_wakeup_fd(self._wakeup.fileno(), warn_on_full_buffer=False)
+        signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
         self._selector = selectors.PollSelector()  # children would share the descriptor of epoll
         self._selector.register(control, selectors.EVENT_READ)
-        self._selector.register(self._signals, selectors.EVENT_READ)
+        self._selector.register(self._signal_reader, selectors.EVENT_READ)
 
     def run(self) -> None:
-        """Work until the app ends."""
+        """Fork and kill children as the app requests, and report their ends. When the app ends, kill all of them."""
         try:
-            while os.getppid() == self._app:
-                for key, _ in self._selector.select(LOOK_S):
-                    if key.fileobj is self._signals:
-                        self._signals.recv(4096)
-                    elif key.fileobj is not self._control:
+            while os.getppid() == self._app_pid:
+                for key, _ in self._selector.select(CHECK_INTERVAL_S):
+                    if key.fileobj is self._signal_reader:
+                        self._signal_reader.recv(4096)  # SIGCHLD only wakes this loop
+                    elif key.fileobj is self._control:
+                        if not self._fork():
+                            return
+                    else:  # the app has ended the status stream of a child
                         self._selector.unregister(key.fileobj)
-                        _kill(key.data)
-                    elif not self._fork():
-                        return
+                        _kill(child_pid=key.data)
                 self._reap()
         finally:
             for pid in self._children:
@@ -73,19 +78,19 @@ class TemplateLoop:
             self._reap()
 
     def _fork(self) -> bool:
-        """Fork a child for the next request. Returns False if the app has ended."""
-        request, descriptors, _, _ = socket.recv_fds(self._control, 1, 2)
+        """Fork a child for the next request, and report its id or the error. Return False if the app has ended."""
+        request, descriptors, _, _ = socket.recv_fds(self._control, bufsize=1, maxfds=2)
         if not request:
             return False
-        calls, status = (socket.socket(fileno=each) for each in descriptors)
-        with calls, contextlib.ExitStack() as unused, contextlib.ExitStack() as on_error:
+        calls, status = (socket.socket(fileno=descriptor) for descriptor in descriptors)
+        with calls, contextlib.ExitStack() as after_fork, contextlib.ExitStack() as on_error:
             on_error.enter_context(status)
             try:
-                watched, pipe = os.pipe()
-                unused.callback(os.close, watched)
+                watched_pipe, pipe = os.pipe()
+                after_fork.callback(os.close, watched_pipe)
                 on_error.callback(os.close, pipe)
                 forked = Forked(status, pipe)
-                pid = fork(lambda: self._child(calls, forked, watched))
+                pid = fork(lambda: self._run_child(calls, forked, watched_pipe))
             except OSError as error:
                 _report(status, -(error.errno or 1))
                 return True
@@ -95,26 +100,33 @@ class TemplateLoop:
         _report(status, pid)
         return True
 
-    def _child(self, calls: socket.socket, own: Forked, watched: int) -> None:
-        _die_when_closed(watched)
-        for each in (own, *self._children.values()):
-            each.status.close()
-            os.close(each.pipe)
-        for inherited in (self._control, self._signals, self._wakeup):
+    def _run_child(self, calls: socket.socket, this_child: Forked, watched_pipe: int) -> None:
+        """Close all in a new child that belongs to the template or to other children, and then serve calls."""
+        _die_when_closed(watched_pipe)
+        for child in (this_child, *self._children.values()):
+            child.status.close()
+            os.close(child.pipe)
+        for inherited in (self._control, self._signal_reader, self._signal_writer):
             inherited.close()
         calls.set_inheritable(False)
         calls.setblocking(True)
         self._serve(calls)
 
     def _reap(self) -> None:
-        """Report the children that have ended. Other processes that end here are programs of children."""
-        ended = {}
+        """Kill the programs of each child that has ended, report its exit code to the app, and forget it.
+
+        Other processes that end here are programs of children, which the template has adopted.
+        """
+        exit_codes = {}
         with contextlib.suppress(ChildProcessError):
-            while (found := os.waitpid(-1, os.WNOHANG))[0]:
-                if found[0] in self._children:
-                    ended[found[0]] = os.waitstatus_to_exitcode(found[1])
-                    kill_with_programs(found[0])
-        for pid, code in ended.items():
+            while True:
+                pid, wait_status = os.waitpid(ANY_CHILD, os.WNOHANG)
+                if not pid:
+                    break
+                if pid in self._children:
+                    exit_codes[pid] = os.waitstatus_to_exitcode(wait_status)
+                    kill_with_programs(pid)
+        for pid, code in exit_codes.items():
             status, pipe = self._children.pop(pid)
             with contextlib.suppress(KeyError):
                 self._selector.unregister(status)
@@ -123,12 +135,14 @@ class TemplateLoop:
             os.close(pipe)
 
 
-def _kill(child: int) -> None:
-    kill_with_programs(child)
-    os.kill(child, signal.SIGKILL)  # it may be too new to have its session
+def _kill(child_pid: int) -> None:
+    """Kill a child and the programs that it has started."""
+    kill_with_programs(child_pid)
+    os.kill(child_pid, signal.SIGKILL)  # it may be too new to have its session
 
 
 def _report(status: socket.socket, number: int) -> None:
+    """Send the app a line with a process id, a negative errno or an exit code."""
     with contextlib.suppress(OSError):  # the app has died
         status.sendall(b"%d\n" % number)
 

@@ -12,38 +12,52 @@ from typing import Any
 
 log = logging.getLogger(__name__)
 
-OWN = ("redbroker", "current_context")
-"""These arrive in other ways. The second is the trace of OpenTelemetry."""
+SKIPPED_PREFIXES = ("redbroker", "current_context")
+"""Variables with such names arrive in other ways. The second is the trace of OpenTelemetry."""
 
 
 class Variables:
-    """Create it before the fork, which keeps the ids. Python has no list of variables, so it searches all objects."""
+    """Copies context variables from the app to a child. Create it before the fork, which keeps their ids."""
 
     def __init__(self) -> None:
-        holders = [*gc.get_objects(), *gc.get_referents(*sys.modules.values())]  # the first lack what is frozen
-        self._known = {id(each): each for one in holders for each in gc.get_referents(one) if type(each) is ContextVar}
+        # Python has no list of context variables, so search all objects. `get_objects` lacks those that are frozen.
+        containers = [*gc.get_objects(), *gc.get_referents(*sys.modules.values())]
+        self._variables_by_id: dict[int, ContextVar[Any]] = {}
+        for container in containers:
+            for referent in gc.get_referents(container):
+                if type(referent) is ContextVar:
+                    self._variables_by_id[id(referent)] = referent
         self._inherited = copy_context()
 
-    def changed(self) -> list[tuple[int, str, bytes]]:
-        """In the app: id, name and value of those that were set after the fork."""
-        found = []
+    def collect_changes(self) -> list[tuple[int, str, bytes]]:
+        """Return the id, name and pickled value of each variable that was set after the fork. Call this in the app."""
+        changes = []
         for variable, value in copy_context().items():
-            if value is not self._inherited.get(variable, self) and not variable.name.startswith(OWN):
-                try:
-                    found.append((id(variable), variable.name, pickle.dumps(value)))
-                except Exception:
-                    _warn(variable.name)
-        return found
-
-    def set(self, changed: list[tuple[int, str, bytes]]) -> None:
-        """In the child. Libraries that create variables later, as structlog does, find them by their names."""
-        for key, name, pickled in changed:
+            is_inherited = variable in self._inherited and self._inherited[variable] is value
+            if is_inherited or variable.name.startswith(SKIPPED_PREFIXES):
+                continue
             try:
-                (self._known.get(key) or ContextVar[Any](name)).set(pickle.loads(pickled))
+                changes.append((id(variable), variable.name, pickle.dumps(value)))
             except Exception:
-                _warn(name)
+                _warn_once(variable.name)
+        return changes
+
+    def apply_changes(self, changes: list[tuple[int, str, bytes]]) -> None:
+        """Set the variables in the child, as `collect_changes` has returned them.
+
+        One that did not exist at the fork is created. Libraries that create variables late, as structlog does, find
+        them by their names.
+        """
+        for variable_id, name, pickled in changes:
+            try:
+                variable = self._variables_by_id.get(variable_id) or ContextVar[Any](name)
+                variable.set(pickle.loads(pickled))
+            except Exception:
+                _warn_once(name)
 
 
 @functools.lru_cache(100)
-def _warn(name: str) -> None:
-    log.warning("Child processes lack the context variable %r: pickle cannot copy it. Fix: use a plain hook.", name)
+def _warn_once(name: str) -> None:
+    log.warning(
+        "Child processes lack the context variable %r: pickle cannot copy it. Fix: use a synchronous hook.", name
+    )

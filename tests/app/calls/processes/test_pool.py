@@ -50,7 +50,7 @@ async def test_children_start_on_demand_and_are_reused() -> None:
 async def test_a_cancellation_returns_after_the_child_and_its_programs_have_ended(times: int) -> None:
     async with children(hang, own_pid, most=1) as c:
         reported: asyncio.Queue[list[int]] = asyncio.Queue()
-        call = asyncio.create_task(c.run(hang, reported=reported.put_nowait))
+        call = asyncio.create_task(c.run(hang, on_progress=reported.put_nowait))
         pids = await reported.get()
         assert all(map(exists, pids))
         for _ in range(times):
@@ -86,7 +86,7 @@ async def test_a_child_that_dies_fails_only_its_call(how: str, text: str, tmp_pa
         other = asyncio.create_task(c.run(wait))
         programs = list[int]()
         with pytest.raises(ProcessDiedError, match=text):
-            await c.run(die, reported=programs.append)
+            await c.run(die, on_progress=programs.append)
         assert not exists(programs[0])
         (tmp_path / "died").touch()
         assert await other == "done"
@@ -158,8 +158,8 @@ async def test_a_child_that_has_grown_is_replaced_after_its_call(monkeypatch: py
         return os.getpid()
 
     monkeypatch.setattr(child_loop, "GROWTH_BYTES", 1)
-    real = child_loop._memory_bytes
-    monkeypatch.setattr(child_loop, "_memory_bytes", lambda: real() - first[0])  # without the memory of pytest
+    real = child_loop._measure_memory_bytes
+    monkeypatch.setattr(child_loop, "_measure_memory_bytes", lambda: real() - first[0])  # without the memory of pytest
     first: list[int] = []
     async with children(leak, most=1, around=lambda: contextlib.nullcontext(first.append(real()))) as c:
         pids = [await c.run(leak, size << 20) for size in (20, 1, 1, 30, 1)]
@@ -178,7 +178,7 @@ async def test_progress_arrives_in_order_and_ends_with_the_last_value(tmp_path: 
 
     async with children(count) as c:
         seen: list[Any] = []
-        call = asyncio.create_task(c.run(count, reported=seen.append))
+        call = asyncio.create_task(c.run(count, on_progress=seen.append))
         await until(lambda: 19_999 in seen)
         assert seen == sorted(seen)
         assert len(seen) < 1000

@@ -67,7 +67,7 @@ async def test_if_the_template_dies_its_children_end_and_the_error_says_so() -> 
 
     async with children(hang) as c:
         reported: asyncio.Queue[list[int]] = asyncio.Queue()
-        call = asyncio.create_task(c.run(hang, reported=reported.put_nowait))
+        call = asyncio.create_task(c.run(hang, on_progress=reported.put_nowait))
         pids = await reported.get()
         os.kill(c.template.pid, signal.SIGKILL)
         with pytest.raises(TemplateError, match=r"was killed by SIGKILL.*Fix: restart"):

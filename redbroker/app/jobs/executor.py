@@ -1,0 +1,200 @@
+"""Runs the jobs that this process has locked, each in a task, and at most `concurrency` of them at once.
+
+The others wait in memory. If they wait for too long, they are returned to the queue, so that other processes can start
+them. A job that is returned loses no attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from collections import deque
+from typing import TYPE_CHECKING
+
+from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
+from redbroker.base.background import Tasks
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
+from redbroker.jobs.records import is_unique, read_job_id, unique_of
+from redbroker.jobs.repeated import repeated
+
+if TYPE_CHECKING:
+    from redbroker.app.calls.chain import Chain
+    from redbroker.app.calls.supervisor import Supervisor
+    from redbroker.app.jobs.job_processor import JobProcessor
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.worker import Worker
+    from redbroker.jobs.store import QueueStore
+
+log = logging.getLogger(logger_name("redbroker.app.jobs.runner"))
+
+WAIT_S_MAX = 1.0
+"""Jobs that wait in this process for longer are returned to the queue."""
+
+
+class HeldJobs:
+    """The jobs of one queue that wait or run in this process."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[LockedJob] = deque()
+        self.running: set[LockedJob] = set()
+        self._cancelled_tasks = Tasks()
+
+    def has_any(self) -> bool:
+        """Return whether a job waits or runs."""
+        return bool(self.running or self.waiting)
+
+    def cancel_task(self, task: asyncio.Task[None]) -> None:
+        """Cancel the task of a job, and remember that the app has done this."""
+        self._cancelled_tasks.keep(task).cancel()
+
+    def is_current_task_cancelled(self) -> bool:
+        """Return whether the app has cancelled the current task, and not the job's function itself."""
+        return asyncio.current_task() in self._cancelled_tasks
+
+
+class JobExecutor:
+    """Starts the waiting `jobs` of one queue, and signals when there is room for more."""
+
+    def __init__(
+        self,
+        queue: QueueOptions,
+        worker: Worker,
+        store: QueueStore,
+        *,
+        jobs: HeldJobs,
+        chain: Chain,
+        processor: JobProcessor,
+        supervisor: Supervisor,
+    ) -> None:
+        self._queue_name = queue.name
+        self._drain_s = worker.drain_s
+        self._store = store
+        self._chain = chain
+        self._processor = processor
+        self._supervisor = supervisor
+        self._context = contextvars.copy_context()
+        self._loop = asyncio.get_running_loop()
+        self._return_timer: asyncio.TimerHandle | None = None
+        self.jobs = jobs
+        self.concurrency = worker.concurrency
+        self.ended_count = 0
+        """The number of jobs whose task has ended."""
+        self.refill_threshold = worker.concurrency - 1
+        """If no more jobs than this wait or run, more should be locked. The fetcher adjusts it."""
+        self.has_room = asyncio.Event()
+        """It is set when `refill_threshold` is reached, or may have been. The fetcher clears it."""
+
+    @property
+    def longest_running_s(self) -> float:
+        """For how long the oldest running job has run; about 0 if none runs."""
+        oldest_start_s = min((job.since_s for job in self.jobs.running), default=self._loop.time())
+        return self._loop.time() - oldest_start_s
+
+    def start_waiting_jobs(self) -> None:
+        """Start waiting jobs until `concurrency` is reached. If some remain, set the timer that returns them."""
+        waiting = self.jobs.waiting
+        running = self.jobs.running
+        create_task = self._loop.create_task
+        now_s = self._loop.time()
+        while waiting and len(running) < self.concurrency:
+            job = waiting.popleft()
+            if job.is_locked:
+                running.add(job)
+                job.since_s = now_s
+                job.task = create_task(self._run_job(job), context=self._context.copy())
+        if waiting and self._return_timer is None:
+            self._return_timer = self._loop.call_later(WAIT_S_MAX, self._return_overdue_jobs)
+
+    async def _run_job(self, job: LockedJob) -> None:
+        """Process a job unless it was cancelled, and then start the next ones. An unexpected error stops the runner."""
+        try:
+            if job.record.headers and await self._was_cancelled(job):
+                job.finish()
+            else:
+                await self._chain.attempt(self._processor.process, job, job.record, job.attempt)
+        except asyncio.CancelledError:
+            job.finish("return")  # it has no effect if the lock was lost
+        except KafkaError as error:
+            job.abandon()
+            log.error("%s: the dead letter cannot be stored, which is repeated later: %s", job.name, error)
+        except Exception as error:
+            self._supervisor.fail(error)
+        finally:
+            jobs = self.jobs
+            jobs.running.discard(job)
+            self.ended_count += 1
+            if jobs.waiting:
+                self.start_waiting_jobs()
+            if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold:
+                self.has_room.set()
+
+    async def _was_cancelled(self, job: LockedJob) -> bool:
+        """Return whether `Queue.cancel` has cancelled a job that is about to start. Only unique jobs can be.
+
+        If not, the job is marked as begun in Redis, so that `Queue.cancel` cannot cancel it any more. If its topic was
+        deleted, the job is abandoned and counts as cancelled.
+        """
+        record = job.record
+        if not is_unique(record):
+            return False
+        topic, partition = job.partition.share.topic_partition
+        job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
+        unique = unique_of(record)[:UNIQUE_KEY_BYTES_MAX]
+
+        async def mark_as_begun() -> bool:
+            try:
+                return await self._store.begin_unique(topic, partition, record.offset, job_id, unique)
+            except KafkaError as error:
+                if error.code in TOPIC_DELETED_CODES:
+                    job.abandon()
+                    return False
+                raise
+
+        may_begin = await repeated(mark_as_begun)
+        return not may_begin
+
+    def _return_overdue_jobs(self) -> None:
+        """Return the jobs that have waited here for `WAIT_S_MAX` to the queue. Set the timer again if others wait."""
+        self._return_timer = None
+        waiting = self.jobs.waiting
+        cutoff_s = self._loop.time() - WAIT_S_MAX
+        while waiting and waiting[0].since_s <= cutoff_s:
+            waiting.popleft().finish("return")
+        self.has_room.set()
+        if waiting:
+            self._return_timer = self._loop.call_later(WAIT_S_MAX, self._return_overdue_jobs)
+
+    def return_waiting_jobs(self) -> None:
+        """Return all jobs that have not started to the queue, because the app stops."""
+        if self._return_timer is not None:
+            self._return_timer.cancel()
+        while self.jobs.waiting:
+            self.jobs.waiting.pop().finish("return")
+
+    async def drain_running_jobs(self, *, cancel_timeout_s: float) -> None:
+        """Wait up to `drain_s` for the running jobs. Then cancel the rest, and wait up to `cancel_timeout_s` more."""
+        tasks = {job.task for job in self.jobs.running if job.task is not None}
+        if not tasks:
+            return
+        _, late_tasks = await asyncio.wait(tasks, timeout=self._drain_s)
+        if not late_tasks:
+            return
+        for task in late_tasks:
+            self.jobs.cancel_task(task)
+        log.warning(
+            "Queue %s: %d jobs still ran after drain_s (%g s). They are returned, and run again.",
+            self._queue_name,
+            len(late_tasks),
+            self._drain_s,
+        )
+        _, stuck_tasks = await asyncio.wait(late_tasks, timeout=cancel_timeout_s)
+        if stuck_tasks:
+            log.warning(
+                "Queue %s: %d jobs still run, because the function ignores that it is cancelled. They run again"
+                " when their locks end. Fix: raise CancelledError again.",
+                self._queue_name,
+                len(stuck_tasks),
+            )

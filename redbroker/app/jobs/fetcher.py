@@ -1,0 +1,255 @@
+"""Locks jobs of one queue whenever this process has room for them, and passes them to the executor.
+
+A process locks only jobs that it can start soon: as many as it runs at once, and as many more as it has lately finished
+in `SOON_S`. These additional jobs are the prefetch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from redbroker.app.jobs.levels import PriorityOrder
+from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.client.consumer.wakeup import Wakeup
+from redbroker.engine.shares.reader import Delivery, ShareRules
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.executor import JobExecutor
+    from redbroker.app.jobs.job_processor import JobProcessor
+    from redbroker.app.jobs.locked_partition import LockedJob
+    from redbroker.app.jobs.locks import JobLocks
+    from redbroker.app.jobs.membership import ShareMembership
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.records import BatchDecoder
+    from redbroker.app.jobs.reporter import Reporter
+    from redbroker.client.clock import Clock
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.jobs.store import OnDead, QueueStore
+
+log = logging.getLogger(logger_name("redbroker.app.jobs.runner"))
+
+SOON_S = 0.1
+"""The prefetched jobs should all start within this time."""
+PREFETCH_MAX = 5_000
+"""How many jobs can wait in this process."""
+READ_BYTES = 4 << 20
+READ_WAIT_S = 60.0
+ERROR_BACKOFF_S = 0.5
+COUNT_INTERVAL_S = 5.0
+"""How often a busy process counts the jobs that wait in the queue."""
+
+
+class Prefetch:
+    """Estimates `size`: how many jobs this process finishes in `SOON_S`."""
+
+    def __init__(self, now_s: float) -> None:
+        self.size = 0
+        self.measured_since_s = now_s
+        self._last_ended_count = 0
+        self._recently_ended = 0.0  # a sum of ended jobs in which older ones count exponentially less
+        self._updated_s = now_s
+
+    def update(self, ended_count: int, now_s: float) -> None:
+        """Estimate `size` again. `ended_count` is the number of all jobs that have ended in this process."""
+        if now_s <= self.measured_since_s:
+            return
+        newly_ended = ended_count - self._last_ended_count
+        size_by_newest_rate = newly_ended / (now_s - self.measured_since_s) * SOON_S
+        # The newest rate alone is not enough: one job that ends just after a read makes it very high.
+        decay = math.exp((self._updated_s - now_s) / SOON_S)
+        self._recently_ended = newly_ended + self._recently_ended * decay
+        self.size = int(min(PREFETCH_MAX, self._recently_ended, size_by_newest_rate))
+        self._last_ended_count = ended_count
+        self._updated_s = now_s
+        self.measured_since_s = now_s
+
+
+class JobFetcher:
+    """Locks jobs in the partitions of `membership`. `on_dead` gets those that must become dead letters."""
+
+    def __init__(
+        self,
+        queue: QueueOptions,
+        store: QueueStore,
+        clock: Clock,
+        *,
+        membership: ShareMembership,
+        decoder: BatchDecoder,
+        locks: JobLocks,
+        executor: JobExecutor,
+        processor: JobProcessor,
+        reporter: Reporter,
+        on_dead: OnDead,
+    ) -> None:
+        self._queue = queue
+        self._store = store
+        self._membership = membership
+        self._decoder = decoder
+        self._locks = locks
+        self._executor = executor
+        self._processor = processor
+        self._reporter = reporter
+        self._now_s = asyncio.get_running_loop().time
+        self._rules = ShareRules(locks.limits, committed=True)
+        self.reader = store.create_reader(membership.member_id, lambda: self._rules, on_dead, clock.now_s)
+        # A level is the index of a priority; 0 is the highest.
+        self._partitions_by_level: list[list[tuple[Topic, int]]] = [[] for _ in queue.levels]
+        self._reads_by_level = Counter[int]()
+        self._priority_order = PriorityOrder(len(queue.levels))
+        self._suspect_job: LockedJob | None = None
+        """A job in its last attempt whose process has died before. It may kill this one, too: so until it is finished,
+        this process locks no other jobs, which would lose an attempt."""
+        self._wakeup = Wakeup()
+        self._read_lock = asyncio.Lock()
+        self._is_paused = False
+
+    async def run(self, is_stopping: Callable[[], bool]) -> None:
+        """Lock jobs whenever there is room for some, until `is_stopping` returns True."""
+        executor = self._executor
+        prefetch = Prefetch(self._now_s())
+        while not is_stopping():
+            # With Apache Kafka, nothing is prefetched: there, a job that is returned has had an attempt.
+            if not self._store.is_plain:
+                prefetch.update(executor.ended_count, self._now_s())
+            capacity = executor.concurrency + prefetch.size
+            executor.refill_threshold = capacity - max(1, prefetch.size // 2)
+            held_count = len(executor.jobs.running) + len(executor.jobs.waiting)
+            if held_count > executor.refill_threshold or self._holds_suspect_job():
+                await self._wait_for_room()
+                continue
+            async with self._read_lock:
+                may_have_more = not self._is_paused and await self._lock_jobs(capacity - held_count)
+            if may_have_more:
+                prefetch.measured_since_s = self._now_s()
+            elif self._is_paused:
+                await self._wakeup.wait(asyncio.Event().wait())  # only `wake` ends this wait
+            elif not is_stopping():
+                await self._wakeup.wait(self.reader.wait(self._membership.partitions, READ_WAIT_S))
+
+    def wake(self) -> None:
+        """End the wait for new jobs, so that `run` checks its conditions again."""
+        self._wakeup.wake()
+
+    async def set_paused(self, is_paused: bool) -> None:
+        """Stop locking jobs, or continue. A read that has begun is finished first."""
+        async with self._read_lock:
+            self._is_paused = is_paused
+        self.wake()
+
+    def use_new_partitions(self) -> None:
+        """Read the current partitions of the membership from now on."""
+        partitions = self._membership.partitions
+        self.reader.use(partitions)
+        self._partitions_by_level = []
+        for name in self._queue.topics:
+            topic_partitions = [(topic, partition) for topic, partition in partitions if topic.name == name]
+            self._partitions_by_level.append(topic_partitions)
+
+    def _holds_suspect_job(self) -> bool:
+        """Return whether this process has an unfinished job that may kill it."""
+        return self._suspect_job is not None and self._suspect_job.is_locked
+
+    async def _wait_for_room(self) -> None:
+        """Wait until jobs have finished. Meanwhile, count those that wait in the queue, for `RedBroker.health`."""
+        has_room = self._executor.has_room
+        has_room.clear()
+        while not has_room.is_set():
+            try:
+                async with timeout(COUNT_INTERVAL_S):
+                    await has_room.wait()
+            except TimeoutError:
+                with contextlib.suppress(KafkaError):
+                    await self.reader.look(self._membership.partitions)
+
+    async def _lock_jobs(self, max_jobs: int) -> bool:
+        """Lock up to `max_jobs` jobs, and start them. Return whether to read again: after jobs, or after an error.
+
+        Raises KafkaError if no job was locked and a permission is missing.
+        """
+        locked_count = 0
+        errors = list[KafkaError]()
+        for locked_partition in self._locks.partitions.values():
+            locked_partition.begin_read()
+        # Jobs that wait for another version of the app must use up neither the room for jobs in flight, nor all reads.
+        unknown_count = self._processor.unknown_job_count
+        self._set_in_flight_max(self._locks.limits.in_flight_max + unknown_count)
+        for level in self._priority_order.choose_order():
+            partitions = self._prepare_read(level, has_unknown_jobs=unknown_count > 0)
+            deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
+            for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
+                if isinstance(delivery, KafkaError):
+                    errors.append(delivery)
+                elif delivery.ranges:
+                    locked_count += self._enqueue_jobs(topic, partition, delivery)
+            if locked_count:  # start them now, because a quota can delay the next read
+                self._locks.has_locks.set()
+                self._reporter.has_activity.set()
+                self._executor.start_waiting_jobs()
+            if locked_count >= max_jobs:
+                break
+        if errors and not locked_count:
+            await self._back_off(errors[0])
+        return bool(locked_count or errors)
+
+    def _set_in_flight_max(self, in_flight_max: int) -> None:
+        """Set how many unfinished jobs the next reads allow in a partition."""
+        if self._rules.limits.in_flight_max != in_flight_max:
+            limits = self._locks.limits._replace(in_flight_max=in_flight_max)
+            self._rules = self._rules._replace(limits=limits)
+
+    def _prepare_read(self, level: int, *, has_unknown_jobs: bool) -> list[tuple[Topic, int]]:
+        """Count a read of one priority, and return its partitions, rotated so that each comes first in turn.
+
+        The first partition has an advantage. `has_unknown_jobs`: this process keeps returning jobs whose function it
+        does not know. Then every second read prefers new jobs, and each partition comes first in both kinds of read.
+        """
+        self._reads_by_level[level] += 1
+        read_count = self._reads_by_level[level]
+        self.reader.new_first = has_unknown_jobs and read_count % 2 == 0
+        rotations = read_count // 2 if has_unknown_jobs else read_count
+        partitions = self._partitions_by_level[level]
+        first_index = rotations % max(1, len(partitions))
+        return partitions[first_index:] + partitions[:first_index]
+
+    async def _back_off(self, error: KafkaError) -> None:
+        """Sleep after a failed read. Raises the error instead if it says that a permission is missing."""
+        if error.code in PERMISSION_DENIED_CODES:
+            raise error
+        if not error.retriable:
+            log.warning("Queue %s: reading failed, and is repeated: %s", self._queue.name, error)
+        await asyncio.sleep(ERROR_BACKOFF_S)
+
+    def _enqueue_jobs(self, topic: Topic, partition: int, delivery: Delivery) -> int:
+        """Add the jobs that a read has locked to the executor's waiting jobs, and return how many it has locked.
+
+        A job is suspect if its last lock has expired and this attempt can be its last: it may have killed its process.
+        It goes to the front. If this process holds a suspect job already, it is returned to the queue instead.
+        """
+        locked_partition = self._locks.partitions.get((topic.hex, partition))
+        if locked_partition is None:
+            locked_partition = self._locks.add_partition(topic, partition, self.reader.share(topic, partition))
+        waiting = self._executor.jobs.waiting
+        first_suspect_attempt = self._locks.limits.alone_from or 0
+        now_s = self._now_s()
+        for record, acquired in self._decoder.iter_locked_records(topic.name, partition, delivery):
+            job = locked_partition.add_job(record, acquired.attempts, now_s, expired=acquired.expired)
+            if job is None:
+                continue
+            is_suspect = acquired.expired and acquired.attempts >= first_suspect_attempt
+            if not is_suspect:
+                waiting.append(job)
+            elif self._holds_suspect_job():
+                job.finish("return")
+            else:
+                self._suspect_job = job
+                waiting.appendleft(job)
+        return delivery.records

@@ -1,0 +1,127 @@
+"""Keeps the locks that this process has on the jobs of one queue, and cancels a job whose lock is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING
+
+from redbroker.app.jobs.locked_partition import LockedPartition
+from redbroker.base.earlier_names import logger_name
+from redbroker.base.errors import KafkaError
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.attempt import Attempt
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.client.clock import Clock
+    from redbroker.engine.interface import ClientEngine
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.shares import ShareLimits
+    from redbroker.jobs.store import Share
+
+log = logging.getLogger(logger_name("redbroker.app.jobs.runner"))
+
+RENEWALS_PER_LOCK = 3
+RENEWALS_PER_LOCK_AFTER_ERROR = 20
+"""How often locks are renewed within the duration of one lock."""
+
+
+class JobLocks:
+    """The locks in all partitions of a queue.
+
+    running_attempts   the attempts at jobs with `result=` that run now. Their state is renewed with the locks
+    cancel_task        cancels the task of a job whose lock is lost
+    """
+
+    def __init__(
+        self,
+        queue: QueueOptions,
+        engine: ClientEngine,
+        clock: Clock,
+        *,
+        member_id: str,
+        limits: ShareLimits,
+        running_attempts: Collection[Attempt],
+        cancel_task: Callable[[asyncio.Task[None]], None],
+    ) -> None:
+        self._queue = queue
+        self._engine = engine
+        self._clock = clock
+        self._member_id = member_id
+        self._running_attempts = running_attempts
+        self._cancel_task = cancel_task
+        self._has_warned = False
+        self.limits = limits
+        self.partitions: dict[tuple[bytes, int], LockedPartition] = {}
+        """The partitions in which this process has ever locked a job, by topic id and partition."""
+        self.has_locks = asyncio.Event()
+        """Set it when jobs were locked. That starts the renewals."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no job is locked, and all acknowledgements are stored."""
+        return all(partition.is_idle for partition in self.partitions.values())
+
+    def add_partition(self, topic: Topic, partition: int, share: Share) -> LockedPartition:
+        """Begin to keep the locks of a partition, and return the object that has them."""
+        locked_partition = LockedPartition(share, self._member_id, self.limits, self._clock, self._handle_lost_lock)
+        self.partitions[topic.hex, partition] = locked_partition
+        return locked_partition
+
+    async def renew_regularly(self) -> None:
+        """Renew the locks of running and waiting jobs, until cancelled. After a KafkaError, try again sooner."""
+        lock_s = self._queue.lock_ms / 1000
+        has_failed = False
+        while True:
+            await self.has_locks.wait()
+            renewals_per_lock = RENEWALS_PER_LOCK_AFTER_ERROR if has_failed else RENEWALS_PER_LOCK
+            await self._clock.sleep(lock_s / renewals_per_lock)
+            busy_partitions = [partition for partition in self.partitions.values() if partition.jobs]
+            if not busy_partitions:
+                self.has_locks.clear()
+            for attempt in self._running_attempts:
+                attempt.start_renewal()
+            renewals = [partition.renew() for partition in busy_partitions]
+            results = await asyncio.gather(*renewals, return_exceptions=True)
+            has_failed = False
+            for result in results:
+                if isinstance(result, KafkaError):
+                    has_failed = True
+                elif isinstance(result, BaseException):
+                    raise result
+
+    async def flush(self) -> None:
+        """Wait until all finished jobs are acknowledged."""
+        for partition in self.partitions.values():
+            await partition.flush()
+
+    async def close(self) -> None:
+        """Stop repeating acknowledgements. Locks that remain end by themselves."""
+        for partition in self.partitions.values():
+            await partition.close()
+
+    def _handle_lost_lock(self, job_name: str, task: asyncio.Task[None] | None, renewed_s: float) -> None:
+        """Cancel the task of a job that another process can have now. Log a warning, but only for the first such job.
+
+        `renewed_s` is when the lock was last renewed. It shows whether this process was too slow.
+        """
+        if task is not None:
+            self._cancel_task(task)
+        if self._has_warned:
+            return
+        self._has_warned = True
+        lock_s = self._queue.lock_ms / 1000
+        unrenewed_s = self._clock.now_s() - renewed_s
+        if unrenewed_s > lock_s:
+            fix = "run blocking code in a function that is not async, or set a longer lock"
+            reason = self._engine.groups.pauses.reason(unrenewed_s, fix)
+        else:
+            reason = "a person has moved the group, or Redis has lost the lock in a failover"
+        log.warning(
+            "Queue %s: the lock of job %s (%g s) has ended before the job, so it may run twice. Reason: %s.",
+            self._queue.name,
+            job_name,
+            lock_s,
+            reason,
+        )
