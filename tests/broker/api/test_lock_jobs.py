@@ -112,7 +112,9 @@ async def test_after_a_pause_for_the_quota_the_sdk_asks_for_jobs_at_once(shop: T
         asked.append(max_records)
         return await shop.lock(max_records=max_records)
 
-    reader = WorkerReader(SimpleNamespace(ask=ask), "shop.jobs", "ann", lambda: ShareRules(ShareLimits()), print)
+    reader = WorkerReader(
+        SimpleNamespace(send_request=ask), "shop.jobs", "ann", lambda: ShareRules(ShareLimits()), print
+    )
     await shop.limit("consumer_byte_rate", 1_000)
     assert [(await reader.read(partitions, max_records=1, max_bytes=1))[0].records for _ in "12"] == [1, 0]
     await reader.wait(partitions, 1)
