@@ -38,7 +38,7 @@ class Turns:
         self._lock = asyncio.Lock()
 
     async def wait(self) -> None:
-        """Wait until no other task begins a batch in this iteration of the event loop."""
+        """Wait for an iteration of the event loop in which no other task begins a batch."""
         async with self._lock:
             await asyncio.sleep(0)
 
@@ -46,34 +46,48 @@ class Turns:
 class BatchSize:
     """The size of the next batch. The first one is small, and the next ones grow if it was fast.
 
-    most        how many records it may have
-    nbytes      what was committed since `choose`
+    max_records       how many records the next batch may have
+    committed_bytes   how much was committed since the last call of `choose_next`
     """
 
     def __init__(self) -> None:
-        self.most = FIRST_RECORDS
-        self.nbytes = 0
-        self._largest = 0  # results of one operation since `choose`
-        self._results: Counter[str] = Counter()  # of this batch, by operation
+        self.max_records = FIRST_RECORDS
+        self.committed_bytes = 0
+        self._peak_result_count = 0  # results of one operation since `choose_next`
+        self._result_counts: Counter[str] = Counter()  # of this batch, by operation
         self._can_divide = False
 
     def begin(self, *, can_divide: bool) -> None:
-        """Begin a batch, or a part of it."""
-        self._results.clear()
+        """Reset the result counts for a new batch. With `can_divide`, `expect_results` may raise TooManyResults."""
+        self._result_counts.clear()
         self._can_divide = can_divide
 
-    def expect(self, operation: str, results: int) -> None:
-        """Call it before an operation makes results. Raises TooManyResults if the batch can be divided."""
-        self._results[operation] = found = self._results[operation] + results
-        if found > self._largest:
-            self._largest = found
-        if found > RESULTS_MAX and self._can_divide:
+    def expect_results(self, operation: str, count: int) -> None:
+        """Count the results that an operation is about to make.
+
+        Raises TooManyResults if it has more than `RESULTS_MAX` in this batch, and the batch can be divided.
+        """
+        total = self._result_counts[operation] + count
+        self._result_counts[operation] = total
+        if total > self._peak_result_count:
+            self._peak_result_count = total
+        if total > RESULTS_MAX and self._can_divide:
             raise TooManyResults
 
-    def choose(self, count: int, duration_s: float) -> None:
-        """Choose the size of the next batch. The last one had `count` records, and was processed in `duration_s`."""
-        if count:
-            excess = max(self.nbytes / COMMIT_BYTES, self._largest / RESULTS_MAX, duration_s / BATCH_S)
-            self.most = max(1, min(BATCH_RECORDS, 2 * self.most, int(count / max(excess, 1 / BATCH_RECORDS))))
-        self.nbytes = 0
-        self._largest = 0
+    def choose_next(self, record_count: int, duration_s: float) -> None:
+        """Set `max_records` after a batch of `record_count` records that took `duration_s`, and reset the measurements.
+
+        The next batch should just reach the tightest of the limits for commit size, results and duration. The size at
+        most doubles.
+        """
+        if record_count:
+            load_factor = max(  # 1 means that the batch has reached a limit exactly
+                self.committed_bytes / COMMIT_BYTES,
+                self._peak_result_count / RESULTS_MAX,
+                duration_s / BATCH_S,
+                1 / BATCH_RECORDS,
+            )
+            fitting_records = int(record_count / load_factor)
+            self.max_records = max(1, min(BATCH_RECORDS, 2 * self.max_records, fitting_records))
+        self.committed_bytes = 0
+        self._peak_result_count = 0

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from redbroker.streams.description import Holder
+from redbroker.streams.description import StatefulNode
 
-Test = Callable[[Holder, Holder], bool]
+ChangeTest = Callable[[StatefulNode, StatefulNode], bool]
 CONTINUES = "continues"
 REFUSED = "refused"
 
@@ -23,41 +23,52 @@ class Rule(NamedTuple):
     arguments: str
     change: str
     result: str
-    refuses: Test | None = None
+    refuses: ChangeTest | None = None
 
 
-def _differs(name: str) -> Test:
+def _make_difference_test(name: str) -> ChangeTest:
+    """Return a test that is true if the argument `name` differs between the stored and the new node."""
     return lambda old, new: old.arguments[name] != new.arguments[name]
 
 
-def _is_more(name: str, one: Holder, other: Holder) -> bool:
-    """None is more than each duration."""
-    first = one.arguments[name]
-    second = other.arguments[name]
-    return second is not None and (first is None or first > second)
+def _is_longer(name: str, node: StatefulNode, other: StatefulNode) -> bool:
+    """Return whether the duration in the argument `name` is longer in `node` than in `other`. None means forever."""
+    duration = node.arguments[name]
+    other_duration = other.arguments[name]
+    return other_duration is not None and (duration is None or duration > other_duration)
 
 
-def _waits(old: Holder) -> bool:
-    """Whether results wait for the end of a window."""
-    return bool(old.arguments.get("final") or old.arguments.get("how", "inner") != "inner")
+def _has_waiting_results(node: StatefulNode) -> bool:
+    """Return whether results of a node wait for the end of a window: final results, or those without a partner."""
+    return bool(node.arguments.get("final") or node.arguments.get("how", "inner") != "inner")
 
 
-def _reopens(old: Holder, new: Holder) -> bool:
-    is_kept = old.arguments.get("how") == "inner" or old.arguments.get("retention", 0) >= new.arguments.get("open", 1)
-    return _is_more("grace", new, old) and not is_kept
+def _reopens_windows(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether a longer `grace` would open windows again whose state is deleted already."""
+    is_inner_join = old.arguments.get("how") == "inner"
+    is_retained = old.arguments.get("retention", 0) >= new.arguments.get("open", 1)
+    is_kept = is_inner_join or is_retained
+    return _is_longer("grace", new, old) and not is_kept
 
 
-def _is_swapped(old: Holder, new: Holder) -> bool:
+def _is_swapped(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether the two sides of a join were swapped, in a join where that matters: with state, or a left one."""
     if len(old.sides) != 2 or len(new.sides) != 2 or old.sides == new.sides:
         return False
-    is_crossed = [not set(one).isdisjoint(new.sides[0][0]) for one, _ in old.sides] == [False, True]
-    return (old.has_state or new.arguments.get("how") == "left") and (is_crossed or old.sides == new.sides[::-1])
+    new_left_origins, _ = new.sides[0]
+    feeds_new_left = [not set(origins).isdisjoint(new_left_origins) for origins, _ in old.sides]
+    is_crossed = feeds_new_left == [False, True]  # only the old right side
+    order_matters = old.has_state or new.arguments.get("how") == "left"
+    return order_matters and (is_crossed or old.sides == new.sides[::-1])
 
 
-def _has_other_time(old: Holder, new: Holder) -> bool:
-    before = old.arguments["timestamp"]
-    now = new.arguments["timestamp"]
-    return "grace" in new.arguments and any({before[each], now.get(each)} == {True, False} for each in before)
+def _has_other_timestamp(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether a topic before windows or a join of streams has got or lost its `timestamp=` function."""
+    had_function = old.arguments["timestamp"]  # by topic
+    has_function = new.arguments["timestamp"]
+    if "grace" not in new.arguments:
+        return False
+    return any({had_function[topic], has_function.get(topic)} == {True, False} for topic in had_function)
 
 
 RULES = (
@@ -87,7 +98,7 @@ RULES = (
         "join: other",
         "other types on a side of a join",
         REFUSED,
-        lambda old, new: old.has_state and new.has_state and _differs("types")(old, new),
+        lambda old, new: old.has_state and new.has_state and _make_difference_test("types")(old, new),
     ),
     Rule(
         "stream table global_table repartition: partitions",
@@ -98,27 +109,29 @@ RULES = (
         "stream table global_table: timestamp",
         "`timestamp=` added or removed",
         "refused before windows and joins of streams",
-        _has_other_time,
+        _has_other_timestamp,
     ),
     Rule(
         "windowed_by: windows; tumbling: size tz; hopping: size advance; sliding: difference; session: gap",
         "other windows, or another time zone",
         REFUSED,
     ),
-    Rule("join: within before after", "another `within`, `before` or `after`", REFUSED, _differs("within")),
-    Rule("join: how", "another `how`", "refused for two streams and for two tables", _differs("how")),
+    Rule(
+        "join: within before after", "another `within`, `before` or `after`", REFUSED, _make_difference_test("within")
+    ),
+    Rule("join: how", "another `how`", "refused for two streams and for two tables", _make_difference_test("how")),
     Rule("join: other", "swapped sides", "refused, except in an inner or outer join of tables by key", _is_swapped),
     Rule(
         "tumbling hopping sliding session join: grace",
         "a longer `grace`",
         "refused, except in inner joins, in joins with a table, and if `retention` has kept the windows",
-        _reopens,
+        _reopens_windows,
     ),
     Rule(
         "tumbling hopping sliding session join: grace",
         "a shorter `grace`",
         "refused if other windows get results that wait for it",
-        lambda old, new: _is_more("grace", old, new) and _waits(old) and new.arguments["feeds_windows"],
+        lambda old, new: _is_longer("grace", old, new) and _has_waiting_results(old) and new.arguments["feeds_windows"],
     ),
     Rule(
         "join: grace",
@@ -130,13 +143,15 @@ RULES = (
         "final:",
         "no `final()` any more, or `final()` instead of `retention`",
         REFUSED,
-        lambda old, new: _differs("final")(old, new) and bool(old.arguments["final"] or old.arguments["retention"]),
+        lambda old, new: (
+            _make_difference_test("final")(old, new) and bool(old.arguments["final"] or old.arguments["retention"])
+        ),
     ),
     Rule(
         "table to_table count reduce aggregate: ttl",
         "a new or shorter `ttl`",
         REFUSED,
-        lambda old, new: _is_more("ttl", old, new),
+        lambda old, new: _is_longer("ttl", old, new),
     ),
     Rule(
         "table: history",
@@ -157,9 +172,14 @@ RULES = (
 )
 
 
-def broken_rule(old: Holder, new: Holder) -> Rule | None:
-    """The first rule that refuses a change."""
-    for rule in RULES if old.operation == new.operation else ():
+def find_broken_rule(old: StatefulNode, new: StatefulNode) -> Rule | None:
+    """Return the first rule that refuses the change from `old` to `new`.
+
+    None if there is none, or the operation differs.
+    """
+    if old.operation != new.operation:
+        return None
+    for rule in RULES:
         with suppress(KeyError):  # the operation has no such argument, or version 0.7 has described it
             if rule.refuses is not None and rule.refuses(old, new):
                 return rule

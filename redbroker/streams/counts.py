@@ -1,4 +1,4 @@
-"""What operators count: one place per task, which metrics read. Its commits store the dropped records."""
+"""Counts what operators do with records, per task. Metrics read the counts, and commits store the dropped records."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ DROPPED = "late", "skipped", "dead"
 
 
 def read_dropped(stored: bytes | None) -> Counter[tuple[str, str]]:
-    """The counts in the field `dropped` of a task."""
-    return Counter({(operation, event): count for operation, event, count, *_ in orjson.loads(stored or b"[]")})
+    """Decode the field `dropped` of a stored task: how many records were dropped, by (operation, event)."""
+    rows = orjson.loads(stored or b"[]")
+    return Counter({(operation, event): count for operation, event, count, *_ in rows})
 
 
 class Counts:
@@ -40,56 +41,70 @@ class Counts:
 
     def __init__(self, total: Counter[tuple[str, str]] | None = None) -> None:
         self.total: Counter[tuple[str, str]] = Counter() if total is None else total
-        self._batch: Counter[tuple[str, str]] = Counter()
+        self._batch_counts: Counter[tuple[str, str]] = Counter()
         self._dropped: Counter[tuple[str, str]] = Counter()  # by all owners of the task
-        self._key = b""
-        self._has_changed = False
+        self._task_key = b""
+        self._has_unsaved_dropped = False
         self._warnings: dict[Hashable, tuple[str, tuple[object, ...]]] = {}  # of the batch
         self._log = FoldedLog(log)
 
-    def begin(self, key: bytes, dropped: bytes | None) -> None:
-        """Continue after the last commit. `key` is that of the task."""
-        self._key, self._dropped = key, read_dropped(dropped)
+    def begin(self, task_key: bytes, dropped: bytes | None) -> None:
+        """Continue with the counts of the last commit. `dropped` is that field of the Redis hash `task_key`."""
+        self._task_key = task_key
+        self._dropped = read_dropped(dropped)
 
-    def add(self, operation: str, event: str, number: int = 1) -> None:
-        """Count records."""
-        self._batch[operation, event] += number
+    def add(self, operation: str, event: str, count: int = 1) -> None:
+        """Count records of the current batch. They are added to `total` only if the batch succeeds."""
+        self._batch_counts[operation, event] += count
 
-    def warn(self, kind: Hashable, message: str, *arguments: object) -> None:
-        """Log a warning when the batch has succeeded. Those of one kind are folded."""
-        self._warnings.setdefault(kind, (message, arguments))
+    def warn(self, category: Hashable, message: str, *arguments: object) -> None:
+        """Keep a warning until the batch has succeeded, and log it then.
 
-    def usable(self, operation: str, records: Records, *, keys: bool = True, values: bool = False) -> Records:
-        """The records that have a key and a value, as far as the operation needs them. The others are skipped."""
-        if not (keys and None in records.keys) and not (values and None in records.values):
+        A batch logs only the first of each category.
+        """
+        self._warnings.setdefault(category, (message, arguments))
+
+    def skip_incomplete(
+        self, operation: str, records: Records, *, needs_key: bool = True, needs_value: bool = False
+    ) -> Records:
+        """Return the records that have the key or value that an operation needs, and count the others as skipped."""
+        lacks_keys = needs_key and None in records.keys
+        lacks_values = needs_value and None in records.values
+        if not lacks_keys and not lacks_values:
             return records
-        kept = [
-            not (keys and key is None) and not (values and value is None)
+        is_complete = [
+            (key is not None or not needs_key) and (value is not None or not needs_value)
             for key, value in zip(records.keys, records.values, strict=True)
         ]
-        self.add(operation, "skipped", kept.count(False))
-        return records.where(kept)
+        self.add(operation, "skipped", is_complete.count(False))
+        return records.select_where(is_complete)
 
     def accept(self) -> None:
-        if self._batch:
-            self.total.update(self._batch)
-            for name, count in self._batch.items():
-                if count and name[1] in DROPPED:
-                    self._dropped[name] += count
-                    self._has_changed = True
-            for kind, (message, arguments) in self._warnings.items():
-                self._log.add(kind, logging.WARNING, message, *arguments)
-            self.roll_back()
+        """Add the counts of a successful batch to the totals, and log its warnings."""
+        if not self._batch_counts:
+            return
+        self.total.update(self._batch_counts)
+        for (operation, event), count in self._batch_counts.items():
+            if count and event in DROPPED:
+                self._dropped[operation, event] += count
+                self._has_unsaved_dropped = True
+        for category, (message, arguments) in self._warnings.items():
+            self._log.add(category, logging.WARNING, message, *arguments)
+        self._batch_counts.clear()
+        self._warnings.clear()
 
     def roll_back(self) -> None:
-        self._batch.clear()
+        """Forget the counts and warnings of a batch that has failed."""
+        self._batch_counts.clear()
         self._warnings.clear()
 
     def save(self, changes: Changes) -> None:
-        if self._has_changed:
-            rows = [(*name, count) for name, count in self._dropped.items()]
-            changes.add("HSET", self._key, ["dropped", orjson.dumps(rows)], step=2)
-            self._has_changed = False
+        """Add the counts of dropped records to a commit, if they have changed since the last one."""
+        if self._has_unsaved_dropped:
+            rows = [(operation, event, count) for (operation, event), count in self._dropped.items()]
+            changes.add("HSET", self._task_key, ["dropped", orjson.dumps(rows)], step=2)
+            self._has_unsaved_dropped = False
 
     def saved(self) -> None:
+        """Count a commit that Redis has stored."""
         self.total[COMMITS] += 1

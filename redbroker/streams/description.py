@@ -27,12 +27,17 @@ class Described(BaseModel):
 
 
 class Operation(Described):
-    """A node. `topic` is that of a source or sink; for other operations, it receives late records.
+    """One operation of a topology, as `describe` shows it.
 
-    A sink without a topic sends each record to another one. `table` is the store that a global join reads.
-
-    stores      their names in Redis. `named` is what the application calls the first one
-    place       in the order in which the application declares its operations
+    name        its name in the topology, such as `count-1`
+    operation   what it does, such as `source`, `filter`, `count` or `sink`
+    parents     the names of the operations whose records it gets
+    topic       the topic of a source or sink; None for a sink that chooses one for each record. For other operations,
+                the topic for late records
+    table       the store that a global join reads
+    stores      the names of its stores in Redis
+    named       what the application calls its first store
+    place       its position in the order in which the application declares its operations
     code        the version of Python, and a hash of its functions
     arguments   those that `changes.py` compares
     """
@@ -55,9 +60,14 @@ class Operation(Described):
 
 
 class StoredState(Described):
-    """A store. `key` and `value` are names in `Stores`; `kind` and `window`: see `StoreFormat`.
+    """One store of a topology, as `describe` shows it.
 
-    origins   the topics whose records it contains, through internal topics
+    operation   the operation that writes it, such as `count`
+    origins     the topics whose records it contains, also through internal topics
+    kind        how it is stored: `values`, `states`, `windows` or `key-windows`. Queries cannot read the kind `private`
+    key         how its keys are encoded: `text`, `json` or `bytes`, or `windows of` one of these
+    value       how its values are encoded: `text`, `json` or `bytes`
+    window      what its windows depend on, such as their size; empty without windows
     """
 
     operation: str
@@ -68,8 +78,8 @@ class StoredState(Described):
     window: str = ""
 
 
-class Holder(Described):
-    """What has stored something: see `holders.py`.
+class StatefulNode(Described):
+    """A stateful node: a store, an internal topic, or a join of tables. `stateful_nodes.py` finds it in other versions.
 
     kind           `store`, `topic`, or `rows`: a join of tables
     form           its subtopology, windows and encodings
@@ -100,10 +110,13 @@ class Holder(Described):
 
 
 class SubtopologyDescription(Described):
-    """A subtopology. `operations` are those of the process that started last; `topics` and `stores` are all.
+    """Operations that are connected without a topic between them. Each partition of their topics is one task.
 
     partitions   how many tasks it has; 0 before the app has run
+    topics       the topics that it reads, or has read in earlier versions
     internal     those of the topics that only the application uses
+    operations   those of the process that started last
+    stores       its stores by name, also those of earlier versions
     """
 
     name: str
@@ -114,30 +127,38 @@ class SubtopologyDescription(Described):
     stores: dict[str, StoredState]
 
     def __str__(self) -> str:
-        tasks = f": {self.partitions} task{'' if self.partitions == 1 else 's'}" if self.partitions else ""
+        tasks = ""
+        if self.partitions:
+            tasks = ": 1 task" if self.partitions == 1 else f": {self.partitions} tasks"
         unused = "" if self.operations else " (not in the topology any more)"
-        return "\n  ".join([f"subtopology {self.name}{tasks}{unused}", *self._lines()])
+        return "\n  ".join([f"subtopology {self.name}{tasks}{unused}", *self._format_chains()])
 
-    def _lines(self) -> Iterator[str]:
-        """The graph as chains of operations with one input and one output each. Others are at the ends."""
-        after = {
-            each.name: [other for other in self.operations if each.name in other.parents] for each in self.operations
-        }
+    def _format_chains(self) -> Iterator[str]:
+        """Yield the graph as lines `a ─► b ─► c`. A line ends where the graph begins, ends, branches or merges."""
+        children: dict[str, list[Operation]] = {}
+        for parent in self.operations:
+            children[parent.name] = [child for child in self.operations if parent.name in child.parents]
+
+        def is_inside_chain(operation: Operation) -> bool:
+            return len(operation.parents) == 1 and len(children[operation.name]) == 1
+
         for first in self.operations:
-            if not first.parents and not after[first.name]:
+            if not first.parents and not children[first.name]:
                 yield str(first)
-            if len(first.parents) == 1 and len(after[first.name]) == 1:
-                continue  # inside a chain
-            for second in after[first.name]:
+            if is_inside_chain(first):
+                continue
+            for second in children[first.name]:
                 chain = [first, second]
-                while len(chain[-1].parents) == 1 and len(after[chain[-1].name]) == 1:
-                    chain += after[chain[-1].name]
+                while is_inside_chain(chain[-1]):
+                    chain += children[chain[-1].name]
                 yield " ─► ".join(map(str, chain))
 
 
 class Application(Described):
-    """A stream application. `str()` returns its graph as text.
+    """The description of a stream application, as `app.topology.describe()` returns it. `str()` draws its graph.
 
+    id          the `application_id`
+    parts       its subtopologies
     starts      where tasks without a position begin to read: the offsets of each partition, by topic. A reset sets them
     tables      the topics that it reads only as tables: from their start, wherever a reset puts the others
     is_sorted   whether the process that started last sorts internal topics. Earlier versions remove this field
@@ -150,69 +171,89 @@ class Application(Described):
     starts: dict[str, list[int]] = {}
     tables: list[str] = []
     is_sorted: bool = False
-    unused: list[Holder] = []
+    unused: list[StatefulNode] = []
     orders: dict[str, list[str]] = {}
 
     def operations(self) -> list[Operation]:
-        """Those of all subtopologies."""
-        return [each for part in self.parts for each in part.operations]
+        """Return the operations of all subtopologies."""
+        return [operation for part in self.parts for operation in part.operations]
 
     def stored_as(self) -> dict[str, str]:
-        """The names of stores in Redis, by those in the topology."""
-        named = [each for each in self.operations() if each.named]
-        return {each.named + name.removeprefix(each.stores[0]): name for each in named for name in each.stores}
+        """Return the name that each store has in Redis, by its name in the topology."""
+        stored_names = {}
+        for operation in self.operations():
+            if operation.named:
+                for stored_name in operation.stores:
+                    suffix = stored_name.removeprefix(operation.stores[0])  # such as "-left"
+                    stored_names[operation.named + suffix] = stored_name
+        return stored_names
 
     def stored(self) -> bytes:
-        """The text for Redis."""
+        """Encode the description as JSON for Redis.
+
+        A store whose name in Redis is another one gets a second entry under its name in the topology. Version 0.7
+        cannot find such a store, and that entry makes it refuse to start.
+        """
         copy = self.model_copy(deep=True)
-        for name, stored in self.stored_as().items():
-            if self.part_of(name) is None and (part := copy.part_of(stored)):
-                part.stores[name] = StoredState(operation=RENAMED, origins=part.stores[stored].origins)
+        for name, stored_name in self.stored_as().items():
+            if self.part_of(name) is None and (part := copy.part_of(stored_name)):
+                part.stores[name] = StoredState(operation=RENAMED, origins=part.stores[stored_name].origins)
         return copy.model_dump_json().encode()
 
     def part_of(self, store: str) -> SubtopologyDescription | None:
-        """The subtopology that has a store."""
+        """Return the subtopology that has the store with this name in Redis; None if there is none."""
         return next((part for part in self.parts if store in part.stores), None)
 
     def __str__(self) -> str:
         return "\n".join(map(str, self.parts))
 
     def mermaid(self) -> str:
-        """The graph for Markdown pages, as https://mermaid.js.org draws it. Operations with state are cylinders."""
+        """Return the graph as a flowchart for Markdown pages, in the language of https://mermaid.js.org.
+
+        Operations with state are cylinders.
+
+        print(app.topology.describe().mermaid())
+        """
         lines = ["flowchart LR"]
         edges = []
-        ids = {}
-        for number, part in enumerate(self.parts):
-            lines.append(f'  subgraph s{number}["{part.name}"]')
-            for place, each in enumerate(part.operations):
-                if each.operation in ("source", "sink") and each.topic:
-                    ids[part.name, each.name] = _topic(each.topic)
+        for part_index, part in enumerate(self.parts):
+            node_ids = {}
+            lines.append(f'  subgraph s{part_index}["{part.name}"]')
+            for index, operation in enumerate(part.operations):
+                if operation.operation in ("source", "sink") and operation.topic:
+                    node_ids[operation.name] = _make_topic_id(operation.topic)
                     continue
-                node = ids[part.name, each.name] = f"n{number}_{place}"
-                lines.append(f'    {node}[("{each}")]' if each.stores else f'    {node}["{each}"]')
+                node_id = f"n{part_index}_{index}"
+                node_ids[operation.name] = node_id
+                lines.append(f'    {node_id}[("{operation}")]' if operation.stores else f'    {node_id}["{operation}"]')
             lines.append("  end")
-            for each in part.operations:
-                edges += [(ids[part.name, parent], ids[part.name, each.name]) for parent in each.parents]
-                if each.topic and each.operation not in ("source", "sink"):
-                    edges.append((ids[part.name, each.name], _topic(each.topic)))
-        topics = sorted({each.topic for part in self.parts for each in part.operations if each.topic})
-        lines += [f'  {_topic(topic)}(["{topic}"])' for topic in topics]
-        return "\n".join([*lines, *(f"  {one} --> {two}" for one, two in edges)])
+            for operation in part.operations:
+                node_id = node_ids[operation.name]
+                edges += [(node_ids[parent], node_id) for parent in operation.parents]
+                if operation.topic and operation.operation not in ("source", "sink"):  # a topic for late records
+                    edges.append((node_id, _make_topic_id(operation.topic)))
+        topics = sorted({operation.topic for operation in self.operations() if operation.topic})
+        lines += [f'  {_make_topic_id(topic)}(["{topic}"])' for topic in topics]
+        lines += [f"  {start} --> {end}" for start, end in edges]
+        return "\n".join(lines)
 
 
 def read_application(name: str, text: str | bytes) -> Application:
-    """Read a stored description. Raises UNSUPPORTED_VERSION if only a later version can read it."""
+    """Parse a stored description, without the entries that are only there to stop version 0.7.
+
+    Raises UNSUPPORTED_VERSION if only a later version can read it.
+    """
     try:
-        found = Application.model_validate_json(text)
+        application = Application.model_validate_json(text)
     except ValidationError as error:
-        where = ".".join(map(str, error.errors()[0]["loc"]))
-        subject = f"The description of the stream application {name} has an unknown form ({where})"
+        field_path = ".".join(map(str, error.errors()[0]["loc"]))
+        subject = f"The description of the stream application {name} has an unknown form ({field_path})"
         raise known_later(subject) from None
-    for part in found.parts:
+    for part in application.parts:
         part.stores = {name: store for name, store in part.stores.items() if store.operation != RENAMED}
-    return found
+    return application
 
 
-def _topic(name: str | None) -> str:
-    """The id of a topic in a Mermaid graph."""
-    return "t_" + "".join(each if each.isalnum() else f"_{ord(each):x}_" for each in name or "")
+def _make_topic_id(name: str | None) -> str:
+    """Return the id of a topic in a Mermaid graph. Characters other than letters and digits become their hex codes."""
+    return "t_" + "".join(character if character.isalnum() else f"_{ord(character):x}_" for character in name or "")

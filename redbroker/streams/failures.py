@@ -20,23 +20,33 @@ class DeadLetter(NamedTuple):
 
 
 class Failures:
-    """Decides about failed records. This one raises their errors."""
+    """Decides what happens to records that cannot be processed. This base class raises each error."""
 
     after_max_ms = 1 << 62
     """A record fails if its time is further in the future."""
     continues = False
     """Whether the app continues after a failed record of one of its topics."""
 
-    def before(self, node: Node) -> dict[Node, Source | None]:
-        """A node and all before it, also beyond internal topics. Those that read a topic of the app have its source."""
+    def find_upstream(self, node: Node) -> dict[Node, Source | None]:
+        """Return a node and all nodes that lead to it, also through internal topics. This base class finds none.
+
+        The value is the node's source if it reads a topic of the app, and otherwise None.
+        """
         return {}
 
-    def repeats(self, source: Source) -> bool:
-        """Whether a record can have had other effects before it reached an internal topic."""
+    def may_repeat_effects(self, source: Source) -> bool:
+        """Return whether a record may have had other effects before it reached the internal topic `source`.
+
+        Sending the original record again would then repeat these effects.
+        """
         return False
 
     def handle(
         self, origins: Sequence[Source], record: ConsumerRecord, error: Exception, name: str = ""
     ) -> DeadLetter | None:
-        """The dead letter for a failure that came from `origins`; None to skip it. Raises if the app must stop."""
+        """Decide about a failed record: return its dead letter, return None to skip it, or raise to stop the app.
+
+        `origins` are the sources from which it can have come, and `name` is what messages call it. This base class
+        always raises `error`.
+        """
         raise error

@@ -13,31 +13,51 @@ from typing import Any
 PARTS_MAX = 1_000
 
 
-def fingerprint(make: Any) -> str:
-    """`make` creates the operator, so the functions are among its variables. Their names and places do not count."""
-    found: list[object] = []
-    waiting = [(make, False)]
-    seen = set[int]()
-    for each, is_users in waiting:  # grows
+def compute_fingerprint(make_operator: Any) -> str:
+    """Return the version of Python, and a hash of the application's functions that `make_operator` refers to.
+
+    `make_operator` creates the operator of a node, so these functions are among the variables of its closure. Their
+    names and line numbers do not count.
+
+    The hash is stored, and compared with that of later versions. It depends on the order of this breadth-first search.
+    So RedBroker's own closures must keep how deeply they wrap the application's functions, and the alphabetical order
+    of the variables that lead to these: Python sorts the cells of a closure by name.
+    """
+    hashed_values: list[object] = []
+    queue = [(make_operator, False)]
+    seen_function_ids = set[int]()
+    for item, is_user_code in queue:  # grows
         parts: list[Any] = []
-        if isinstance(each, FunctionType) and id(each) not in seen:
-            seen.add(id(each))
-            is_users = not str(each.__module__).startswith("redbroker.")
-            parts = [each.__code__, each.__defaults__] if is_users else []
-            for cell in each.__closure__ or ():
-                with suppress(ValueError):  # not defined yet
-                    parts.append(cell.cell_contents)
-        elif isinstance(each, CodeType):
-            parts = [each.co_code, each.co_names, each.co_consts]
-        elif isinstance(each, partial):
-            parts = [each.func, each.args, tuple(each.keywords.values())]
-        elif isinstance(each, MethodType):
-            parts = [each.__func__]
-        elif not is_users and hasattr(each, "initial"):  # an Aggregation
-            parts = [each.initial, each.update]
-        elif type(each) is tuple or (type(each) is list and not is_users):  # a list of the application may grow
-            parts = list(each)
-        elif isinstance(each, itemgetter | attrgetter) or (is_users and isinstance(each, str | int | float | bytes)):
-            found.append(each)
-        waiting += [(part, is_users) for part in parts[: max(0, PARTS_MAX - len(waiting))]]
-    return f"{sys.implementation.cache_tag} {blake2b(repr(found).encode(), digest_size=6).hexdigest()}"
+        if isinstance(item, FunctionType) and id(item) not in seen_function_ids:
+            seen_function_ids.add(id(item))
+            is_user_code = not str(item.__module__).startswith("redbroker.")
+            if is_user_code:
+                parts += item.__code__, item.__defaults__
+            parts += _get_closure_values(item)
+        elif isinstance(item, CodeType):
+            parts = [item.co_code, item.co_names, item.co_consts]
+        elif isinstance(item, partial):
+            parts = [item.func, item.args, tuple(item.keywords.values())]
+        elif isinstance(item, MethodType):
+            parts = [item.__func__]
+        elif not is_user_code and hasattr(item, "initial"):  # an Aggregation
+            parts = [item.initial, item.update]
+        elif type(item) is tuple or (type(item) is list and not is_user_code):  # a list of the application may grow
+            parts = list(item)
+        elif isinstance(item, itemgetter | attrgetter) or (
+            is_user_code and isinstance(item, str | int | float | bytes)
+        ):
+            hashed_values.append(item)
+        free_slots = max(0, PARTS_MAX - len(queue))
+        queue += [(part, is_user_code) for part in parts[:free_slots]]
+    digest = blake2b(repr(hashed_values).encode(), digest_size=6).hexdigest()
+    return f"{sys.implementation.cache_tag} {digest}"
+
+
+def _get_closure_values(function: FunctionType) -> list[Any]:
+    """Return the values of the variables that a function uses from the functions around it."""
+    values = []
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # not defined yet
+            values.append(cell.cell_contents)
+    return values

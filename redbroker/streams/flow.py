@@ -24,7 +24,7 @@ New = TypeVar("New", default=Any)
 Result: TypeAlias = New | dict[str, Any] | list[Any] | None
 """What a function of the application returns. JSON and None say nothing about the next values, so these are Any."""
 
-Make = Callable[["TaskContext"], Operator]
+MakeOperator = Callable[["TaskContext"], Operator]
 """Creates the operator of a node for one task."""
 
 
@@ -38,7 +38,7 @@ class App(Protocol):
         """The name of the application."""
 
     def serdes(self, topic: str) -> tuple[Serde, Serde]:
-        """How `to` encodes keys and values for a topic."""
+        """Return the serdes with which `to` encodes keys and values for a topic."""
 
 
 class Flow(Generic[K, V]):
@@ -58,29 +58,40 @@ class Flow(Generic[K, V]):
     def _types(self) -> Types:
         return self._app.topology.types
 
-    def _add(
+    def _add_node(
         self,
         operation: str,
-        make: Make,
+        make_operator: MakeOperator,
         *,
         name: str | None = None,
-        others: tuple[Node, ...] = (),
+        other_parents: tuple[Node, ...] = (),
         ports: tuple[str, ...] = ("process",),
         stores: tuple[str, ...] = (),
         topic: str | None = None,
         format: StoreFormat | None = None,
     ) -> Node:
+        """Add an operation to the topology that gets this flow's records, and those of `other_parents`.
+
+        Return its node.
+
+        Without `name`, it gets a generated one. `Node` describes the other arguments. Raises STREAMS_INVALID_TOPOLOGY
+        if the name or a store is taken.
+        """
         topology = self._app.topology
         label = name or topology.new_name(operation)
-        parents = (self._node, *others)
-        return topology.add(Node(label, operation, parents, make, ports, stores, topic, format))
+        parents = (self._node, *other_parents)
+        node = Node(label, operation, parents, make_operator, ports=ports, stores=stores, topic=topic, format=format)
+        return topology.add(node)
 
-    def _through(
+    def _send_to_internal_topic(
         self, label: str, key: Serde, value: Serde, *, partitions: int | Node | None = None, sink: type[Sink] = Sink
     ) -> str:
-        """Send all records to an internal topic, and return its name. `partitions`: see `Topology.internal`."""
+        """Add a sink that sends all records to a new internal topic, and return the topic's name.
+
+        `partitions` is its number of partitions, or a node whose records must be in the same partitions, or None.
+        """
         topic = f"{self._app.application_id}-{label}"  # the start may choose another one: `Topology.move_topics`
-        node: Node = self._add(
+        node: Node = self._add_node(
             "sink",
             lambda task: sink(task, str(node.topic), key, value, internal=True),
             name=f"{label}-sink",
@@ -102,12 +113,17 @@ def add_source(
     internal: bool = False,
     is_table: bool = False,
 ) -> Node:
-    """A node that reads a topic. `is_table`: of records with equal timestamps, those of this topic come first."""
+    """Add a node that reads a topic to the app's topology, and return it.
+
+    Of records with equal timestamps, those of a topic that `is_table` come first. Raises STREAMS_INVALID_TOPOLOGY if
+    `timestamp` is not a function.
+    """
     if timestamp is not None and not callable(timestamp):
         raise wrong(f"timestamp={timestamp!r} is not a function. Fix: timestamp=lambda value: value[…]")
-    node = app.topology.add(Node(f"{name}-source", "source", (), lambda task: Operator(), topic=topic))
-    app.topology.sources[topic] = Source(topic, node, key, value, timestamp, internal, is_table)
+    node = app.topology.add(Node(f"{name}-source", "source", parents=(), make=lambda task: Operator(), topic=topic))
+    source = Source(topic, node, key, value, timestamp=timestamp, internal=internal, is_table=is_table)
+    app.topology.sources[topic] = source
     if internal:
-        sender = app.topology.internal[topic][0].parents[0]
-        app.topology.sources[topic].of_rows = sender.operation in ("group_by", "refer", "answer")
+        sink, _ = app.topology.internal[topic]
+        source.has_row_changes = sink.parents[0].operation in ("group_by", "refer", "answer")
     return node

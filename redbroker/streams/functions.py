@@ -17,47 +17,60 @@ from redbroker.streams.topology import wrong
 
 log = logging.getLogger(__name__)
 
-CONSTANT = frozenset((int, float, str, bool, bytes, type(None)))
+IMMUTABLE_TYPES = frozenset((int, float, str, bool, bytes, type(None)))
 """Functions cannot change such values."""
-POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL_KINDS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
-def takes_key(function: Callable[..., Any], others: int = 0) -> bool:
-    """Whether a function needs two arguments, besides `others`: then it gets key and value, otherwise the value."""
+def takes_key(function: Callable[..., Any], extra_arguments: int = 0) -> bool:
+    """Return whether a function takes key and value, and not only the value.
+
+    That is so if it requires two positional arguments before its `extra_arguments`, such as an aggregate.
+    """
     parameters = signature_of(function).parameters.values()
-    needed = [each for each in parameters if each.kind in POSITIONAL and each.default is each.empty]
-    return len(needed) == 2 + others
+    positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
+    required = [parameter for parameter in positional if parameter.default is parameter.empty]
+    return len(required) == 2 + extra_arguments
 
 
-def with_key(
-    function: Callable[..., Any], others: int = 0, *, several: bool = False, awaited: bool = False
+def adapt_to_key(
+    function: Callable[..., Any], extra_arguments: int = 0, *, allow_generator: bool = False, allow_async: bool = False
 ) -> Callable[..., Any]:
-    """A function that takes key, value and `others` more arguments. Raises if it has other parameters.
+    """Return a version of an application's function that always takes key, value and `extra_arguments` more.
 
-    several   it may be a generator. Otherwise, the generator would be its result, which is always true
-    awaited   it may be async
+    If the function does not take the key, a wrapper drops it. Raises STREAMS_INVALID_TOPOLOGY if it is no function, has
+    other parameters, or is of a kind that is not allowed:
+
+    allow_generator   it may be a generator. Otherwise, the generator would be its result, which is always true
+    allow_async       it may be async
     """
     if not callable(function):
         raise wrong(f"{function!r} is not a function. Fix: pass one, such as lambda value: …")
-    if inspect.isasyncgenfunction(function) or (inspect.iscoroutinefunction(function) and not awaited):
+    if inspect.isasyncgenfunction(function) or (inspect.iscoroutinefunction(function) and not allow_async):
         raise wrong(f"{function.__name__} is async, and only map_async calls async functions. Fix: call it there")
-    if inspect.isgeneratorfunction(function) and not several:
+    if inspect.isgeneratorfunction(function) and not allow_generator:
         raise wrong(f"{function.__name__} has a yield, and only flat_map takes several results. Fix: return one value")
-    if takes_key(function, others):
+    if takes_key(function, extra_arguments):
         return function
-    if not _accepts(function, 1 + others):
+    if not _accepts_arguments(function, 1 + extra_arguments):
         name = getattr(function, "__name__", repr(function))
-        least = 1 + others
-        raise wrong(f"{name} has the wrong number of parameters. Fix: {least}, or {least + 1} to get the key, too")
-    if others == 1:  # faster than the next line
+        argument_count = 1 + extra_arguments
+        raise wrong(
+            f"{name} has the wrong number of parameters. Fix: {argument_count}, or {argument_count + 1} to get the"
+            " key, too"
+        )
+    if extra_arguments == 1:  # faster than the next line
         return lambda key, value, other: function(value, other)
     return lambda key, *arguments: function(*arguments)
 
 
-def fold(function: Callable[..., Any], update: Callable[[Any, Any, Any], Any]) -> Callable[[Any, Any, Any], Any]:
-    """`update(key, value, aggregate)`, which calls a function of the application, and returns the next aggregate.
+def warn_if_return_missing(
+    function: Callable[..., Any], update: Callable[[Any, Any, Any], Any]
+) -> Callable[[Any, Any, Any], Any]:
+    """Wrap `update(key, value, aggregate)`, so that a warning is logged if the application's `return` is missing.
 
-    Its `return` may be missing: see `is_changed`. Only the calls before the first result are checked.
+    `update` calls the application's `function`, and returns the next aggregate. A `return` seems to be missing if the
+    result is None although the aggregate was changed. Checks end with the first result, or the first warning.
     """
     is_checked = False
 
@@ -65,72 +78,84 @@ def fold(function: Callable[..., Any], update: Callable[[Any, Any, Any], Any]) -
         nonlocal is_checked
         if is_checked or aggregate is None:
             return update(key, value, aggregate)
-        before = repr(aggregate)
+        repr_before = repr(aggregate)
         result = update(key, value, aggregate)
-        is_checked = result is not None or is_changed(function, key, before, aggregate)
+        is_checked = result is not None or warn_if_changed(function, key, repr_before, aggregate)
         return result
 
     return call
 
 
-def is_changed(function: Callable[..., Any], key: Any, before: str, value: Any) -> bool:
-    """Whether a function that returned None has changed its argument, whose `repr` was `before`. Then it is logged.
+def warn_if_changed(function: Callable[..., Any], key: Any, repr_before: str, value: Any) -> bool:
+    """Log a warning and return True if a function that returned None has changed its argument `value`.
 
-    None deletes a value, and can be the intention. But if the argument is changed, `return` may be missing.
+    `repr_before` is the `repr` of the value before the call. None deletes a value, and can be the intention. But if the
+    argument is changed, `return` may be missing.
     """
-    if before == repr(value):
+    if repr_before == repr(value):
         return False
     name = getattr(function, "__name__", repr(function))
     code = getattr(function, "__code__", None)
-    place = name if code is None else f"{name} ({basename(code.co_filename)}:{code.co_firstlineno})"
-    log.warning("%s has changed the value of %r and returned None. Fix: return the value.", place, key)
+    location = name if code is None else f"{name} ({basename(code.co_filename)}:{code.co_firstlineno})"
+    log.warning("%s has changed the value of %r and returned None. Fix: return the value.", location, key)
     return True
 
 
 def check_initial(function: Callable[[], Any]) -> None:
-    """Raise if `initial` is a value, and not a function that returns it."""
-    if not callable(function) or not _accepts(function, 0):
-        shown = "…" if callable(function) else repr(function)
-        raise wrong(f"initial= must be a function without parameters. Fix: lambda: {shown}")
+    """Raise STREAMS_INVALID_TOPOLOGY unless the argument `initial=` is a function without parameters."""
+    if not callable(function) or not _accepts_arguments(function, 0):
+        suggested_result = "…" if callable(function) else repr(function)
+        raise wrong(f"initial= must be a function without parameters. Fix: lambda: {suggested_result}")
 
 
-def _accepts(function: Callable[..., Any], arguments: int) -> bool:
+def _accepts_arguments(function: Callable[..., Any], count: int) -> bool:
+    """Return whether a function can be called with `count` positional arguments."""
     try:
-        signature_of(function).bind(*range(arguments))
+        signature_of(function).bind(*range(count))
     except TypeError:
         return False
     return True
 
 
-def over(function: Callable[..., Any], *, several: bool = False) -> Callable[[Records], list[Any]]:
-    """A function that returns the results for all records. `several`: see `with_key`."""
-    with_key(function, several=several)
+def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = False) -> Callable[[Records], list[Any]]:
+    """Return a function that calls an application's function for each record of a batch, and lists the results.
+
+    Raises STREAMS_INVALID_TOPOLOGY unless it takes a value, or a key and a value.
+    """
+    adapt_to_key(function, allow_generator=allow_generator)  # only checks the function
     if takes_key(function):
-        return lambda records: call_each(function, records.keys, records.values)
-    return lambda records: call_each(function, records.values)
+        return lambda records: call_for_each_row(function, records.keys, records.values)
+    return lambda records: call_for_each_row(function, records.values)
 
 
-def over_values(function: Callable[..., Any]) -> Callable[[Records], list[Any]]:
-    """The same for a function that returns new values. Its `return` may be missing, as in `fold`."""
-    change = over(function)
+def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records], list[Any]]:
+    """Return a function that maps all values of a batch with an application's function.
+
+    It warns if the function changes a value and returns None, because its `return` may be missing. Only the first
+    record of a batch is checked, and only until there is a result or a warning.
+    """
+    call_for_batch = adapt_to_batch(function)
     is_checked = False
 
     def call(records: Records) -> list[Any]:
         nonlocal is_checked
         if is_checked or not records.values:
-            return change(records)
-        before = repr(records.values[0])
-        results = change(records)
-        is_checked = results[0] is not None or is_changed(function, records.keys[0], before, records.values[0])
+            return call_for_batch(records)
+        repr_before = repr(records.values[0])
+        results = call_for_batch(records)
+        is_checked = results[0] is not None or warn_if_changed(
+            function, records.keys[0], repr_before, records.values[0]
+        )
         return results
 
     return call
 
 
-def call_each(function: Callable[..., Any], *columns: Sequence[Any]) -> list[Any]:
-    """Call a function of the application for each row of some columns.
+def call_for_each_row(function: Callable[..., Any], *columns: Sequence[Any]) -> list[Any]:
+    """Call a function of the application for each row of some columns, and return the results.
 
-    If it raises StopIteration, as `next` does, `map` would end, and all later rows would be missing.
+    Raises ValueError if the function raises StopIteration, as `next` does: `map` would end without an error, and all
+    later rows would be missing.
     """
     results = list(map(function, *columns))
     if len(results) < len(columns[0]):
@@ -138,19 +163,21 @@ def call_each(function: Callable[..., Any], *columns: Sequence[Any]) -> list[Any
     return results
 
 
-def own_copy(value: Any) -> Any:
-    """A copy of a value that a function may change before the next operation gets it.
+def copy_if_mutable(value: Any) -> Any:
+    """Return a deep copy of a value, or the value itself if it cannot be changed.
 
-    Kafka Streams passes each result on at once. Here, results wait for the others of their batch.
+    A function may change a value before the next operation gets it. Kafka Streams passes each result on at once, but
+    here results wait for the others of their batch.
     """
-    return value if type(value) in CONSTANT else deepcopy(value)
+    return value if type(value) in IMMUTABLE_TYPES else deepcopy(value)
 
 
 @contextmanager
-def cancelled_as_failure() -> Iterator[None]:
-    """Let a record fail if a function raises CancelledError, for example because it awaits a cancelled task.
+def treat_cancel_as_failure() -> Iterator[None]:
+    """Turn a CancelledError into a ValueError, unless the current asyncio task is really being cancelled.
 
-    asyncio would take this for the end of the stream task, and nothing would report it.
+    A function of the application can raise it, for example because it awaits a cancelled task. Then its record must
+    fail. Otherwise asyncio would take this for the end of the stream task, and nothing would report it.
     """
     try:
         yield

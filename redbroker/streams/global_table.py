@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.streams.flow import K, V
-from redbroker.streams.functions import call_each
+from redbroker.streams.functions import call_for_each_row
 from redbroker.streams.query import Query, Stores
-from redbroker.streams.stores.view import Rows
+from redbroker.streams.stores.view import RowLookup
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import TaskKeys
@@ -35,13 +35,20 @@ WARN_S = 10.0
 
 
 class GlobalTable(NamedTuple, Generic[K, V]):
-    """The latest value of each key of a topic, for joins in all tasks."""
+    """The latest value of each key of a topic, which streams can join by any key. `app.global_table` returns it.
+
+    topic   the topic that it reads
+    store   the name of its state, for `app.query`
+
+    countries = app.global_table("countries")
+    orders.join(countries, lambda order, country: {**order, **country}, on=lambda order: order["country"])
+    """
 
     topic: str
     store: str
 
 
-class GlobalRows(Rows):
+class GlobalRows(RowLookup):
     """Reads a global table in a task. `on(key, value)` returns the key of the row for a record.
 
     The first read waits until the table has everything that its topic contains at this time. So the first records are
@@ -52,34 +59,48 @@ class GlobalRows(Rows):
         self, table: GlobalTable[Any, Any], task: TaskContext, topology: Topology, on: Callable[[Any, Any], Any]
     ) -> None:
         self._on = on
-        self._complete = False
+        self._is_complete = False
         self._table = table
         self._stores = Stores(task.engine, task.application_id, topology, task.reads)
         self._query = Query(lambda: self._stores, table.store)
 
-    async def get_many(self, records: Records) -> list[Any]:
-        if not self._complete:
-            await self._wait()
-            self._complete = True
-        return await self._query.get_each(call_each(self._on, records.keys, records.values))
+    async def look_up(self, records: Records) -> list[Any]:
+        """Read the row for each record from Redis; None if there is none.
 
-    async def _wait(self) -> None:
+        The first call waits until the table is complete.
+        """
+        if not self._is_complete:
+            await self._wait_until_complete()
+            self._is_complete = True
+        return await self._query.get_each(call_for_each_row(self._on, records.keys, records.values))
+
+    async def _wait_until_complete(self) -> None:
+        """Wait until the table's tasks have processed all that its topic has now. Logs a warning every `WARN_S`."""
         tasks = (await self._stores.find(self._table.store)).tasks
-        ends = [await self._end(partition) for partition in range(len(tasks))]
-        warn_s = time.monotonic() + WARN_S
-        while behind := [task for task, end in zip(tasks, ends, strict=True) if await self._offset(task) < end]:
-            if time.monotonic() > warn_s:
+        end_offsets = []
+        for partition in range(len(tasks)):
+            end_offset = await self._load_end_offset(partition)
+            end_offsets.append(end_offset)
+        next_warning_s = time.monotonic() + WARN_S
+        while True:
+            behind_count = 0
+            for task, end_offset in zip(tasks, end_offsets, strict=True):
+                if await self._load_task_offset(task) < end_offset:
+                    behind_count += 1
+            if not behind_count:
+                return
+            if time.monotonic() > next_warning_s:
                 log.warning(
                     "A join waits for the global table %s: %d of its %d partitions are not processed yet.",
                     self._table.topic,
-                    len(behind),
+                    behind_count,
                     len(tasks),
                 )
-                warn_s += WARN_S
+                next_warning_s += WARN_S
             await asyncio.sleep(POLL_S)
 
-    async def _end(self, partition: int) -> int:
-        """Where the records of a partition end now."""
+    async def _load_end_offset(self, partition: int) -> int:
+        """Return the last stable offset of a partition of the table's topic, which is created if it is missing."""
         engine = self._stores.engine
         topic = await engine.topics.ensure(self._table.topic)
         [bounds] = await engine.log.bounds([(topic, partition)])
@@ -87,6 +108,6 @@ class GlobalRows(Rows):
             raise bounds
         return bounds.last_stable_offset
 
-    async def _offset(self, task: TaskKeys) -> int:
-        """The next record that a task of the table processes."""
+    async def _load_task_offset(self, task: TaskKeys) -> int:
+        """Return the offset up to which a task of the table has committed; 0 before its first commit."""
         return int(await self._stores.call(task.task, "HGET", task.task, f"in {self._table.topic}") or 0)

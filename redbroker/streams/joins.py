@@ -35,17 +35,17 @@ class JoinWindow(NamedTuple):
         return self.before_ms + self.after_ms + self.grace_ms
 
     @property
-    def stored_ms(self) -> int:
-        """The records of so much time are stored together. So each record looks into at most two of these windows."""
+    def storage_window_ms(self) -> int:
+        """The span of time whose records are stored together. Each record looks into at most two such windows."""
         return max(self.before_ms + self.after_ms, self.kept_ms // 100, WINDOWS_MIN_MS)
 
 
-def join_window(within: Span | None, before: Span | None, after: Span | None, grace: Span | None) -> JoinWindow:
-    """The window of the arguments of `join`. Raises if they are wrong."""
-    size = None if within is None else checked_ms("within", within)
-    least = -(1 << 62)  # one of them can be negative: partners come only later, or only earlier
-    before_ms = size if before is None else checked_ms("before", before, least=least)
-    after_ms = size if after is None else checked_ms("after", after, least=least)
+def build_join_window(within: Span | None, before: Span | None, after: Span | None, grace: Span | None) -> JoinWindow:
+    """Convert the durations of `join` to a window. Raises STREAMS_INVALID_TOPOLOGY if they are missing or wrong."""
+    within_ms = None if within is None else checked_ms("within", within)
+    no_minimum = -(1 << 62)  # one of them can be negative: partners come only later, or only earlier
+    before_ms = within_ms if before is None else checked_ms("before", before, least=no_minimum)
+    after_ms = within_ms if after is None else checked_ms("after", after, least=no_minimum)
     if before_ms is None or after_ms is None:
         raise wrong('a join of two streams needs a window. Fix: join(…, within="10m")')
     window = JoinWindow(before_ms, after_ms, checked_ms("grace", grace or "0s"))
@@ -54,15 +54,18 @@ def join_window(within: Span | None, before: Span | None, after: Span | None, gr
     return window
 
 
-def check_arguments(other: str, how: How, unused: Mapping[str, object], *, outer: bool = False) -> None:
-    """Raise if the arguments of `join` do not fit the other side.
+def check_join_arguments(
+    other_side: str, how: How, forbidden: Mapping[str, object], *, allow_outer: bool = False
+) -> None:
+    """Raise STREAMS_INVALID_TOPOLOGY if the arguments of `join` do not fit what is joined.
 
-    unused   those that it does not have
-    outer    whether records of the other side alone can be in the result
+    other_side    what errors call it, such as "a table"
+    forbidden     the arguments that such a join does not have, by name. They must be None
+    allow_outer   whether records of the other side alone can be in the result
     """
-    allowed = ("inner", "left", "outer") if outer else ("inner", "left")
+    allowed = ("inner", "left", "outer") if allow_outer else ("inner", "left")
     if how not in allowed:
-        raise wrong(f"how={how!r} is not possible with {other}. Fix: use {' or '.join(map(repr, allowed))}")
-    for name, value in unused.items():
+        raise wrong(f"how={how!r} is not possible with {other_side}. Fix: use {' or '.join(map(repr, allowed))}")
+    for name, value in forbidden.items():
         if value is not None:
-            raise wrong(f"a join with {other} has no {name}=. Fix: remove it")
+            raise wrong(f"a join with {other_side} has no {name}=. Fix: remove it")

@@ -1,13 +1,17 @@
-"""Headers that only the library sees."""
+"""Marks: headers that RedBroker adds to records within an app, and hides from the functions and topics of the app."""
 
 from __future__ import annotations
 
 from redbroker.streams.records import Headers
 
-ORIGIN, ROW = MARKS = "rb-origin", "rb-row"
-"""Headers within an app that continues after failures: where a record was read, and which row a group gets."""
+ORIGIN = "rb-origin"
+"""The header that says where a record was first read: topic, partition, offset and timestamp."""
+ROW = "rb-row"
+"""The header that says which row of a table has changed a group."""
+MARKS = ORIGIN, ROW
+"""Records have these headers only in an app that continues after failures."""
 
 
-def without_marks(headers: Headers) -> Headers:
-    """The headers that functions and topics of the application get."""
-    return tuple(each for each in headers if each[0] not in MARKS)
+def remove_marks(headers: Headers) -> Headers:
+    """Return the headers without RedBroker's own `MARKS`, as functions and topics of the application get them."""
+    return tuple(header for header in headers if header[0] not in MARKS)

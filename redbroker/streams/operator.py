@@ -9,9 +9,11 @@ from redbroker.streams.records import Records
 
 
 class Operator:
-    """Receives records and forwards others. The methods in `next` receive what it forwards.
+    """Receives batches of records, and forwards its results to the next operators.
 
-    delay_ms   how far results of `advance` can be behind the stream time. The operators after this one are called later
+    next       the methods of the next operators that receive the results
+    delay_ms   how far results of `advance` can be behind the stream time. The operators after this one are advanced
+               that much later
     """
 
     delay_ms = 0
@@ -20,17 +22,20 @@ class Operator:
         self.next: list[Callable[[Records], Awaitable[None]]] = []
 
     async def process(self, records: Records) -> None:
-        """Process some records in order."""
+        """Process a batch in order. This base class forwards it unchanged."""
         await self.forward(records)
 
     @property
-    def next_ms(self) -> float:
-        """Nothing is due before this stream time: then `advance` is called. -infinity: before the next record."""
+    def next_due_ms(self) -> float:
+        """The earliest stream time at which `advance` may have work. -infinity means before the next record."""
         return math.inf
 
     @property
-    def next_clock_ms(self) -> float:
-        """The same by the clock. `advance` compares it with the `clock_ms` of the task."""
+    def next_due_clock_ms(self) -> float:
+        """The earliest time of the clock at which `advance` may have work.
+
+        It is compared with the task's `clock_ms`.
+        """
         return math.inf
 
     async def advance(self, now_ms: int) -> bool:
@@ -38,10 +43,10 @@ class Operator:
         return False
 
     async def forward(self, records: Records) -> None:
-        """Pass records to the next operators."""
+        """Pass records to each of the next operators. An empty batch is not passed on."""
         if records.keys:
-            for each in self.next:
-                await each(records)
+            for process_next in self.next:
+                await process_next(records)
 
 
 class Transform(Operator):

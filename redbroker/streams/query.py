@@ -19,9 +19,9 @@ from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.description import PRIVATE, Application, read_application
-from redbroker.streams.stores.key_window import read_windows
+from redbroker.streams.stores.key_window import decode_windows
 from redbroker.streams.stores.store import TIME
-from redbroker.streams.values.own_types import partition_key
+from redbroker.streams.values.own_types import get_partitioning_bytes
 from redbroker.streams.values.serdes import BYTES, Serde
 from redbroker.streams.values.windowed_key import WindowedKey, windowed
 from redbroker.streams.windows import window_ends
@@ -33,15 +33,15 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Topology
 
 
-KNOWN_S = 5.0
+DESCRIPTION_CACHE_S = 5.0
 """How long the description of an application is used before it is read again."""
 PAGE_KEYS = 1_000
 WINDOWS_MAX = 1_000_000
-ALWAYS = 1 << 62
+END_OF_TIME_MS = 1 << 62
 KINDS = ("values", "states", "windows", "key-windows")
 
 
-class Found(NamedTuple):
+class StoreLocation(NamedTuple):
     """Where a store is, and how to read it.
 
     kind   values        one value per key, after its time
@@ -53,7 +53,7 @@ class Found(NamedTuple):
     kind: str
     key: Serde
     value: Serde
-    end_of: Callable[[int], int]  # returns the end of a window by its start, for the kind `windows`
+    get_window_end: Callable[[int], int]  # by its start, for the kind `windows`
     tasks: list[TaskKeys]
 
     @property
@@ -62,7 +62,7 @@ class Found(NamedTuple):
         return "windows" in self.kind
 
     def decode(self, stored: bytes) -> Any:
-        """The value in a field."""
+        """Decode the stored value of a field, without the time before it."""
         return self.value.decode(stored if self.kind == "states" else stored[TIME.size :])
 
 
@@ -78,39 +78,57 @@ class Stores:
     ) -> None:
         self.call = (reads or engine.storage).call
         self.engine = engine
-        self._id = application_id
+        self._application_id = application_id
         self._topology = topology
         self._prefix = engine.settings.key_prefix
         self._applications = Applications(engine.storage, engine.durability, self._prefix)
         self._serdes = {"text": topology.types.key, "json": topology.types.value, "bytes": BYTES}
         self._serdes |= {f"windows of {name}": windowed(serde) for name, serde in self._serdes.items()}
         self._application: Application | None = None
-        self._read_s = 0.0
+        self._loaded_at_s = 0.0
 
-    async def find(self, name: str) -> Found:
-        """Find a store. Raises RESOURCE_NOT_FOUND if the application has none with this name."""
-        if self._application is None or time.monotonic() - self._read_s > KNOWN_S:
-            text = await self._applications.read(self._id)
-            if text is None:
-                known = did_you_mean(self._id, await self._applications.all(), ". `redbroker streams list` shows all.")
-                raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._id!r} has run{known}")
-            self._application = read_application(self._id, text)
-            self._read_s = time.monotonic()
-        stored_as = self._application.stored_as() | self._topology.stored.stored_as()
-        part = self._application.part_of(stored := stored_as.get(name, name))
-        if part is None or part.stores[stored].kind == PRIVATE:
-            names = [each for part in self._application.parts for each in part.stores]
+    async def find(self, name: str) -> StoreLocation:
+        """Return where a store is, and how to decode it.
+
+        Raises RESOURCE_NOT_FOUND if the application has never run, or has no such store for queries, and
+        UNSUPPORTED_VERSION if only a later version can read the store.
+        """
+        application = await self._load_application()
+        stored_names = application.stored_as() | self._topology.stored.stored_as()
+        stored_name = stored_names.get(name, name)
+        part = application.part_of(stored_name)
+        if part is None or part.stores[stored_name].kind == PRIVATE:
+            names = [store_name for other_part in application.parts for store_name in other_part.stores]
             raise KafkaError(
                 ErrorCode.RESOURCE_NOT_FOUND,
-                f"The application {self._id} has no store {name!r} for queries{did_you_mean(name, names)}",
+                f"The application {self._application_id} has no store {name!r} for queries{did_you_mean(name, names)}",
             )
-        store = part.stores[stored]
+        store = part.stores[stored_name]
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
             raise known_later(f"The store {name!r} has an unknown form")
-        own = next((each.format for each in self._topology.nodes if name in each.stores[:1]), None)
-        key, value = (own.key, own.value) if own else (self._serdes[store.key], self._serdes[store.value])
-        tasks = [TaskKeys(self._prefix, self._id, part.name, number, stored_as) for number in range(part.partitions)]
-        return Found(store.kind, key, value, window_ends(store.window) if store.kind == "windows" else int, tasks)
+        declared_format = next((node.format for node in self._topology.nodes if name in node.stores[:1]), None)
+        key = declared_format.key if declared_format else self._serdes[store.key]
+        value = declared_format.value if declared_format else self._serdes[store.value]
+        get_window_end = window_ends(store.window) if store.kind == "windows" else int
+        tasks = [
+            TaskKeys(self._prefix, self._application_id, part.name, partition, stored_names)
+            for partition in range(part.partitions)
+        ]
+        return StoreLocation(store.kind, key, value, get_window_end, tasks)
+
+    async def _load_application(self) -> Application:
+        """Return the stored description, which is cached for a few seconds. Raises RESOURCE_NOT_FOUND without one."""
+        if self._application is None or time.monotonic() - self._loaded_at_s > DESCRIPTION_CACHE_S:
+            text = await self._applications.read(self._application_id)
+            if text is None:
+                application_ids = await self._applications.all()
+                hint = did_you_mean(self._application_id, application_ids, ". `redbroker streams list` shows all.")
+                raise KafkaError(
+                    ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._application_id!r} has run{hint}"
+                )
+            self._application = read_application(self._application_id, text)
+            self._loaded_at_s = time.monotonic()
+        return self._application
 
 
 class StoreReads(Protocol):
@@ -118,160 +136,213 @@ class StoreReads(Protocol):
 
     @property
     def call(self) -> Callable[..., Awaitable[Any]]: ...
-    async def find(self, name: str) -> Found: ...
+    async def find(self, name: str) -> StoreLocation: ...
 
 
 class Query:
-    """Reads one store. `app.query(store)` returns it.
+    """Reads the committed state of one store from Redis, in any process. `app.query(store)` returns it.
 
-    The keys of windows are `WindowedKey(key, start_ms, end_ms)`, as in the results of the operation.
+    It can be created before the app has a connection. The keys of windows are `WindowedKey(key, start_ms, end_ms)`, as
+    in the results of the operation.
 
-    `stores` is called with each read. So a query can be created before the app has a connection.
+    spend = app.query("spend")
+    total = await spend.get("u42")
     """
 
     def __init__(self, stores: Callable[[], StoreReads], store: str) -> None:
-        self._open = stores
+        """`stores` is called with each read, so the app needs no connection yet."""
+        self._get_stores = stores
         self._store = store
 
     @property
     def _stores(self) -> StoreReads:
-        return self._open()
+        return self._get_stores()
 
     async def get(self, key: Any) -> Any:
         """Return the value of a key; None if there is none.
 
         If the key is not in the partition that Kafka's partitioner selects, all partitions are searched: clients may
         choose partitions as they like.
+
+        Raises TypeError if the store has windows and the key is no `WindowedKey`, and a KafkaError with
+        RESOURCE_NOT_FOUND if the application has no such store.
+
+        total = await app.query("spend").get("u42")
         """
-        found = await self._stores.find(self._store)
-        if found.has_windows:
+        location = await self._stores.find(self._store)
+        if location.has_windows:
             if not isinstance(key, WindowedKey):
                 raise TypeError(
                     f"The store {self._store!r} has windows. Its keys are windows, too: WindowedKey(key, start_ms,"
                     " end_ms). Fix: use windows(key)."
                 )
-            return (await self._windows(found, key.key, key.start_ms, key.start_ms)).get(key)
-        field = found.key.encode(key) or b""
-        stored = (await self._read(found, [field])).get(field)
-        return None if stored is None else found.decode(stored)
+            return (await self._read_windows(location, key.key, key.start_ms, key.start_ms)).get(key)
+        field = location.key.encode(key) or b""
+        stored = (await self._read_fields(location, [field])).get(field)
+        return None if stored is None else location.decode(stored)
 
     async def get_many(self, keys: Iterable[Any]) -> dict[Any, Any]:
-        """Return the values of some keys, with one call per partition. Missing keys are omitted."""
-        found = await self._stores.find(self._store)
-        if found.has_windows:
-            wanted = list(keys)
-            values = await asyncio.gather(*map(self.get, wanted))
-            return {key: value for key, value in zip(wanted, values, strict=True) if value is not None}
-        fields = {key: found.key.encode(key) or b"" for key in keys}
-        stored = await self._read(found, fields.values())
-        return {key: found.decode(stored[field]) for key, field in fields.items() if field in stored}
+        """Return a dict with the values of some keys, with one request per partition. Missing keys are omitted.
+
+        Raises a KafkaError with RESOURCE_NOT_FOUND if the application has no such store.
+
+        totals = await app.query("spend").get_many(["u42", "u43"])
+        """
+        location = await self._stores.find(self._store)
+        if location.has_windows:
+            windowed_keys = list(keys)
+            values = await asyncio.gather(*map(self.get, windowed_keys))
+            return {key: value for key, value in zip(windowed_keys, values, strict=True) if value is not None}
+        fields = {key: location.key.encode(key) or b"" for key in keys}
+        stored = await self._read_fields(location, fields.values())
+        return {key: location.decode(stored[field]) for key, field in fields.items() if field in stored}
 
     async def get_each(self, keys: Sequence[Any]) -> list[Any]:
-        """Return the value of each key; None if it is missing. No two of them are the same object."""
-        found = await self._stores.find(self._store)
-        fields = [None if key is None else found.key.encode(key) or b"" for key in keys]
-        stored = await self._read(found, [field for field in fields if field is not None])
-        values = [None if field is None else stored.get(field) for field in fields]
-        return [None if value is None else found.decode(value) for value in values]
+        """Return a list with the value of each key, in their order; None for a missing key.
 
-    async def windows(self, key: Any, first_ms: int = 0, last_ms: int = ALWAYS) -> dict[WindowedKey[Any], Any]:
-        """Return the windows of a key that start between two times (ms since 1970, inclusive), the oldest first."""
-        found = await self._stores.find(self._store)
-        if not found.has_windows:
+        It is for stores without windows.
+
+        A key that is there twice gets two separate objects. Raises a KafkaError with RESOURCE_NOT_FOUND if the
+        application has no such store.
+        """
+        location = await self._stores.find(self._store)
+        fields = [None if key is None else location.key.encode(key) or b"" for key in keys]
+        stored = await self._read_fields(location, [field for field in fields if field is not None])
+        values = [None if field is None else stored.get(field) for field in fields]
+        return [None if value is None else location.decode(value) for value in values]
+
+    async def windows(self, key: Any, first_ms: int = 0, last_ms: int = END_OF_TIME_MS) -> dict[WindowedKey[Any], Any]:
+        """Return the values of a key's windows that start between two times (epoch ms, inclusive), oldest first.
+
+        Raises TypeError if the store has no windows, and a KafkaError with RESOURCE_NOT_FOUND if the application has no
+        such store.
+
+        for window, count in (await app.query("per-minute").windows("u42")).items():
+            print(window.start_ms, count)
+        """
+        location = await self._stores.find(self._store)
+        if not location.has_windows:
             raise TypeError(f"The store {self._store!r} has no windows. Fix: use get().")
-        return await self._windows(found, key, first_ms, last_ms)
+        return await self._read_windows(location, key, first_ms, last_ms)
 
     async def items(self) -> AsyncIterator[tuple[Any, Any]]:
-        """Iterate over all keys and values, in any order. Reads about 1,000 at a time.
+        """Iterate over all (key, value) pairs of the store, in any order. It reads about 1,000 at a time.
 
-        Changes during the iteration may be seen or not. If a store grows meanwhile, a key can appear twice.
+        Changes during the iteration may be seen or not. If a store grows meanwhile, a key can appear twice. Raises a
+        KafkaError with RESOURCE_NOT_FOUND if the application has no such store.
+
+        async for user, total in app.query("spend").items():
+            print(user, total)
         """
-        found = await self._stores.find(self._store)
-        for task in found.tasks:
-            if found.kind != "windows":
+        location = await self._stores.find(self._store)
+        for task in location.tasks:
+            if location.kind == "windows":
+                for start_ms in await self._load_window_starts(task, first_ms=0, last_ms=END_OF_TIME_MS):
+                    async for field, stored in self._scan(task.window(self._store, start_ms)):
+                        key = WindowedKey(location.key.decode(field), start_ms, location.get_window_end(start_ms))
+                        yield key, location.decode(stored)
+            elif location.kind == "key-windows":
                 async for field, stored in self._scan(task.store(self._store)):
-                    key = found.key.decode(field)
-                    if not found.has_windows:
-                        yield key, found.decode(stored)
-                    else:
-                        for each in read_windows(stored):
-                            yield WindowedKey(key, each.start_ms, each.end_ms), found.value.decode(each.data)
-                continue
-            for start_ms in await self._starts(task, 0, ALWAYS):
-                async for field, stored in self._scan(task.window(self._store, start_ms)):
-                    key = WindowedKey(found.key.decode(field), start_ms, found.end_of(start_ms))
-                    yield key, found.decode(stored)
+                    key = location.key.decode(field)
+                    for window in decode_windows(stored):
+                        yield WindowedKey(key, window.start_ms, window.end_ms), location.value.decode(window.data)
+            else:
+                async for field, stored in self._scan(task.store(self._store)):
+                    yield location.key.decode(field), location.decode(stored)
 
     # --- values --------------------------------------------------------------------------------------------------
 
-    async def _scan(self, name: bytes) -> AsyncIterator[tuple[bytes, bytes]]:
-        """The fields and values of a hash."""
+    async def _scan(self, redis_key: bytes) -> AsyncIterator[tuple[bytes, bytes]]:
+        """Yield all fields and values of a Redis hash, page by page."""
         cursor = b"0"
         while True:
-            cursor, words = await self._stores.call(name, "HSCAN", name, cursor, "COUNT", PAGE_KEYS)
-            for field, value in zip(words[::2], words[1::2], strict=True):
+            cursor, page = await self._stores.call(redis_key, "HSCAN", redis_key, cursor, "COUNT", PAGE_KEYS)
+            for field, value in zip(page[::2], page[1::2], strict=True):
                 yield field, value
             if cursor == b"0":
                 return
 
-    async def _read(self, found: Found, fields: Iterable[bytes]) -> dict[bytes, bytes]:
-        """The stored values of fields."""
-        expected: list[list[bytes]] = [[] for _ in found.tasks]
-        for field in dict.fromkeys(fields):
-            expected[partition_of(partition_key(field), len(expected))].append(field)
-        stored = await self._read_from(found, expected)
-        missing = {field for each in expected for field in each} - stored.keys()
-        if missing and len(expected) > 1:
-            stored |= await self._read_from(found, [list(missing.difference(each)) for each in expected])
+    async def _read_fields(self, location: StoreLocation, fields: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Return the stored values of those fields that exist.
+
+        Each is read in the partition that its key belongs to. What is missing there is searched in all others.
+        """
+        partition_count = len(location.tasks)
+        fields_by_partition: list[list[bytes]] = [[] for _ in location.tasks]
+        unique_fields = dict.fromkeys(fields)
+        for field in unique_fields:
+            partition = partition_of(get_partitioning_bytes(field), partition_count)
+            fields_by_partition[partition].append(field)
+        stored = await self._read_from_partitions(location, fields_by_partition)
+        missing = unique_fields.keys() - stored.keys()
+        if missing and partition_count > 1:
+            untried_by_partition = [list(missing.difference(tried)) for tried in fields_by_partition]
+            stored |= await self._read_from_partitions(location, untried_by_partition)
         return stored
 
-    async def _read_from(self, found: Found, fields: list[list[bytes]]) -> dict[bytes, bytes]:
-        """The same, for the fields of each partition."""
-        asked = [(task.store(self._store), each) for task, each in zip(found.tasks, fields, strict=True) if each]
-        replies = await asyncio.gather(*(self._stores.call(name, "HMGET", name, *each) for name, each in asked))
-        return {
-            field: value
-            for (_, each), reply in zip(asked, replies, strict=True)
-            for field, value in zip(each, reply, strict=True)
-            if value is not None
-        }
+    async def _read_from_partitions(
+        self, location: StoreLocation, fields_by_partition: list[list[bytes]]
+    ) -> dict[bytes, bytes]:
+        """Read the given fields in each partition concurrently, and return the values that exist, by field."""
+        requests = []
+        for task, fields in zip(location.tasks, fields_by_partition, strict=True):
+            if fields:
+                requests.append((task.store(self._store), fields))
+        replies = await asyncio.gather(*(self._stores.call(key, "HMGET", key, *fields) for key, fields in requests))
+        stored: dict[bytes, bytes] = {}
+        for (_, fields), reply in zip(requests, replies, strict=True):
+            stored |= {field: value for field, value in zip(fields, reply, strict=True) if value is not None}
+        return stored
 
     # --- windows -------------------------------------------------------------------------------------------------
 
-    async def _windows(self, found: Found, key: Any, first_ms: int, last_ms: int) -> dict[WindowedKey[Any], Any]:
-        field = found.key.encode(key) or b""
-        decode = found.value.decode
-        if found.kind == "key-windows":
-            stored = (await self._read(found, [field])).get(field)
-            return {
-                WindowedKey(key, each.start_ms, each.end_ms): decode(each.data)
-                for each in read_windows(stored)
-                if first_ms <= each.start_ms <= last_ms
-            }
-        expected = found.tasks[partition_of(partition_key(field), len(found.tasks))]
-        values = await self._values(expected, field, first_ms, last_ms)
-        if not values:
-            others = (self._values(task, field, first_ms, last_ms) for task in found.tasks if task is not expected)
-            values = {start_ms: value for each in await asyncio.gather(*others) for start_ms, value in each.items()}
-        return {WindowedKey(key, start_ms, found.end_of(start_ms)): decode(value) for start_ms, value in values.items()}
+    async def _read_windows(
+        self, location: StoreLocation, key: Any, first_ms: int, last_ms: int
+    ) -> dict[WindowedKey[Any], Any]:
+        """Return the decoded values of a key's windows that start between two times.
 
-    async def _values(self, task: TaskKeys, field: bytes, first_ms: int, last_ms: int) -> dict[int, bytes]:
-        """The value of a field in each window of a task, by the start of the window."""
+        If the partition that the key belongs to has none, all others are searched.
+        """
+        field = location.key.encode(key) or b""
+        decode = location.value.decode
+        if location.kind == "key-windows":
+            stored = (await self._read_fields(location, [field])).get(field)
+            return {
+                WindowedKey(key, window.start_ms, window.end_ms): decode(window.data)
+                for window in decode_windows(stored)
+                if first_ms <= window.start_ms <= last_ms
+            }
+        expected_task = location.tasks[partition_of(get_partitioning_bytes(field), len(location.tasks))]
+        values = await self._read_task_windows(expected_task, field, first_ms, last_ms)
+        if not values:
+            other_tasks = [task for task in location.tasks if task is not expected_task]
+            reads = [self._read_task_windows(task, field, first_ms, last_ms) for task in other_tasks]
+            for task_values in await asyncio.gather(*reads):
+                values |= task_values
+        return {
+            WindowedKey(key, start_ms, location.get_window_end(start_ms)): decode(value)
+            for start_ms, value in values.items()
+        }
+
+    async def _read_task_windows(self, task: TaskKeys, field: bytes, first_ms: int, last_ms: int) -> dict[int, bytes]:
+        """Return a field's encoded value in each window of one task that starts between two times, by start."""
         values: dict[int, bytes] = {}
-        for starts in split_into_chunks(await self._starts(task, first_ms, last_ms), PAGE_KEYS):
-            names = [task.window(self._store, start_ms) for start_ms in starts]
-            found = await asyncio.gather(*(self._stores.call(name, "HGET", name, field) for name in names))
+        for starts in split_into_chunks(await self._load_window_starts(task, first_ms, last_ms), PAGE_KEYS):
+            redis_keys = [task.window(self._store, start_ms) for start_ms in starts]
+            replies = await asyncio.gather(
+                *(self._stores.call(redis_key, "HGET", redis_key, field) for redis_key in redis_keys)
+            )
             values |= {
-                start: value[TIME.size :] for start, value in zip(starts, found, strict=True) if value is not None
+                start: value[TIME.size :] for start, value in zip(starts, replies, strict=True) if value is not None
             }
         return values
 
-    async def _starts(self, task: TaskKeys, first_ms: int, last_ms: int) -> list[int]:
-        """The starts of the windows that a task has."""
+    async def _load_window_starts(self, task: TaskKeys, first_ms: int, last_ms: int) -> list[int]:
+        """Return the starts of a task's time windows between two times. A single time is returned without a request."""
         if first_ms == last_ms:
             return [first_ms]
-        name = task.timers(self._store)
-        words = await self._stores.call(
-            name, "ZRANGEBYSCORE", name, "-inf", "+inf", "WITHSCORES", "LIMIT", 0, WINDOWS_MAX
+        timers_key = task.timers(self._store)
+        reply = await self._stores.call(
+            timers_key, "ZRANGEBYSCORE", timers_key, "-inf", "+inf", "WITHSCORES", "LIMIT", 0, WINDOWS_MAX
         )
-        return [start_ms for start_ms in map(int, words[::2]) if first_ms <= start_ms <= last_ms]
+        return [start_ms for start_ms in map(int, reply[::2]) if first_ms <= start_ms <= last_ms]

@@ -12,11 +12,11 @@ Row = tuple[Any, Any, int, Headers, int] | tuple[Any, Any, int, Headers, int, An
 
 
 class Records(NamedTuple):
-    """Some records in order. All columns have the same length.
+    """A batch of records in order, stored as columns of the same length.
 
-    times_ms   timestamps, in ms since 1970
+    times_ms   the timestamps, in ms since 1970
     now_ms     the stream time of the task at each record: the largest timestamp up to there
-    old        only for changes of a table: the values before
+    old        only for changes of a table: the previous value of each key
     """
 
     keys: Sequence[Any]
@@ -27,44 +27,55 @@ class Records(NamedTuple):
     old: Sequence[Any] | None = None
 
     @classmethod
-    def of(cls, rows: Collection[Row]) -> Records:
-        """Records whose columns come from rows."""
-        return cls(*map(list, zip(*rows, strict=True))) if rows else cls((), (), (), (), ())
+    def from_rows(cls, rows: Collection[Row]) -> Records:
+        """Build the columns from one tuple per record."""
+        if not rows:
+            return cls(keys=(), values=(), times_ms=(), headers=(), now_ms=())
+        columns = zip(*rows, strict=True)
+        return cls(*map(list, columns))
 
-    def where(self, wanted: Sequence[Any]) -> Records:
-        """The records whose place in `wanted` is true."""
-        old = None if self.old is None else list(compress(self.old, wanted))
+    def select_where(self, mask: Sequence[Any]) -> Records:
+        """Return the records for which `mask` has a true value at the same index."""
+        old = None if self.old is None else list(compress(self.old, mask))
         return Records(
-            list(compress(self.keys, wanted)),
-            list(compress(self.values, wanted)),
-            list(compress(self.times_ms, wanted)),
-            list(compress(self.headers, wanted)),
-            list(compress(self.now_ms, wanted)),
+            list(compress(self.keys, mask)),
+            list(compress(self.values, mask)),
+            list(compress(self.times_ms, mask)),
+            list(compress(self.headers, mask)),
+            list(compress(self.now_ms, mask)),
             old,
         )
 
-    def at(self, places: Sequence[int]) -> Records:
-        """The records at these places. One can be there several times."""
+    def select_at(self, indexes: Sequence[int]) -> Records:
+        """Return the records at these indexes, in that order. An index can be there several times."""
 
-        def of(column: Any) -> list[Any]:
-            return [column[place] for place in places]
+        def pick(column: Any) -> list[Any]:
+            return [column[index] for index in indexes]
 
-        old = None if self.old is None else of(self.old)
-        return Records(of(self.keys), of(self.values), of(self.times_ms), of(self.headers), of(self.now_ms), old)
+        return Records(
+            keys=pick(self.keys),
+            values=pick(self.values),
+            times_ms=pick(self.times_ms),
+            headers=pick(self.headers),
+            now_ms=pick(self.now_ms),
+            old=None if self.old is None else pick(self.old),
+        )
 
-    def part(self, first: int, last: int) -> Records:
-        """The records from `first` to `last`, without this one."""
-        return Records(*(column and column[first:last] for column in self))  # type: ignore[arg-type]
+    def select_range(self, start: int, end: int) -> Records:
+        """Return the records from index `start` up to, but not including, `end`."""
+        columns: Any = (column[start:end] if column else column for column in self)  # `old` can be None
+        return Records(*columns)
 
-    def one_by_one(self) -> Iterator[Records]:
-        """Each record for itself."""
-        for columns in zip(*(self if self.old is not None else self[:-1]), strict=True):
-            yield Records(*([each] for each in columns))
+    def split_into_single(self) -> Iterator[Records]:
+        """Yield a batch of one record for each record."""
+        columns = self[:-1] if self.old is None else self
+        for row in zip(*columns, strict=True):
+            yield Records(*([item] for item in row))
 
     def with_values(self, values: Sequence[Any]) -> Records:
-        """The same records with other values."""
+        """Return these records with other values, and without previous values (`old`)."""
         return Records(self.keys, values, self.times_ms, self.headers, self.now_ms)
 
     def with_keys(self, keys: Sequence[Any]) -> Records:
-        """The same records with other keys."""
+        """Return these records with other keys, and without previous values (`old`)."""
         return Records(keys, self.values, self.times_ms, self.headers, self.now_ms)

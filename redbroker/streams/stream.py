@@ -20,9 +20,16 @@ from redbroker.base.arguments import whole_number
 from redbroker.base.durations import Span
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.flow import Flow, K, New, Result, V, add_source
-from redbroker.streams.functions import check_initial, fold, over, over_values, own_copy, with_key
+from redbroker.streams.functions import (
+    adapt_mapper_to_batch,
+    adapt_to_batch,
+    adapt_to_key,
+    check_initial,
+    copy_if_mutable,
+    warn_if_return_missing,
+)
 from redbroker.streams.global_table import GlobalRows, GlobalTable
-from redbroker.streams.joins import How, Joiner, JoinWindow, check_arguments, join_window
+from redbroker.streams.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
@@ -33,10 +40,10 @@ from redbroker.streams.operators.sink import Sink, SinkByRecord
 from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
-from redbroker.streams.table import Table, stored_table, to_table
+from redbroker.streams.table import Table, add_stored_table, to_table
 from redbroker.streams.topology import StoreFormat, checked_ms, encoding, wrong
 from redbroker.streams.values.serdes import OwnSerde, Serde
-from redbroker.streams.values.shapes import with_lists
+from redbroker.streams.values.shapes import add_json_fallback
 from redbroker.streams.values.windowed_key import WindowedSerde
 from redbroker.streams.windowed import Windowed
 from redbroker.streams.windows import Windows, check_windows
@@ -64,26 +71,44 @@ class JoinOptions(TypedDict, Generic[K, V], total=False):
 
 
 class Stream(Flow[K, V]):
-    """Records that are independent of each other."""
+    """A sequence of records that are independent of each other. `app.stream` returns one.
+
+    Each method adds an operation to the app's topology, which runs when the app starts. Functions get the value, or key
+    and value if they have two parameters. `name` names an operation in descriptions and metrics.
+
+    orders = app.stream("orders")
+    orders.filter(lambda order: order["cents"] > 10_000).to("large-orders")
+    """
 
     @overload
     def filter(self, predicate: Callable[[V], object], *, name: str | None = None) -> Stream[K, V]: ...
     @overload
     def filter(self, predicate: Callable[[K, V], object], *, name: str | None = None) -> Stream[K, V]: ...
     def filter(self, predicate: Callable[..., Any], *, name: str | None = None) -> Stream[K, V]:
-        """Keep the records for which `predicate` is true."""
-        test = over(predicate)
-        return self._transform("filter", lambda records: records.where(test(records)), name=name)
+        """Return a stream of the records for which `predicate(value)` or `predicate(key, value)` is true.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, or if `name` is taken.
+
+        large = orders.filter(lambda order: order["cents"] > 10_000)
+        """
+        test = adapt_to_batch(predicate)
+        return self._transform("filter", lambda records: records.select_where(test(records)), name=name)
 
     @overload
     def map(self, function: Callable[[V], Result[New]], *, name: str | None = None) -> Stream[K, New]: ...
     @overload
     def map(self, function: Callable[[K, V], Result[New]], *, name: str | None = None) -> Stream[K, New]: ...
     def map(self, function: Callable[..., Any], *, name: str | None = None) -> Stream[K, Any]:
-        """Replace each value by the result of a function. The key stays."""
-        change = over_values(function)
-        value = self._types.values_of(function)
-        return self._transform("map", lambda records: records.with_values(change(records)), name=name, value=value)
+        """Return a stream with `function(value)` or `function(key, value)` as its values. The key stays.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function is async or has other parameters, or if `name`
+        is taken.
+
+        amounts = orders.map(lambda order: order["cents"])
+        """
+        map_batch = adapt_mapper_to_batch(function)
+        value = self._types.register_value_functions(function)
+        return self._transform("map", lambda records: records.with_values(map_batch(records)), name=name, value=value)
 
     @overload
     def flat_map(
@@ -94,11 +119,20 @@ class Stream(Flow[K, V]):
         self, function: Callable[[K, V], Iterable[Result[New]]], *, name: str | None = None
     ) -> Stream[K, New]: ...
     def flat_map(self, function: Callable[..., Iterable[Any]], *, name: str | None = None) -> Stream[K, Any]:
-        """Replace each value by all values that a function returns. The key stays."""
-        change = over(function, several=True)
+        """Return a stream of all items that `function(value)` or `function(key, value)` returns or yields.
+
+        The key stays. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, or if
+        `name` is taken.
+
+        words = lines.flat_map(lambda line: line.split())
+        """
+        map_batch = adapt_to_batch(function, allow_generator=True)
 
         def expand(records: Records) -> Records:
-            values = [list(map(own_copy, each) if isgenerator(each) else each) for each in change(records)]
+            # A generator may change what it has yielded, so its items are copied.
+            values = [
+                list(map(copy_if_mutable, items) if isgenerator(items) else items) for items in map_batch(records)
+            ]
             sizes = list(map(len, values))
 
             def repeated(column: Any) -> list[Any]:
@@ -112,7 +146,7 @@ class Stream(Flow[K, V]):
                 repeated(records.now_ms),
             )
 
-        return self._transform("flat_map", expand, name=name, value=self._types.values_of(function))
+        return self._transform("flat_map", expand, name=name, value=self._types.register_value_functions(function))
 
     @overload
     def map_async(
@@ -125,29 +159,42 @@ class Stream(Flow[K, V]):
     def map_async(
         self, function: Callable[..., Awaitable[Any]], *, concurrency: int = 16, name: str | None = None
     ) -> Stream[K, Any]:
-        """Replace each value by the result of an async function, such as a request to another service.
+        """Return a stream with the results of an async function as its values, such as a request to another service.
 
-        Up to `concurrency` calls run at once per task. Records stay in order. After a failure, calls may be repeated.
+        The function gets the value, or key and value. Up to `concurrency` calls run at once per task. Records stay in
+        order. After a failure, calls may be repeated. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if
+        `concurrency` is less than 1, if the function has other parameters, or if `name` is taken.
+
+        async def add_score(order):
+            return {**order, "score": await fraud_service.score(order)}
+        scored = orders.map_async(add_score, concurrency=32)
         """
-        if (concurrency := whole_number("concurrency", concurrency)) < 1:
+        concurrency = whole_number("concurrency", concurrency)
+        if concurrency < 1:
             raise wrong(f"concurrency={concurrency} calls no function. Fix: use at least 1")
-        call = with_key(function, awaited=True)
-        node = self._add("map_async", lambda task: MapAsync(call, concurrency), name=name)
-        return Stream(self._app, node, self._key, self._types.values_of(function), self._rekeyed)
+        call = adapt_to_key(function, allow_async=True)
+        node = self._add_node("map_async", lambda task: MapAsync(call, concurrency), name=name)
+        return Stream(self._app, node, self._key, self._types.register_value_functions(function), self._rekeyed)
 
     @overload
     def peek(self, function: Callable[[V], object], *, name: str | None = None) -> Stream[K, V]: ...
     @overload
     def peek(self, function: Callable[[K, V], object], *, name: str | None = None) -> Stream[K, V]: ...
     def peek(self, function: Callable[..., Any], *, name: str | None = None) -> Stream[K, V]:
-        """Call a function for each record, and ignore its result. After a failure, calls may be repeated."""
-        call = over(function)
+        """Call `function(value)` or `function(key, value)` for each record, and return a stream of the same records.
 
-        def look(records: Records) -> Records:
+        Its result is ignored. After a failure, calls may be repeated. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY
+        if the function has other parameters, or if `name` is taken.
+
+        orders.peek(lambda order: print(order)).to("checked-orders")
+        """
+        call = adapt_to_batch(function)
+
+        def call_and_keep(records: Records) -> Records:
             call(records)
             return records
 
-        return self._transform("peek", look, name=name)
+        return self._transform("peek", call_and_keep, name=name)
 
     @overload
     def branch(self, *predicates: Callable[[V], object]) -> list[Stream[K, V]]: ...
@@ -156,10 +203,13 @@ class Stream(Flow[K, V]):
     def branch(self, *predicates: Callable[..., Any]) -> list[Stream[K, V]]:
         """Return one stream per predicate, and a last one for the rest. Each record goes to the first that matches.
 
+        A predicate gets the value, or key and value. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if it has other
+        parameters.
+
         large, small = orders.branch(lambda order: order["amount"] > 100)
         """
-        tests = [over(each) for each in predicates]
-        node = self._add("branch", lambda task: Branch(tests), name=None)
+        tests = [adapt_to_batch(predicate) for predicate in predicates]
+        node = self._add_node("branch", lambda task: Branch(tests), name=None)
         split = Stream(self._app, node, self._key, self._value, self._rekeyed)
         return [split._transform("branch", lambda records: records, name=None) for _ in range(len(tests) + 1)]
 
@@ -168,22 +218,28 @@ class Stream(Flow[K, V]):
     @overload
     def merge(self, *others: Stream[Any, Any], name: str | None = None) -> Stream[Any, Any]: ...
     def merge(self, *others: Stream[Any, Any], name: str | None = None) -> Stream[Any, Any]:
-        """Return the records of all these streams as one."""
-        for each in others:
-            if not isinstance(each, Stream):
+        """Return one stream with the records of this stream and of all `others`.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if one of them is not a stream of this app, or if `name` is
+        taken.
+
+        orders = web_orders.merge(shop_orders)
+        """
+        for other in others:
+            if not isinstance(other, Stream):
                 raise wrong(
-                    f"a stream merges only other streams, not {type(each).__name__}. Fix: use .to_stream() of a table,"
+                    f"a stream merges only other streams, not {type(other).__name__}. Fix: use .to_stream() of a table,"
                     " or app.stream(…)"
                 )
-        node = self._add(
+        node = self._add_node(
             "merge",
             lambda task: Operator(),
             name=name,
-            others=tuple(each._node for each in others),
+            other_parents=tuple(other._node for other in others),
             ports=("process",) * (1 + len(others)),
         )
-        rekeyed = self._rekeyed or any(each._rekeyed for each in others)
-        value = self._types.merged(self._value) if encoding(self._value) == "json" else self._value
+        rekeyed = self._rekeyed or any(other._rekeyed for other in others)
+        value = self._types.make_merged_serde(self._value) if encoding(self._value) == "json" else self._value
         return Stream(self._app, node, self._key, value, rekeyed)
 
     @overload
@@ -191,11 +247,17 @@ class Stream(Flow[K, V]):
     @overload
     def select_key(self, function: Callable[[K, V], New | None], *, name: str | None = None) -> Stream[New, V]: ...
     def select_key(self, function: Callable[..., Any], *, name: str | None = None) -> Stream[Any, V]:
-        """Replace each key by the result of a function."""
-        change = over(function)
-        key = self._types.keys_of(function)
+        """Return a stream with `function(value)` or `function(key, value)` as its keys. The value stays.
+
+        Before a later group, join or table, the records pass through an internal topic, so that equal keys meet. Raises
+        a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, or if `name` is taken.
+
+        by_user = orders.select_key(lambda order: order["user"])
+        """
+        map_batch = adapt_to_batch(function)
+        key = self._types.register_key_function(function)
         return self._transform(
-            "select_key", lambda records: records.with_keys(change(records)), name=name, key=key, rekeyed=True
+            "select_key", lambda records: records.with_keys(map_batch(records)), name=name, key=key, rekeyed=True
         )
 
     @overload
@@ -224,7 +286,24 @@ class Stream(Flow[K, V]):
         store: str | None = None,
         idle: Span | None = None,
     ) -> Stream[K, Any]:
-        """Call a function for each record, with the state of its key: `group_by_key().process(…)`."""
+        """Call `function(value, ctx)` or `function(key, value, ctx)` for each record, with its key's state in `ctx`.
+
+        Return a stream of what it passes to `ctx.forward`. This is short for `group_by_key().process(…)`.
+
+        on_timer   `on_timer(key, ctx)` is called when a timer of `ctx.set_timer` is due
+        store      the name of the state, for `app.query`
+        idle       without records for so long, the stream time goes on with the clock, so that the last timers come,
+                   too
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, if `idle` is wrong, or
+        if the name is taken.
+
+        def drop_duplicates(order, ctx):
+            if ctx.state is None:
+                ctx.state = True
+                ctx.forward(order)
+        unique = orders.process(drop_duplicates, store="seen")
+        """
         return self.group_by_key().process(function, on_timer=on_timer, store=store, idle=idle)
 
     @overload
@@ -232,22 +311,43 @@ class Stream(Flow[K, V]):
     @overload
     def group_by(self, function: Callable[[K, V], New | None], *, name: str | None = None) -> Grouped[New, V]: ...
     def group_by(self, function: Callable[..., Any], *, name: str | None = None) -> Grouped[Any, V]:
-        """Group records by the result of a function. They pass through an internal topic, because the key changes."""
+        """Group the records by `function(value)` or `function(key, value)`, for aggregates, windows or `process`.
+
+        They pass through an internal topic, because the key changes; `name` names it. Raises a KafkaError with
+        STREAMS_INVALID_TOPOLOGY if the function has other parameters, or if the name is taken.
+
+        orders.group_by(lambda order: order["user"]).count(store="orders-per-user")
+        """
         return self.select_key(function).group_by_key(name=name)
 
     def group_by_key(self, *, name: str | None = None) -> Grouped[K, V]:
-        """Group records by their key."""
+        """Group the records by their key, for aggregates, windows or `process`.
+
+        If the key was changed, they first pass through an internal topic; `name` names it. Raises a KafkaError with
+        STREAMS_INVALID_TOPOLOGY if that name is taken.
+
+        clicks.group_by_key().count(store="clicks-per-user")
+        """
         stream = self.repartition(name=name) if self._rekeyed else self
         return Grouped(stream._app, stream._node, stream._key, stream._value)
 
     def repartition(self, *, partitions: int | None = None, name: str | None = None) -> Stream[K, V]:
-        """Send all records through an internal topic, so that equal keys are in the same partition."""
+        """Send all records through an internal topic, so that equal keys are in the same partition.
+
+        Return them as a stream.
+
+        partitions   how many the topic gets when it is created. Default: as many as the topics that it is joined with,
+                     or as the largest topic that its records come from
+        name         names the topic, after the `application_id`
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the name is taken.
+        """
         app = self._app
         key = self._key
         value = self._value
         label = name or app.topology.new_name("repartition")
         partitions = None if partitions is None else whole_number("partitions", partitions)
-        topic = self._through(label, key, value, partitions=partitions)
+        topic = self._send_to_internal_topic(label, key, value, partitions=partitions)
         return Stream(app, add_source(app, topic, key, value, name=label, internal=True), key, value)
 
     @overload
@@ -320,8 +420,8 @@ class Stream(Flow[K, V]):
     ) -> Stream[K, Any]:
         """Join each record with those of another stream, or with the row of a table, that have the same key.
 
-        The new value is what `joiner(own, other)` or `joiner(key, own, other)` returns. A table is used as it is at the
-        time of the record: its changes cause no results.
+        Return a stream of what `joiner(value, other)` or `joiner(key, value, other)` returns. A table is used as it is
+        at the time of the record: its changes cause no results.
 
         how             "inner": only records with a partner. "left": all records; the other value may be None. "outer",
                         for two streams: all records of both
@@ -331,13 +431,17 @@ class Stream(Flow[K, V]):
         For two streams:
 
         within          largest difference of the times of partners. `before` and `after` replace it for partners that
-                        are earlier or later than the own record
+                        are earlier or later than the record of this stream
         grace           how long records can be out of order. Records without a partner come out after window and grace
         idle            without records for so long, the stream time goes on with the clock, so the last ones come out
 
         For a table with `history`:
 
-        grace, idle     wait so long for late changes of the table before a record is joined; as above
+        grace           wait so long for late changes of the table before a record is joined
+        idle            without records for so long, the stream time goes on with the clock, so the last ones are joined
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument does not fit the other side, if two streams
+        have no window, or if a function has other parameters.
 
         orders.join(customers, lambda order, customer: {**order, **customer})
         orders.join(payments, lambda order, payment: {**order, **payment}, within="10m")
@@ -351,93 +455,130 @@ class Stream(Flow[K, V]):
         - A missing topic without `partitions=` gets as many partitions as the other one.
         """
         window = {"within": within, "before": before, "after": after, "grace": grace}
-        combine = with_key(joiner, 1)
-        self._types.values_of(joiner)
+        combine = adapt_to_key(joiner, extra_arguments=1)
+        self._types.register_value_functions(joiner)
         if isinstance(other, GlobalTable):
-            check_arguments("a global table", how, {**window, "idle": idle})
+            check_join_arguments("a global table", how, forbidden={**window, "idle": idle})
             return self._join_global(other, combine, on, how, name)
         if isinstance(other, Table):
-            check_arguments("a table", how, {"on": on, **window, "grace": None})
-            joined = self._join_table(other, combine, how, None if grace is None else checked_ms("grace", grace), name)
+            check_join_arguments(
+                "a table", how, forbidden={"on": on, "within": within, "before": before, "after": after}
+            )
+            grace_ms = None if grace is None else checked_ms("grace", grace)
+            joined = self._join_table(other, combine, how, grace_ms, name)
         elif not isinstance(other, Stream):
             raise wrong(f"a stream joins streams and tables, not {type(other).__name__}. Fix: app.table(…)")
         else:
-            check_arguments("a stream", how, {"on": on}, outer=True)
-            joined = self._join_stream(other, combine, how, join_window(within, before, after, grace), name)
+            check_join_arguments("a stream", how, forbidden={"on": on}, allow_outer=True)
+            joined = self._join_stream(other, combine, how, build_join_window(within, before, after, grace), name)
         joined._node.idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
         return joined
 
     def _join_stream(
         self, other: Stream[Any, Any], joiner: Joiner, how: How, window: JoinWindow, name: str | None
     ) -> Stream[K, Any]:
+        """Add a windowed join of two streams to the topology, and return its results.
+
+        A side whose key was changed first passes through an internal topic.
+        """
         left = self.repartition() if self._rekeyed else self
-        right = left if other is self else other.repartition() if other._rekeyed else other
+        if other is self:
+            right = left
+        elif other._rekeyed:
+            right = other.repartition()
+        else:
+            right = other
         label = name or self._app.topology.new_name("join")
-        node = left._add(
+
+        def make_operator(task: TaskContext) -> StreamJoin:
+            return StreamJoin(
+                task,
+                label,
+                key=left._key,
+                left=left._value,
+                right=right._value,
+                joiner=task.left_out.wrap_joiner(label, joiner),
+                window=window,
+                how=how,
+            )
+
+        node = left._add_node(
             "join",
-            lambda task: StreamJoin(
-                task, label, left._key, left._value, right._value, task.left_out.joiner(label, joiner), window, how
-            ),
+            make_operator,
             name=label,
-            others=() if right is left else (right._node,),
+            other_parents=() if right is left else (right._node,),
             ports=("both",) if right is left else ("left", "right"),
             stores=(label, f"{label}-left", f"{label}-right"),
         )
         node.joined_key = left._key
         node.arguments = {
-            "within": [window.before_ms, window.after_ms, window.stored_ms],
+            "within": [window.before_ms, window.after_ms, window.storage_window_ms],
             "grace": window.grace_ms,
             "how": how,
-            "types": [encoding(each) for each in (left._key, left._value, right._value)],
+            "types": [encoding(serde) for serde in (left._key, left._value, right._value)],
         }
         return Stream(self._app, node, left._key, self._types.value)
 
     def _join_table(
         self, table: Table[Any, Any], joiner: Joiner, how: How, grace_ms: int | None, name: str | None
     ) -> Stream[K, Any]:
+        """Add a lookup in a table to the topology, and return its results.
+
+        With `grace_ms`, records wait so long before it.
+
+        Raises STREAMS_INVALID_TOPOLOGY if there is a grace, and the table has no history.
+        """
         stream = self.repartition() if self._rekeyed else self
         rows = table.readable()
-        left = how == "left"
+        is_left_join = how == "left"
         label = name or self._app.topology.new_name("table_lookup")
         make: Callable[..., TableLookup]
         if grace_ms is None:
-            make = partial(TableLookup, name=label, left=left, needs_key=not left)
+            make = partial(TableLookup, name=label, is_left_join=is_left_join, needs_key=not is_left_join)
         elif table.is_versioned:
             serdes = stream._key, stream._value
-            make = partial(DelayedLookup, name=label, left=left, serdes=serdes, grace_ms=grace_ms)
+            make = partial(DelayedLookup, name=label, is_left_join=is_left_join, serdes=serdes, grace_ms=grace_ms)
         else:
             raise wrong('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
-        node = stream._add(
+        node = stream._add_node(
             "table_lookup",
-            lambda task: make(task, rows=rows.view(task), joiner=task.left_out.joiner(label, joiner)),
+            lambda task: make(task, rows=rows.view(task), joiner=task.left_out.wrap_joiner(label, joiner)),
             name=label,
-            others=(rows._node,),
+            other_parents=(rows._node,),
             ports=("process", "ignore"),
             stores=() if grace_ms is None else (label,),
         )
-        node.is_timed, node.arguments = grace_ms is not None, {"types": [encoding(self._key), encoding(self._value)]}
+        node.is_timed = grace_ms is not None
+        node.arguments = {"types": [encoding(self._key), encoding(self._value)]}
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(
         self, table: GlobalTable[Any, Any], joiner: Joiner, on: Callable[..., Any] | None, how: How, name: str | None
     ) -> Stream[K, Any]:
-        row_key = with_key(on) if on else lambda key, value: key
+        """Add a lookup in a global table to the topology, and return its results. `on` returns the key of the row."""
+        row_key = adapt_to_key(on) if on else lambda key, value: key
         topology = self._app.topology
         label = name or topology.new_name("global_join")
 
         def make(task: TaskContext) -> TableLookup:
             rows = GlobalRows(table, task, topology, row_key)
-            join = task.left_out.joiner(label, joiner)
-            return TableLookup(task, label, rows, join, left=how == "left", needs_key=False)
+            join = task.left_out.wrap_joiner(label, joiner)
+            return TableLookup(task, label, rows, join, is_left_join=how == "left", needs_key=False)
 
-        node = self._add("global_join", make, name=label)
+        node = self._add_node("global_join", make, name=label)
         node.table = table.store
         return Stream(self._app, node, self._key, self._types.value, self._rekeyed)
 
     def to_table(self, *, store: str | None = None, name: str | None = None, ttl: Span | None = None) -> Table[K, V]:
-        """The latest value of each key, as a table in `store`. A record with the value None deletes its key.
+        """Return a table with the latest value of each key. A record with the value None deletes its key.
 
-        ttl   delete keys that get no record for so long, in stream time
+        store   the name of the state, for `app.query`
+        name    names the internal topic that the records pass first if their key was changed
+        ttl     delete keys that get no record for so long, in stream time
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `ttl` is wrong, or if a name is taken.
+
+        last_order = orders.select_key(lambda order: order["user"]).to_table(store="last-order")
         """
         return to_table(self.repartition(name=name) if self._rekeyed else self, store, ttl=ttl)
 
@@ -446,22 +587,28 @@ class Stream(Flow[K, V]):
     @overload
     def to(self, topic: Callable[[K, V], str], *, name: str | None = None) -> None: ...
     def to(self, topic: str | Callable[..., str], *, name: str | None = None) -> None:
-        """Send all records to a topic, or each one to the topic that a function returns. Missing ones are created.
+        """Send all records to a topic, or each one to the topic that a function returns. Missing topics are created.
 
+        The function gets the value, or key and value. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if it has other
+        parameters, or if `name` is taken.
+
+        orders.to("checked-orders")
         orders.to(lambda order: f"orders-{order['country']}")
         """
 
-        def sink_to(topic: str) -> Callable[[TaskContext], Sink]:
+        def make_sink_factory(topic: str) -> Callable[[TaskContext], Sink]:
             key, value = self._app.serdes(topic)
             if isinstance(self._key, WindowedSerde) and not isinstance(key, OwnSerde):
                 key = self._key.for_others()
-            return lambda task: Sink(task, topic, key, with_lists(value))
+            return lambda task: Sink(task, topic, key, add_json_fallback(value))
 
         if callable(topic):
-            topics = over(topic)
-            self._add("sink", lambda task: SinkByRecord(task, topics, lambda name: sink_to(name)(task)), name=name)
+            topics = adapt_to_batch(topic)
+            self._add_node(
+                "sink", lambda task: SinkByRecord(task, topics, lambda name: make_sink_factory(name)(task)), name=name
+            )
         else:
-            self._add("sink", sink_to(topic), name=name, topic=topic)
+            self._add_node("sink", make_sink_factory(topic), name=name, topic=topic)
 
     def _transform(
         self,
@@ -473,12 +620,16 @@ class Stream(Flow[K, V]):
         value: Serde | None = None,
         rekeyed: bool = False,
     ) -> Stream[Any, Any]:
-        node = self._add(operation, lambda task: Transform(function), name=name)
+        """Add an operation without state that applies `function` to whole batches, and return its stream.
+
+        `key` and `value` are the serdes of the results, if they change. `rekeyed` says that the function changes keys.
+        """
+        node = self._add_node(operation, lambda task: Transform(function), name=name)
         return Stream(self._app, node, key or self._key, value or self._value, rekeyed or self._rekeyed)
 
 
 class Grouped(Flow[K, V]):
-    """Records grouped by key."""
+    """Records grouped by key, for aggregates, windows or `process`. `Stream.group_by` and `group_by_key` return it."""
 
     def windowed_by(
         self,
@@ -488,38 +639,57 @@ class Grouped(Flow[K, V]):
         retention: Span | None = None,
         idle: Span | None = None,
     ) -> Windowed[Table, K, V]:
-        """Group records by key and window: `tumbling(…)`, `hopping(…)`, `sliding(…)` or `session(…)`.
+        """Group the records by key and window: `tumbling(…)`, `hopping(…)`, `sliding(…)` or `session(…)`.
 
         late        a topic for records that are too late for one of their windows. They are also counted
         retention   how long after its start a window is kept for queries, in stream time; for sliding windows and
                     sessions: after their end. Default: until no record can change it
         idle        without records for so long, the stream time goes on with the clock, so the last windows close, too
 
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `windows` is something else, if a duration is wrong, or if
+        `retention` is shorter than a window with its grace.
+
         orders.group_by_key().windowed_by(tumbling("5m"), late="orders-late").final().count()
         """
         check_windows(windows)
         if late is not None:
             check_topic_argument("late", late)
-        kept_ms = None if retention is None else checked_ms("retention", retention, least=windows.open_ms)
-        return Windowed(self, windows, late, kept_ms, None if idle is None else checked_ms("idle", idle, least=1))
+        retention_ms = None if retention is None else checked_ms("retention", retention, least=windows.open_ms)
+        idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
+        return Windowed(self, windows, late, retention_ms, idle_ms)
 
     def count(self, *, store: str | None = None, ttl: Span | None = None) -> Table[K, int]:
-        """Count the records of each key.
+        """Return a table with the number of records of each key. Records without a key or value are skipped.
 
-        ttl   delete keys that get no record for so long, in stream time. Also in `reduce` and `aggregate`
+        store   the name of the state, for `app.query`
+        ttl     delete keys that get no record for so long, in stream time
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `ttl` is wrong, or if the name is taken.
+
+        clicks.group_by_key().count(store="clicks-per-user")
         """
         return self._aggregate("count", lambda: 0, lambda key, value, count: count + 1, store, ttl)
 
     def reduce(
         self, function: Callable[[V, V], V], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, V]:
-        """Combine the values of each key: `function(combined, value)`. The first value is the first result."""
-        self._types.values_of(function)
+        """Return a table that combines the values of each key with `function(combined, value)`.
+
+        The first value of a key is its first result. Records without a key or value are skipped.
+
+        store   the name of the state, for `app.query`
+        ttl     delete keys that get no record for so long, in stream time
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `ttl` is wrong, or if the name is taken.
+
+        bids.group_by_key().reduce(max, store="highest-bid")
+        """
+        self._types.register_value_functions(function)
 
         def update(key: Any, value: Any, so_far: Any) -> Any:
             return value if so_far is None else function(so_far, value)
 
-        return self._aggregate("reduce", lambda: None, fold(function, update), store, ttl)
+        return self._aggregate("reduce", lambda: None, warn_if_return_missing(function, update), store, ttl)
 
     @overload
     def process(
@@ -547,17 +717,28 @@ class Grouped(Flow[K, V]):
         store: str | None = None,
         idle: Span | None = None,
     ) -> Stream[K, Any]:
-        """Call `function(value, ctx)` or `function(key, value, ctx)` for each record, with the state of its key.
+        """Call `function(value, ctx)` or `function(key, value, ctx)` for each record, with its key's state in `ctx`.
 
-        See `KeyContext`. Results are what the function passes to `ctx.forward`. `on_timer(key, ctx)` is called when the
-        stream time reaches what `ctx.set_timer` has set. Without records for `idle`, it goes on with the clock.
+        Return a stream of what it passes to `ctx.forward`. `ctx` is a `KeyContext`. Records without a key are skipped.
+
+        on_timer   `on_timer(key, ctx)` is called when a timer of `ctx.set_timer` is due
+        store      the name of the state, for `app.query`
+        idle       without records for so long, the stream time goes on with the clock, so that the last timers come,
+                   too
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, if `idle` is wrong, or
+        if the name is taken.
+
+        def restart_timer(heartbeat, ctx):
+            ctx.set_timer(ctx.timestamp_ms + 60_000)
+        silent = heartbeats.group_by_key().process(restart_timer, on_timer=lambda device, ctx: ctx.forward("silent"))
         """
         label = store or self._app.topology.new_name("process")
         key = self._key
-        call = with_key(function, 1)
-        value = self._types.values_of(function, on_timer)
+        call = adapt_to_key(function, extra_arguments=1)
+        value = self._types.register_value_functions(function, on_timer)
         state = self._types.state if value is self._types.value else value
-        node = self._add(
+        node = self._add_node(
             "process",
             lambda task: Process(task, label, key, state, call, on_timer),
             name=label,
@@ -593,10 +774,23 @@ class Grouped(Flow[K, V]):
         store: str | None = None,
         ttl: Span | None = None,
     ) -> Table[K, Any]:
-        """Aggregate the records of each key: `update(value, aggregate)` or `update(key, value, aggregate)`."""
+        """Return a table with an aggregate of the records of each key. Records without a key or value are skipped.
+
+        initial   returns the first aggregate of a key
+        update    `update(value, aggregate)` or `update(key, value, aggregate)` returns the next aggregate. None deletes
+                  it
+        store     the name of the state, for `app.query`
+        ttl       delete keys that get no record for so long, in stream time
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a function has other parameters, if `ttl` is wrong, or if
+        the name is taken.
+
+        orders.group_by_key().aggregate(lambda: 0, lambda order, total: total + order["cents"], store="spend")
+        """
         check_initial(initial)
-        self._types.values_of(initial, update)
-        return self._aggregate("aggregate", initial, fold(update, with_key(update, 1)), store, ttl)
+        self._types.register_value_functions(initial, update)
+        update_with_key = warn_if_return_missing(update, adapt_to_key(update, extra_arguments=1))
+        return self._aggregate("aggregate", initial, update_with_key, store, ttl)
 
     def _aggregate(
         self,
@@ -606,11 +800,12 @@ class Grouped(Flow[K, V]):
         store: str | None,
         ttl: Span | None,
     ) -> Table[K, Any]:
+        """Add an aggregate to the topology, whose `update` takes key, value and aggregate. Return its stored table."""
         name = store or self._app.topology.new_name(operation)
         key = self._key
         value = self._types.value
         state = self._types.state
-        return stored_table(
+        return add_stored_table(
             self, operation, lambda task: Aggregate(task, name, key, state, initial, update), value, name, ttl
         )
 

@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Headers
 
 
-NOW = "rb-now"
+STREAM_TIME_HEADER = "rb-now"
 """The header in which an internal topic has the stream time of a record. Missing if it is the record's timestamp.
 
 The reader sorts by it. A record that must not pass an earlier one of its sender has it twice: first with its own time,
 which decides whether it is late, then with the time of that earlier record.
 """
-OWN = frozenset((NOW, *MARKS))
+INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, *MARKS))
 
 
 class Limit(NamedTuple):
@@ -60,144 +60,187 @@ class StreamTime:
     seen_ms    the largest time of a record, of this task or of one upstream
     limit_ms   all records before this time have arrived, as far as the tasks upstream know. Infinite without them
     held_ms    the earliest own time of the records that wait behind a later one. Nothing after it is due before them
-    causes     what has moved the time of this task, or of those upstream, to where it is: by that time
+    causes     for messages: by time, what has moved the stream time of this task, or of those upstream, there
     """
 
     def __init__(self, fields: Mapping[str, bytes], *, internal: bool) -> None:
-        """`fields`: of the stored task, see keys.py. `internal`: it reads an internal topic."""
+        """Continue with the `fields` of the stored task (see keys.py).
+
+        `internal` says that it waits for tasks upstream.
+        """
         self.now_ms = int(fields.get("time", -1))
         self.seen_ms = int(fields.get("seen", -1))
         self.limit_ms = self.now_ms if internal else math.inf
         self.held_ms = math.inf
-        # the clock at the last records, and when `seen_ms` was right
-        self._arrived_ms = 0
-        self._seen_at_ms = 0
-        self.sent_ms = -1  # the largest stream time of a task upstream
-        self._next: Limit | None = None
+        self._arrival_clock_ms = 0  # the clock when the last records arrived
+        self._seen_clock_ms = 0  # the clock when `seen_ms` was right
+        self.fastest_upstream_ms = -1  # the largest stream time of a task upstream
+        self._pending_limit: Limit | None = None
         self.causes = read_cause(fields.get("cause"))
-        self._batch: tuple[Sequence[int], Sequence[ConsumerRecord]] = (), ()
+        self._last_batch: tuple[Sequence[int], Sequence[ConsumerRecord]] = (), ()
 
-    def of_records(self, times_ms: Sequence[int], records: Sequence[ConsumerRecord] = ()) -> list[int]:
-        """The stream time at each record of a topic."""
+    def observe_records(self, times_ms: Sequence[int], records: Sequence[ConsumerRecord] = ()) -> list[int]:
+        """Move `seen_ms` over records of an application's topic, and return the stream time at each of them.
+
+        The records are kept, so that `describe_cause` can name the one that has moved the time.
+        """
         if self.seen_ms not in self.causes:
-            self.causes = {self.seen_ms: self.cause(self.seen_ms)}
-        now_ms = list(accumulate(times_ms, max, initial=self.seen_ms))[1:]
-        self.seen_ms = now_ms[-1]
-        self._batch = (times_ms, records)
-        return now_ms
+            self.causes = {self.seen_ms: self.describe_cause(self.seen_ms)}
+        stream_times_ms = list(accumulate(times_ms, max, initial=self.seen_ms))[1:]
+        self.seen_ms = stream_times_ms[-1]
+        self._last_batch = (times_ms, records)
+        return stream_times_ms
 
-    def cause(self, now_ms: int) -> str:
-        """What has moved the stream time to where it is, or was in the last batch. Empty if that is unknown."""
-        times_ms, records = self._batch
+    def describe_cause(self, now_ms: int) -> str:
+        """Return what has moved the stream time to `now_ms`: usually the name of a record. Empty if that is unknown.
+
+        It is known for the current time, and for the times of the last batch.
+        """
+        times_ms, records = self._last_batch
         if now_ms in self.causes or not records or now_ms not in times_ms:
             return self.causes.get(now_ms, "")
-        return record_name(*records[times_ms.index(now_ms)][:3])
+        record = records[times_ms.index(now_ms)]
+        return record_name(record.topic, record.partition, record.offset)
 
-    def of_internal_records(self, times_ms: Sequence[int], headers: Sequence[Headers]) -> list[int]:
-        """The stream time at each record of an internal topic, in the task that first read it.
+    def observe_internal_records(self, times_ms: Sequence[int], headers: Sequence[Headers]) -> list[int]:
+        """Move `seen_ms` over records of an internal topic, and return the stream time at each of them.
 
-        That task may have been at its end, and so did not hold back this one. Then what is done here counts, also
-        before earlier records of the same batch: a window that has closed stays closed.
+        That is the stream time of the task that first read the record. But this task may have been at its end, and so
+        did not hold back ours. Then what is done here counts, also before earlier records of the same batch: a window
+        that has closed stays closed.
         """
         done_ms = self.now_ms
-        found = []
-        for time_ms, each in zip(times_ms, headers, strict=True):
-            now_ms = time_ms if not each else own_ms(time_ms, each)
-            if now_ms > done_ms:
-                done_ms = max(done_ms, self.due_at(now_ms))
-            found.append(max(done_ms, now_ms))
-        self.seen_ms = max(self.seen_ms, *found)
-        return found
+        stream_times_ms = []
+        for time_ms, record_headers in zip(times_ms, headers, strict=True):
+            sender_ms = time_ms if not record_headers else read_sender_time(time_ms, record_headers)
+            if sender_ms > done_ms:
+                done_ms = max(done_ms, self.cap_due_time(sender_ms))
+            stream_times_ms.append(max(done_ms, sender_ms))
+        self.seen_ms = max(self.seen_ms, *stream_times_ms)
+        return stream_times_ms
 
-    def due_at(self, now_ms: int) -> int:
-        """Up to which time everything is due before a record with this stream time."""
-        return now_ms if self.held_ms >= now_ms <= self.limit_ms else int(min(self.limit_ms, self.held_ms))
+    def cap_due_time(self, now_ms: int) -> int:
+        """Return up to which time timers and windows are due before a record with the stream time `now_ms`.
+
+        That is `now_ms`, unless earlier records may still come: from tasks upstream (`limit_ms`), or among those that
+        wait (`held_ms`).
+        """
+        if now_ms <= self.held_ms and now_ms <= self.limit_ms:
+            return now_ms
+        return int(min(self.limit_ms, self.held_ms))
 
     # --- idle inputs ---------------------------------------------------------------------------------------------
 
-    def arrived(self, clock_ms: int) -> None:
-        """Records have arrived at this time of the clock."""
-        self._arrived_ms = clock_ms
-        self._seen_at_ms = clock_ms
+    def note_arrival(self, clock_ms: int) -> None:
+        """Note that records have arrived at this time of the clock. The wait for idle inputs begins again."""
+        self._arrival_clock_ms = clock_ms
+        self._seen_clock_ms = clock_ms
 
-    def due_ms(self, next_ms: float, idle_ms: float) -> float:
-        """When to call `go_on`, by the clock, if no records arrive: when something is due that waits for `next_ms`."""
+    def compute_idle_deadline(self, next_due_ms: float, idle_ms: float) -> float:
+        """Return the time of the clock at which to call `follow_clock` if no records arrive; infinite before the first.
+
+        By then, the inputs have been idle for `idle_ms`, and the clock has gone far enough to move the stream time to
+        `next_due_ms`.
+        """
         if self.seen_ms < 0:
             return math.inf
-        return max(self._arrived_ms + idle_ms, self._seen_at_ms + next_ms - self.seen_ms)
+        idle_clock_ms = self._arrival_clock_ms + idle_ms
+        due_clock_ms = self._seen_clock_ms + next_due_ms - self.seen_ms
+        return max(idle_clock_ms, due_clock_ms)
 
-    def go_on(self, clock_ms: int) -> None:
-        """All inputs are idle: the stream time has gone on with the clock."""
-        self.seen_ms += clock_ms - self._seen_at_ms
-        self._seen_at_ms = clock_ms
+    def follow_clock(self, clock_ms: int) -> None:
+        """Move `seen_ms` forward as far as the clock has gone since it was right. Call it when all inputs are idle."""
+        self.seen_ms += clock_ms - self._seen_clock_ms
+        self._seen_clock_ms = clock_ms
         self.causes = {self.seen_ms: "the clock, because of idle="}
 
     # --- tasks upstream ------------------------------------------------------------------------------------------
 
     @property
-    def has_next_limit(self) -> bool:
+    def has_pending_limit(self) -> bool:
         """Whether a limit waits for records to be read."""
-        return self._next is not None
+        return self._pending_limit is not None
 
     def set_limit(self, limit: Limit) -> bool:
-        """Set how far the tasks upstream were at one moment. Returns whether this task can go on now."""
-        is_later = limit.slowest_ms == math.inf and limit.fastest_ms > self.sent_ms  # records can be ahead of it
-        if self._after(limit) <= self.limit_ms and not is_later:
+        """Keep how far the tasks upstream were as the pending limit, if it lets this task go on.
+
+        Return whether it does.
+
+        The limit takes effect in `apply_pending_limit`.
+        """
+        # Records can be ahead of the time of their senders. So the time may move although the limit does not.
+        is_upstream_later = limit.slowest_ms == math.inf and limit.fastest_ms > self.fastest_upstream_ms
+        if self._compute_limit_ms(limit) <= self.limit_ms and not is_upstream_later:
             return False
-        self._next = limit
+        self._pending_limit = limit
         return True
 
-    def read(self, read_to: Callable[[str], int]) -> None:
-        """Apply the next limit if all records that were sent before are here. `read_to`: up to where a topic was read.
+    def apply_pending_limit(self, read_to: Callable[[str], int]) -> None:
+        """Apply the pending limit once all records that were sent before it are here.
 
-        If the tasks upstream had processed everything, it applies to what was here at that moment. One of them may have
-        fallen behind since.
+        `read_to` returns the offset up to which a topic was read. If the tasks upstream had processed everything, the
+        limit applies to what was here at that moment. One of them may have fallen behind since.
         """
-        if self._next is None or not all(read_to(topic) >= end for topic, end in self._next.ends.items()):
+        limit = self._pending_limit
+        if limit is None or any(read_to(topic) < end for topic, end in limit.ends.items()):
             return
-        self.sent_ms = max(self.sent_ms, self._next.fastest_ms)
-        self.limit_ms = max(self.limit_ms, self._after(self._next))
-        self._next = None
+        self.fastest_upstream_ms = max(self.fastest_upstream_ms, limit.fastest_ms)
+        self.limit_ms = max(self.limit_ms, self._compute_limit_ms(limit))
+        self._pending_limit = None
 
-    def _after(self, limit: Limit) -> float:
-        """The time that the limit means for this task."""
+    def _compute_limit_ms(self, limit: Limit) -> float:
+        """Return the time of the slowest task upstream; or, if none has more to process, just after all known times."""
         if limit.slowest_ms < math.inf:
             return limit.slowest_ms
         return max(limit.latest_ms, limit.fastest_ms, self.seen_ms) + 1
 
-    def advance(self, first_ms: float = math.inf) -> int:
-        """Move `now_ms` as far as possible, and return it. `first_ms`: the time of the next record that is here.
+    def advance(self, next_record_ms: float = math.inf) -> int:
+        """Move `now_ms` as far as possible, but not past the next record that is here, and return it.
 
         `seen_ms` can be later than this record: earlier versions did not process records in the order of time.
         """
-        self.seen_ms = max(self.seen_ms, int(min(self.sent_ms, self.limit_ms, first_ms)))
-        self.now_ms = max(self.now_ms, self.due_at(int(min(self.seen_ms, first_ms))))
+        upstream_ms = int(min(self.fastest_upstream_ms, self.limit_ms, next_record_ms))
+        self.seen_ms = max(self.seen_ms, upstream_ms)
+        reachable_ms = int(min(self.seen_ms, next_record_ms))
+        self.now_ms = max(self.now_ms, self.cap_due_time(reachable_ms))
         return self.now_ms
 
 
 def read_cause(stored: bytes | None) -> dict[int, str]:
-    """The field `cause` of a task: a time, and what has moved the stream time there."""
+    """Decode the field `cause` of a stored task: a time, and what has moved the stream time there. Empty if unset."""
     time_ms, _, cause = (stored or b"").decode().partition(" ")
     return {int(time_ms): cause} if cause else {}
 
 
-def own_ms(time_ms: int, headers: Headers) -> int:
-    """The stream time that the sender had at a record of an internal topic, whose timestamp is `time_ms`."""
+def read_sender_time(time_ms: int, headers: Headers) -> int:
+    """Return the stream time that the sender had at a record of an internal topic.
+
+    It is in the first `STREAM_TIME_HEADER`. Without one, it is the record's timestamp `time_ms`.
+    """
     for name, value in headers:
-        if name == NOW and value:
+        if name == STREAM_TIME_HEADER and value:
             return int(value)
     return time_ms
 
 
-def with_time(headers: Headers, time_ms: int, now_ms: int, place_ms: int) -> Headers:
-    """The headers of a record in an internal topic. `place_ms`: by which the reader sorts it."""
-    if now_ms < place_ms:
-        return (*headers, (NOW, b"%d" % now_ms), (NOW, b"%d" % place_ms))
-    return headers if now_ms == time_ms else (*headers, (NOW, b"%d" % now_ms))
+def add_time_headers(headers: Headers, time_ms: int, now_ms: int, sort_ms: int) -> Headers:
+    """Return the headers of a record for an internal topic, with those times that the reader cannot derive.
+
+    time_ms   the timestamp of the record
+    now_ms    the stream time of its sender
+    sort_ms   the time by which the reader sorts it. It is later if the record must not pass an earlier one
+    """
+    if now_ms < sort_ms:
+        return (*headers, (STREAM_TIME_HEADER, b"%d" % now_ms), (STREAM_TIME_HEADER, b"%d" % sort_ms))
+    return headers if now_ms == time_ms else (*headers, (STREAM_TIME_HEADER, b"%d" % now_ms))
 
 
-def without_time(headers: Sequence[Headers]) -> Sequence[Headers]:
-    """The headers that belong to the application. Those of a producer must not set the time of later tasks."""
-    if not any(headers):
-        return headers
-    return [tuple(each for each in some if each[0] not in OWN) if some else () for some in headers]
+def remove_internal_headers(header_column: Sequence[Headers]) -> Sequence[Headers]:
+    """Return the headers of each record without RedBroker's own: a producer must not set the time of later tasks."""
+    if not any(header_column):
+        return header_column
+    cleaned_column: list[Headers] = []
+    for headers in header_column:
+        kept = tuple(header for header in headers if header[0] not in INTERNAL_HEADERS) if headers else ()
+        cleaned_column.append(kept)
+    return cleaned_column

@@ -7,12 +7,12 @@ users.filter(lambda user: user["active"]).to("active-users")
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
-from redbroker.streams.flow import App, Flow, K, Make, New, Result, V, add_source
-from redbroker.streams.functions import call_each, check_initial, fold, with_key
-from redbroker.streams.joins import How, check_arguments
+from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
+from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
+from redbroker.streams.joins import How, check_join_arguments
 from redbroker.streams.operator import Transform
 from redbroker.streams.operators.expiry import Expiring
 from redbroker.streams.operators.foreign_key import (
@@ -20,16 +20,16 @@ from redbroker.streams.operators.foreign_key import (
     Referenced,
     Responses,
     ResponseSink,
-    response_serde,
-    subscriber,
+    make_response_serde,
+    make_subscriber,
 )
-from redbroker.streams.operators.table_aggregate import TableAggregate, by_group, change_serde
+from redbroker.streams.operators.table_aggregate import TableAggregate, make_change_serde, make_regrouper
 from redbroker.streams.operators.table_join import JoinedView, RowJoiner, TableJoin
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.versioned_table import VersionedTable, VersionedView
-from redbroker.streams.stores.view import ChangedView, StoredView, View
+from redbroker.streams.stores.view import MappedView, StoredView, View
 from redbroker.streams.topology import Node, StoreFormat, checked_ms, wrong
-from redbroker.streams.values.own_types import without_shapes
+from redbroker.streams.values.own_types import remove_shapes
 from redbroker.streams.values.serdes import BYTES, Serde
 
 if TYPE_CHECKING:
@@ -44,10 +44,16 @@ First = TypeVar("First")
 
 
 class Table(Flow[K, V]):
-    """The latest value of each key.
+    """The latest value of each key. `app.table`, `Stream.to_table` and aggregates return one.
 
-    view       creates what other operators of a task use to read the table. `unreadable` if nothing has its rows
-    with_old   an operation needs the values before. Otherwise, they are not read
+    Each method adds an operation to the app's topology. Functions get the value, or key and value if they have two
+    parameters.
+
+    view       creates what other operators of a task use to read the table. `raise_unreadable` if nothing has its rows
+    with_old   an operation needs the previous values. Otherwise, they are not read
+
+    users = app.table("users")
+    users.filter(lambda user: user["active"]).to("active-users")
     """
 
     stream_type: ClassVar[type[Stream[Any, Any]]]
@@ -59,16 +65,22 @@ class Table(Flow[K, V]):
         super().__init__(app, node, key, value)
         self.view = view
         self.with_old = False
-        self._copy: Table[K, V] | None = None
+        self._stored_copy: Table[K, V] | None = None
 
     @overload
     def filter(self, predicate: Callable[[V], object], *, name: str | None = None) -> Table[K, V]: ...
     @overload
     def filter(self, predicate: Callable[[K, V], object], *, name: str | None = None) -> Table[K, V]: ...
     def filter(self, predicate: Callable[..., Any], *, name: str | None = None) -> Table[K, V]:
-        """Keep the rows for which `predicate` is true. A row that changes may appear or disappear."""
-        test = with_key(predicate)
-        return self._changed(
+        """Return a table of the rows for which `predicate(value)` or `predicate(key, value)` is true.
+
+        A row that changes may appear or disappear. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function
+        has other parameters, or if `name` is taken.
+
+        active_users = users.filter(lambda user: user["active"])
+        """
+        test = adapt_to_key(predicate)
+        return self._derive(
             "filter", lambda key, value: value if test(key, value) else None, self._value, name, skip_unchanged=True
         )
 
@@ -77,8 +89,15 @@ class Table(Flow[K, V]):
     @overload
     def map(self, function: Callable[[K, V], Result[New]], *, name: str | None = None) -> Table[K, New]: ...
     def map(self, function: Callable[..., Any], *, name: str | None = None) -> Table[K, Any]:
-        """Replace each value by the result of a function. None deletes the row. The key stays."""
-        return self._changed("map", with_key(function), self._types.values_of(function), name)
+        """Return a table with `function(value)` or `function(key, value)` as its values.
+
+        None deletes the row. The key stays.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, or if `name` is taken.
+
+        cities = users.map(lambda user: user["city"])
+        """
+        return self._derive("map", adapt_to_key(function), self._types.register_value_functions(function), name)
 
     @overload
     def join(
@@ -156,7 +175,9 @@ class Table(Flow[K, V]):
         name: str | None = None,
         store: str | None = None,
     ) -> Table[K, Any]:
-        """Join the rows of two tables: `joiner(row, other)` or `joiner(key, row, other)`.
+        """Return a table that joins the rows of two tables with `joiner(row, other)` or `joiner(key, row, other)`.
+
+        It has the keys of this table, and changes whenever one of the two rows does.
 
         on      a function of the row, or of key and row, that returns the key of the other row. Default: the same key.
                 Rows for which it returns None have no other row
@@ -164,16 +185,21 @@ class Table(Flow[K, V]):
                 may be None. "outer", without `on`: all rows of both tables; one of them may be None
         store   keep the result in Redis under this name, so that it can be queried
 
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `other` is not a table of this app, if `how` is not
+        possible, or if a function has other parameters.
+
         orders.join(customers, lambda order, customer: {**order, **customer}, on=lambda order: order["customer"])
         """
         if not isinstance(other, Table):
             raise wrong("a table joins only other tables. Fix: use .to_table() of a stream, or app.table(…)")
-        check_arguments("a table" if on is None else "on=", how, {}, outer=on is None)
-        join = RowJoiner(with_key(joiner, 1), how != "inner", how == "outer")
-        self._types.values_of(joiner)
+        check_join_arguments("a table" if on is None else "on=", how, forbidden={}, allow_outer=on is None)
+        join = RowJoiner(adapt_to_key(joiner, extra_arguments=1), keeps_left=how != "inner", keeps_right=how == "outer")
+        self._types.register_value_functions(joiner)
         left = self.changes()
-        right = other.changes() if on is None else other.readable()
-        joined = left._join(right, join, name) if on is None else left._join_on(right, join, with_key(on), name)
+        if on is None:
+            joined = left._join_by_key(other.changes(), join, name)
+        else:
+            joined = left._join_by_foreign_key(other.readable(), join, adapt_to_key(on), name)
         joined._node.arguments = {"how": how}
         return joined if store is None else to_table(joined, store)
 
@@ -182,22 +208,33 @@ class Table(Flow[K, V]):
     @overload
     def group_by(self, function: Callable[[K, V], New | None], *, name: str | None = None) -> GroupedTable[New, V]: ...
     def group_by(self, function: Callable[..., Any], *, name: str | None = None) -> GroupedTable[Any, V]:
-        """Group the rows by the result of a function. Rows for which it returns None are in no group.
+        """Group the rows by `function(value)` or `function(key, value)`, for `count`, `reduce` or `aggregate`.
 
-        The changes pass through an internal topic, because the key changes.
+        Rows for which it returns None are in no group. The changes pass through an internal topic, because the key
+        changes; `name` names it. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other
+        parameters, or if the name is taken.
+
+        users.group_by(lambda user: user["city"]).count(store="users-per-city")
         """
-        group = with_key(function)
-        key = self._types.keys_of(function)
-        node = self.changes()._add(
-            "group_by", lambda task: Transform(by_group(group, self._key if task.has_marks else None))
+        group = adapt_to_key(function)
+        key = self._types.register_key_function(function)
+        node = self.changes()._add_node(
+            "group_by", lambda task: Transform(make_regrouper(group, self._key if task.has_marks else None))
         )
-        changes = self.stream_type(self._app, node, key, change_serde(self._value)).repartition(name=name)
-        changes._node.rows = key, changes._value
+        changes = self.stream_type(self._app, node, key, make_change_serde(self._value)).repartition(name=name)
+        changes._node.row_serdes = key, changes._value
         return GroupedTable(self._app, changes._node, key)
 
     def to_stream(self, *, name: str | None = None) -> Stream[K, V]:
-        """The changes as records: the new value, or None if the key was deleted."""
-        node = self._add("to_stream", lambda task: Transform(lambda each: each._replace(old=None)), name=name)
+        """Return the changes of the table as a stream.
+
+        Each record has the new value of its key, or None if it was deleted.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `name` is taken.
+        """
+        node = self._add_node(
+            "to_stream", lambda task: Transform(lambda records: records._replace(old=None)), name=name
+        )
         return self.stream_type(self._app, node, self._key, self._value)
 
     @overload
@@ -205,72 +242,98 @@ class Table(Flow[K, V]):
     @overload
     def to(self, topic: Callable[[K, V], str], *, name: str | None = None) -> None: ...
     def to(self, topic: str | Callable[..., str], *, name: str | None = None) -> None:
-        """Send all changes to a topic: see `Stream.to`. A compacted topic is a copy of the table."""
+        """Send each change of the table to a topic: the new value, or None if the key was deleted.
+
+        `topic` is a name, or a function of the value, or of key and value, that returns one. Missing topics are
+        created. A compacted topic is a copy of the table. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the
+        function has other parameters, or if `name` is taken.
+
+        totals.to("totals")
+        """
         self.to_stream().to(topic, name=name)
 
     def readable(self) -> Table[K, V]:
-        """This table, or a copy in Redis if nothing has its rows."""
-        if self.view is not unreadable:
+        """Return a table whose rows other operations can look up: this one, or a stored copy of it.
+
+        The result of a foreign-key join is only a sequence of changes. Its copy is added to the topology at the first
+        call.
+        """
+        if self.view is not raise_unreadable:
             return self
-        if self._copy is None:
-            self._copy = to_table(self, None)
-        return self._copy
+        if self._stored_copy is None:
+            self._stored_copy = to_table(self, store=None)
+        return self._stored_copy
 
     def changes(self) -> Table[K, V]:
-        """The same, whose records have the values before: `Records.old`."""
+        """Return a table whose changes also carry the previous value of each key. Operations that need it call this.
+
+        That is this table, or a stored copy of it if nothing has its rows. Reading previous values is extra work, so it
+        is off until an operation needs them. To get the changes as a stream, use `to_stream`.
+        """
         table = self.readable()
         table.with_old = True
         return table
 
-    def _join(self, other: Table[Any, Any], join: RowJoiner, name: str | None) -> Table[K, Any]:
-        """Join rows with the same key."""
+    def _join_by_key(self, other: Table[Any, Any], join: RowJoiner, name: str | None) -> Table[K, Any]:
+        """Add an operation that joins the rows with the same key, and return its table, which is not stored."""
 
         def make(task: TaskContext) -> TableJoin:
-            joiner = join._replace(function=task.left_out.joiner(node.name, join.function))
+            joiner = join._replace(function=task.left_out.wrap_joiner(node.name, join.function))
             return TableJoin(self.view(task), other.view(task), joiner)
 
-        node = self._add("join", make, name=name, others=(other._node,), ports=("left", "right"))
-        node.rows = self._key, self._types.value
-        return Table(
-            self._app,
-            node,
-            self._key,
-            self._types.value,
-            lambda task: task.left_out.rows.view(node, JoinedView(self.view(task), other.view(task), join)),
-        )
+        def make_view(task: TaskContext) -> View:
+            joined_view = JoinedView(self.view(task), other.view(task), join)
+            return cast("View", task.left_out.rows.wrap_view(node, joined_view))
 
-    def _join_on(
+        node = self._add_node("join", make, name=name, other_parents=(other._node,), ports=("left", "right"))
+        node.row_serdes = self._key, self._types.value
+        return Table(self._app, node, self._key, self._types.value, make_view)
+
+    def _join_by_foreign_key(
         self, other: Table[Any, Any], join: RowJoiner, on: Callable[[Any, Any], Any], name: str | None
     ) -> Table[K, Any]:
-        """Join rows with those that they refer to: see operators/foreign_key.py."""
+        """Add the operations that join each row with the row of `other` whose key `on` returns. Return the result.
+
+        Subscriptions go to the tasks of `other` through one internal topic, and responses come back through a second
+        one. operators/foreign_key.py explains the protocol.
+        """
         app = self._app
         label = name or self._app.topology.new_name("foreign-join")
         key = self._key
         other_key = other._key
         other_value = other._value
-        value = without_shapes(self._value)  # for the hashes of rows, which are stored
-        asks = f"{label}-subscription"
-        answers = f"{label}-response"
-        left_join = join.alone_left
-        node = self._add("refer", lambda task: Transform(subscriber(on, key, value, task.partition, left_join)))
-        topic = Flow(app, node)._through(asks, other_key, SUBSCRIPTION, partitions=other._node)
-        node = add_source(app, topic, other_key, SUBSCRIPTION, name=asks, internal=True)
-        node = Flow(app, node)._add(
+        value = remove_shapes(self._value)  # for the hashes of rows, which are stored
+        subscription_name = f"{label}-subscription"
+        response_name = f"{label}-response"
+        left_join = join.keeps_left
+        referring = self._add_node(
+            "refer", lambda task: Transform(make_subscriber(on, key, value, task.partition, left_join))
+        )
+        subscription_topic = Flow(app, referring)._send_to_internal_topic(
+            subscription_name, other_key, SUBSCRIPTION, partitions=other._node
+        )
+        subscriptions = add_source(
+            app, subscription_topic, other_key, SUBSCRIPTION, name=subscription_name, internal=True
+        )
+        responding = Flow(app, subscriptions)._add_node(
             "answer",
             lambda task: Referenced(task, label, other.view(task), other_key, other_value),
-            others=(other._node,),
+            other_parents=(other._node,),
             ports=("subscribe", "change"),
             stores=(label, f"{label}-waiting"),
         )
-        response = response_serde(BYTES)
-        topic = Flow(app, node)._through(answers, BYTES, response, partitions=self._node, sink=ResponseSink)
-        node = add_source(app, topic, key, response_serde(other_value), name=answers, internal=True)
-        node = Flow(app, node)._add(
-            "join", lambda task: Responses(self.view(task), key, value, join), name=label, others=(self._node,)
+        response_topic = Flow(app, responding)._send_to_internal_topic(
+            response_name, BYTES, make_response_serde(BYTES), partitions=self._node, sink=ResponseSink
         )
-        return Table(app, node, key, self._types.value, unreadable)
+        responses = add_source(
+            app, response_topic, key, make_response_serde(other_value), name=response_name, internal=True
+        )
+        joining = Flow(app, responses)._add_node(
+            "join", lambda task: Responses(self.view(task), key, value, join), name=label, other_parents=(self._node,)
+        )
+        return Table(app, joining, key, self._types.value, raise_unreadable)
 
-    def _changed(
+    def _derive(
         self,
         operation: str,
         change: Callable[[Any, Any], Any],
@@ -278,54 +341,71 @@ class Table(Flow[K, V]):
         name: str | None,
         skip_unchanged: bool = False,
     ) -> Table[K, Any]:
-        """A table whose values are computed from those of this one.
+        """Add an operation that computes its rows with `change(key, value)`, and return its table, which is not stored.
 
-        `skip_unchanged`: do not forward that a row is deleted which did not exist before.
+        With `skip_unchanged`, it does not forward that a row is deleted which did not exist before.
         """
         table = self.changes()
 
-        def one(key: Any, value: Any) -> Any:
+        def map_row(key: Any, value: Any) -> Any:
             return None if value is None else change(key, value)
 
-        def both(records: Records) -> Records:
+        def map_changes(records: Records) -> Records:
             assert records.old is not None
-            new = call_each(one, records.keys, records.values)
-            old = call_each(one, records.keys, records.old)
-            changed = records._replace(values=new, old=old)
+            new_values = call_for_each_row(map_row, records.keys, records.values)
+            old_values = call_for_each_row(map_row, records.keys, records.old)
+            changed = records._replace(values=new_values, old=old_values)
             if not skip_unchanged:
                 return changed
-            return changed.where(
-                [after is not None or before is not None for after, before in zip(new, old, strict=True)]
+            return changed.select_where(
+                [new is not None or old is not None for new, old in zip(new_values, old_values, strict=True)]
             )
 
-        node = table._add(operation, lambda task: Transform(both), name=name)
-        result = Table(self._app, node, self._key, value, lambda task: ChangedView(table.view(task), change))
+        node = table._add_node(operation, lambda task: Transform(map_changes), name=name)
+        result = Table(self._app, node, self._key, value, lambda task: MappedView(table.view(task), change))
         result.is_versioned = table.is_versioned
         return result
 
 
 class GroupedTable(Flow[K, V]):
-    """The rows of a table, in groups. If a row changes, the old one is subtracted, and the new one added.
+    """The rows of a table in groups, as `Table.group_by` returns them.
 
-    Both may be in other groups, and different tasks process these. So for a moment, a row can be in none.
+    If a row changes, the old one is subtracted from its group, and the new one is added to its group. Different tasks
+    may process these two. So for a moment, a row can be in none.
     """
 
     def count(self, *, store: str | None = None) -> Table[K, int]:
-        """Count the rows of each group."""
+        """Return a table with the number of rows in each group.
+
+        `store` names the state, for `app.query`. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if that name is
+        taken.
+
+        users.group_by(lambda user: user["city"]).count(store="users-per-city")
+        """
         return self._aggregate(
-            "count", lambda: 0, lambda key, row, count: count + 1, lambda key, row, count: count - 1, store
+            "count",
+            initial=lambda: 0,
+            add=lambda key, row, count: count + 1,
+            subtract=lambda key, row, count: count - 1,
+            store=store,
         )
 
     def reduce(
         self, add: Callable[[V, V], V], subtract: Callable[[V, V], V], *, store: str | None = None
     ) -> Table[K, V]:
-        """Combine the rows of each group: `add(combined, row)` and `subtract(combined, row)`."""
-        self._types.values_of(add, subtract)
+        """Return a table that combines the rows of each group. The first row of a group is its first result.
+
+        `add(combined, row)` is called for a row that comes, and `subtract(combined, row)` for one that goes. `store`
+        names the state, for `app.query`. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if that name is taken.
+
+        balances.group_by(lambda account, cents: account[:2]).reduce(operator.add, operator.sub)
+        """
+        self._types.register_value_functions(add, subtract)
         return self._aggregate(
             "reduce",
             lambda: None,
-            fold(add, lambda key, row, so_far: row if so_far is None else add(so_far, row)),
-            fold(subtract, lambda key, row, so_far: subtract(so_far, row)),
+            warn_if_return_missing(add, lambda key, row, so_far: row if so_far is None else add(so_far, row)),
+            warn_if_return_missing(subtract, lambda key, row, so_far: subtract(so_far, row)),
             store,
         )
 
@@ -355,11 +435,23 @@ class GroupedTable(Flow[K, V]):
         *,
         store: str | None = None,
     ) -> Table[K, Any]:
-        """Aggregate the rows of each group: `add(row, aggregate)` or `add(key, row, aggregate)`, and so `subtract`."""
+        """Return a table with an aggregate of the rows of each group.
+
+        initial    returns the first aggregate of a group
+        add        `add(row, aggregate)` or `add(key, row, aggregate)` returns the aggregate with a row. None deletes it
+        subtract   has the same parameters, and returns the aggregate without a row
+        store      the name of the state, for `app.query`
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a function has other parameters, or if the name is taken.
+
+        users.group_by(lambda user: user["city"]).aggregate(
+            lambda: 0, lambda user, total: total + user["cents"], lambda user, total: total - user["cents"]
+        )
+        """
         check_initial(initial)
-        self._types.values_of(initial, add, subtract)
-        adding = fold(add, with_key(add, 1))
-        subtracting = fold(subtract, with_key(subtract, 1))
+        self._types.register_value_functions(initial, add, subtract)
+        adding = warn_if_return_missing(add, adapt_to_key(add, extra_arguments=1))
+        subtracting = warn_if_return_missing(subtract, adapt_to_key(subtract, extra_arguments=1))
         return self._aggregate("aggregate", initial, adding, subtracting, store)
 
     def _aggregate(
@@ -370,29 +462,33 @@ class GroupedTable(Flow[K, V]):
         subtract: Callable[[Any, Any, Any], Any],
         store: str | None,
     ) -> Table[K, Any]:
+        """Add an aggregate of the groups to the topology, whose functions all take the key. Return its stored table."""
         name = store or self._app.topology.new_name(operation)
         key = self._key
         value = self._types.value
         state = self._types.state
-        table = stored_table(
+        table = add_stored_table(
             self, operation, lambda task: TableAggregate(task, name, key, state, initial, add, subtract), value, name
         )
-        table._node.rows = key, value
+        table._node.row_serdes = key, value
         return table
 
 
-def unreadable(task: TaskContext) -> View:
-    """The view of a table that is only a stream of changes."""
+def raise_unreadable(task: TaskContext) -> View:
+    """Raise NotImplementedError. This stands in as the `view` of a table that is only a sequence of changes."""
     raise NotImplementedError("use Table.readable()")
 
 
-def stored_table(
-    flow: Flow[K, Any], operation: str, make: Make, value: Serde, store: str, ttl: Span | None = None
+def add_stored_table(
+    flow: Flow[K, Any], operation: str, make: MakeOperator, value: Serde, store: str, ttl: Span | None = None
 ) -> Table[K, Any]:
-    """The table of an operator that keeps its values in `store`, after their time."""
+    """Add an operator that keeps one value per key in `store`, each after its time. Return the table of these values.
+
+    With `ttl`, rows are deleted that are not updated for so long.
+    """
     key = flow._key
     ttl_ms = None if ttl is None else checked_ms("ttl", ttl, least=1)
-    node = flow._add(
+    node = flow._add_node(
         operation,
         make if ttl_ms is None else lambda task: Expiring(task, make(task), store, key, value, ttl_ms),
         name=store,
@@ -400,14 +496,14 @@ def stored_table(
         format=StoreFormat(key, value),
     )
     node.arguments = {"ttl": ttl_ms, "history": None}
-    return Table(flow._app, node, key, value, lambda task: StoredView(task.store(store), key, value, ttl_ms))
+    return Table(flow._app, node, key, value, lambda task: StoredView(task.state.get_store(store), key, value, ttl_ms))
 
 
 def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
-    """The table of some records, which knows its rows for so long."""
+    """Add a table of a flow's records to the topology that also keeps earlier values for `kept_ms`, and return it."""
     key = flow._key
     value = flow._value
-    node = flow._add(
+    node = flow._add_node(
         "table",
         lambda task: VersionedTable(task, name, key, value, kept_ms),
         name=name,
@@ -421,11 +517,14 @@ def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
 
 
 def to_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
-    """The table of some records, whose keys are in the right partitions."""
+    """Add a table with the latest value of each key of a flow to the topology, and return it.
+
+    The keys must be in the correct partitions already. Without `store`, its state gets a generated name.
+    """
     key = flow._key
     value = flow._value
     name = store or flow._app.topology.new_name("table")
-    table = stored_table(
+    table = add_stored_table(
         flow, "table", lambda task: TableSource(task, name, key, value, table.with_old), value, name, ttl
     )
     return table

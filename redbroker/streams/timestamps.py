@@ -10,23 +10,27 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MS = timedelta(milliseconds=1)
 
 
-def in_ms_since_1970(times: Sequence[Any]) -> list[int]:
-    """What `timestamp=…` has returned, in ms: numbers, or datetimes with a time zone."""
+def convert_to_epoch_ms(times: Sequence[Any]) -> list[int]:
+    """Convert what a `timestamp=` function has returned to ms since 1970.
+
+    Raises TypeError unless each time is a number, or a datetime with a time zone.
+    """
     try:
         return list(map(int, times))
     except (TypeError, ValueError):
-        return list(map(_in_ms, times))
+        return list(map(_convert_one_to_epoch_ms, times))
 
 
-def time_text(time_ms: int) -> str:
-    """`2026-03-02T12:00:00.000Z`; the number itself if no calendar has it."""
+def format_time(time_ms: int) -> str:
+    """Format a time as `2026-03-02T12:00:00.000Z`, or as the plain number if it is outside the range of dates."""
     try:
         return (EPOCH + time_ms * MS).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     except OverflowError:
         return str(time_ms)
 
 
-def _in_ms(time: Any) -> int:
+def _convert_one_to_epoch_ms(time: Any) -> int:
+    """Convert a number, or a datetime with a time zone, to ms since 1970. Raises TypeError for anything else."""
     if isinstance(time, datetime) and time.tzinfo is not None:
         return (time - EPOCH) // MS
     try:

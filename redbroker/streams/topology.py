@@ -9,7 +9,7 @@ topics, and has its own state. Only internal topics connect subtopologies.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
@@ -18,7 +18,7 @@ from redbroker.base.durations import DurationError, Span, span_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
-from redbroker.streams.fingerprint import fingerprint
+from redbroker.streams.fingerprint import compute_fingerprint
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import Serde
 from redbroker.streams.values.windowed_key import WindowedSerde
@@ -47,14 +47,16 @@ class StoreFormat:
 
 @dataclass(eq=False)
 class Node:
-    """One operation. `make` returns its operator for one task.
+    """One operation of a topology.
 
-    ports    the method of the operator that gets the records of each parent
-    stores   the names of its stores
-    format   of its first store, if queries can read it
-    idle_ms  after so long without records, the stream time goes on with the clock
-    is_timed what is due there must not see later records, also if these are of other topics
+    make            creates its operator for one task
+    ports           the method of the operator that gets the records of each parent
+    stores          the names of its stores
+    format          that of its first store, if queries can read it
+    idle_ms         after so long without records, the stream time goes on with the clock
+    is_timed        what is due there must not see later records, also if these are of other topics
     feeds_windows   a sink whose records next reach the state of windows, or of a join. `Topology.subtopologies` sets it
+    row_serdes      those of keys and values, if single changes of its rows can be left out: see tasks/left_out.py
     """
 
     name: str
@@ -71,10 +73,10 @@ class Node:
     table: str | None = None  # the store that a global join reads
     arguments: dict[str, Any] = field(default_factory=dict)  # those that `changes.py` compares
     joined_key: Serde | None = None  # of the windows in which a join of streams keeps its sides
-    rows: tuple[Serde, Serde] | None = None  # of keys and values, if single changes can be left out: see left_out.py
+    row_serdes: tuple[Serde, Serde] | None = None
 
     @property
-    def named_by(self) -> str:
+    def naming_argument(self) -> str:
         """The argument with which the application names the operation."""
         return "name" if self.format is None else "store"
 
@@ -83,7 +85,7 @@ class Node:
 class Source:
     """A topic that the application reads. `timestamp` returns the time of a value in ms; None: of the record.
 
-    awaited           its senders hold back the stream time of the tasks that read it. `Topology.subtopologies` sets it
+    is_awaited        its senders hold back the stream time of the tasks that read it. `Topology.subtopologies` sets it
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         of a global table. Joins wait for it, so their tasks must not read the topic
     """
@@ -95,15 +97,18 @@ class Source:
     timestamp: Callable[[Any], int | datetime] | None = None
     internal: bool = False
     is_table: bool = False
-    awaited: bool = False
+    is_awaited: bool = False
     on_failure: OnFailure = "raise"
     dlq: str | None = None
     is_global: bool = False
     is_read_twice: bool = False  # as a stream and as a table
-    of_rows: bool = False  # an internal topic with changes of groups, or with the messages of a foreign-key join
+    has_row_changes: bool = False  # an internal topic with changes of groups, or the messages of a foreign-key join
 
     def read_again(self, is_table: bool, is_global: bool, **options: Any) -> None:
-        """Let the app use the same records twice, as a stream and as a table. Raises if that is not possible."""
+        """Let the app read this topic a second time, for example as a stream and as a table.
+
+        Raises STREAMS_INVALID_TOPOLOGY if one of the two is a global table, or if `options` differ from the first ones.
+        """
         if is_global or self.is_global:
             raise wrong(
                 f"{self.topic} is a global table, and read a second time. Fix: send the records to another topic, and"
@@ -126,7 +131,7 @@ class Subtopology:
     stored_as: dict[str, str] = field(default_factory=dict)  # the names of its stores in Redis
 
     def reaches_windows(self, source: Source) -> bool:
-        """Whether a first state that the records of a source reach is that of windows, or of a join."""
+        """Return whether the records of a source reach windows or a join of streams without passing another store."""
         stateless = {source.node}
         for node in self.nodes:
             if stateless.isdisjoint(node.parents):
@@ -138,7 +143,7 @@ class Subtopology:
         return False
 
     def needs_keys(self, source: Source) -> bool:
-        """Whether the records of a source reach state: then all records of a key must be in one partition."""
+        """Return whether the records of a source reach state. Then all records of a key must be in one partition."""
         reached = {source.node}
         for node in self.nodes:
             if not reached.isdisjoint(node.parents):
@@ -146,30 +151,37 @@ class Subtopology:
         return any(node.stores or node.operation == "table_lookup" for node in reached)
 
     def is_one_by_one(self, source: Source) -> bool:
-        """Whether each record of a source must have all its effects before the next one.
+        """Return whether each record of a source must have all its effects before the next one is processed.
 
-        That is so if it can reach an operation, or a topic, in two ways: in a self-join, for example. A sink without a
-        topic can reach all.
+        That is so if an operation `is_timed`, or if the record can reach an operation or a topic in two ways: in a
+        self-join, for example. A sink without a topic can reach all.
         """
         if any(node.is_timed for node in self.nodes):
             return True
         reached: set[Node | str] = {source.node}
-        sinks: list[str | None] = []
+        sink_topics: list[str | None] = []
         for node in self.nodes:
-            ways = sum(parent in reached for parent in node.parents)
-            if ways > 1 or (ways and node.topic in reached):
+            way_count = sum(parent in reached for parent in node.parents)
+            if way_count == 0:
+                continue
+            if way_count > 1 or node.topic in reached:
                 return True
-            if ways:
-                reached.update([node] if node.topic is None else [node, node.topic])
-                sinks += [node.topic] if node.operation == "sink" else []
-                if len(sinks) > 1 and None in sinks:
-                    return True
+            reached.add(node)
+            if node.topic is not None:
+                reached.add(node.topic)
+            if node.operation == "sink":
+                sink_topics.append(node.topic)
+            if len(sink_topics) > 1 and None in sink_topics:
+                return True
         return False
 
 
 @dataclass(eq=False)
 class Topology:
-    """All nodes, in the order in which the application declares them. So parents come first."""
+    """The graph of all stream operations of an app: `app.topology`. `describe` returns it for people and tools.
+
+    nodes   in the order in which the application declares them. So parents come first
+    """
 
     nodes: list[Node] = field(default_factory=list)
     types: Types = field(default_factory=Types)
@@ -188,152 +200,178 @@ class Topology:
     """The description that Redis has since the app started."""
 
     def add(self, node: Node) -> Node:
-        """Add a node. Raises if its name or one of its stores exists, or if its parents belong to another app."""
-        for argument, value in (*(("store", each) for each in node.stores), ("name", node.name)):
+        """Add a node and return it.
+
+        Raises STREAMS_INVALID_TOPOLOGY if its name or one of its stores exists, or if its parents belong to another
+        app.
+        """
+        names = [("store", store) for store in node.stores]
+        names.append(("name", node.name))
+        for argument, value in names:
             if not isinstance(value, str):
-                raise wrong(f'{argument}={value!r} is not a text. Fix: {argument}="spend"')
+                raise wrong(f'{argument}={value!r} is not a string. Fix: {argument}="spend"')
         if node.topic is not None:
             check_topic_argument("topic", node.topic)
         if not set(node.parents) <= set(self.nodes):
             raise wrong(f"{node.name} combines streams or tables of two apps. Fix: declare all of them with one app")
         for other in self.nodes:
             if shared := set(other.stores) & set(node.stores):
-                raise wrong(f"the store {min(shared)!r} is used twice. Fix: use another {node.named_by}=…")
+                raise wrong(f"the store {min(shared)!r} is used twice. Fix: use another {node.naming_argument}=…")
             if other.name == node.name:
                 name = node.name.removesuffix("-source").removesuffix("-sink")
                 raise wrong(
                     f"two operations, or an operation and a topic, are named {name!r}. Fix: use another"
-                    f" {node.named_by}=…"
+                    f" {node.naming_argument}=…"
                 )
         self.nodes.append(node)
         return node
 
     def new_name(self, operation: str) -> str:
-        """A name for an operation that the application does not name."""
-        taken = {each.name.removesuffix("-source").removesuffix("-sink") for each in self.nodes}
-        return next(name for number in range(1, 1 << 30) if (name := f"{operation}-{number}") not in taken)
+        """Return the first free name such as `count-1`, for an operation that the application does not name."""
+        taken = {node.name.removesuffix("-source").removesuffix("-sink") for node in self.nodes}
+        suffix = 1
+        while f"{operation}-{suffix}" in taken:
+            suffix += 1
+        return f"{operation}-{suffix}"
 
     def move_topics(self, topics: Mapping[str, str]) -> None:
-        """Use other internal topics. `topics`: by the name that each one has in the topology."""
+        """Replace the internal topics everywhere. `topics` has the new topic for each one's name in the topology."""
         moved = {topic: topics[sink.name.removesuffix("-sink")] for topic, (sink, _) in self.internal.items()}
-        users: list[Any] = [*self.nodes, *self.sources.values()]
-        for each in users:
-            each.topic = moved.get(each.topic, each.topic)
-        self.sources = {each.topic: each for each in self.sources.values()}
-        self.internal = {moved[topic]: each for topic, each in self.internal.items()}
+        for node in self.nodes:
+            if node.topic in moved:
+                node.topic = moved[node.topic]
+        for source in self.sources.values():
+            source.topic = moved.get(source.topic, source.topic)
+        self.sources = {source.topic: source for source in self.sources.values()}
+        self.internal = {moved[topic]: entry for topic, entry in self.internal.items()}
 
     def subtopologies(self) -> list[Subtopology]:
-        """Group connected nodes. Sets `Source.awaited`."""
-        groups: dict[Node, list[Node]] = {}
+        """Return the groups of connected nodes, sorted by name. Sets `Source.is_awaited` and `Node.feeds_windows`."""
+        groups: list[set[Node]] = []
         for node in self.nodes:
-            joined = list({id(group): group for parent in node.parents for group in [groups[parent]]}.values())
-            merged = [node] if not joined else joined[0]
-            for other in joined[1:]:
-                merged += other
-            if joined:
-                merged.append(node)
-            for each in merged:
-                groups[each] = merged
-        found = sorted(self._subtopologies(groups), key=lambda each: each.name)
-        self._choose_awaited(found)
-        return found
+            connected = [group for group in groups if not group.isdisjoint(node.parents)]
+            groups = [group for group in groups if group.isdisjoint(node.parents)]
+            groups.append({node}.union(*connected))
+        subtopologies = sorted(map(self._build_subtopology, groups), key=lambda subtopology: subtopology.name)
+        self._choose_awaited(subtopologies)
+        return subtopologies
 
     def _choose_awaited(self, subtopologies: list[Subtopology]) -> None:
-        """Await internal topics, but not in circles, such as those of foreign-key joins: no task waits for itself."""
-        of_node = {node: each for each in subtopologies for node in each.nodes}
+        """Set `is_awaited` for the source of each internal topic, and `feeds_windows` for its sink.
 
-        def senders(subtopology: Subtopology) -> list[Subtopology]:
-            return [of_node[self.internal[each.topic][0]] for each in subtopology.sources if each.internal]
+        Readers wait for the senders of a topic, except in a circle, as in a foreign-key join: no task waits for itself.
+        """
+        subtopology_of = {node: subtopology for subtopology in subtopologies for node in subtopology.nodes}
+
+        def get_sender(source: Source) -> Subtopology:
+            return subtopology_of[self._get_sink(source.topic)]
 
         for reader in subtopologies:
             for source in reader.sources:
-                if source.internal:
-                    before = [of_node[self.internal[source.topic][0]]]
-                    for each in before:  # grows
-                        before += [other for other in senders(each) if other not in before]
-                    source.awaited = reader not in before
-                    self.internal[source.topic][0].feeds_windows = reader.reaches_windows(source)
+                if not source.internal:
+                    continue
+                upstream = [get_sender(source)]
+                for subtopology in upstream:  # grows
+                    senders = [get_sender(earlier) for earlier in subtopology.sources if earlier.internal]
+                    upstream += [sender for sender in senders if sender not in upstream]
+                source.is_awaited = reader not in upstream
+                self._get_sink(source.topic).feeds_windows = reader.reaches_windows(source)
+
+    def _get_sink(self, internal_topic: str) -> Node:
+        """Return the node that writes an internal topic."""
+        sink, _ = self.internal[internal_topic]
+        return sink
 
     def uncertain(self) -> list[str]:
-        """Internal topics whose order is not certain in a replay: the tasks that read them also send to them.
+        """Return the internal topics whose order is not certain in a replay, because their readers also write them.
 
-        Foreign-key joins do not depend on the order.
+        Those of foreign-key joins are left out, because these do not depend on the order.
         """
-        return [
-            source.topic
-            for each in self.subtopologies()
-            for source in each.sources
-            if source.internal
-            and not source.awaited
-            and self.internal[source.topic][0].parents[0].operation not in ("refer", "answer")
-        ]
+        topics = []
+        for subtopology in self.subtopologies():
+            for source in subtopology.sources:
+                if source.internal and not source.is_awaited:
+                    sender = self._get_sink(source.topic).parents[0]
+                    if sender.operation not in ("refer", "answer"):
+                        topics.append(source.topic)
+        return topics
 
-    def _subtopologies(self, groups: dict[Node, list[Node]]) -> Iterator[Subtopology]:
-        place = {node: number for number, node in enumerate(self.nodes)}
-        for group in {id(group): group for group in groups.values()}.values():
-            nodes = sorted(group, key=place.__getitem__)
-            sources = tuple(each for each in self.sources.values() if each.node in group)
-            first = min(each.topic for each in sources)
-            yield Subtopology(self.names.get(first, first), sources, tuple(nodes), self.stored.stored_as())
+    def _build_subtopology(self, group: set[Node]) -> Subtopology:
+        """Make a subtopology of connected nodes. It is named after its first topic, unless Redis has another name."""
+        nodes = tuple(node for node in self.nodes if node in group)
+        sources = tuple(source for source in self.sources.values() if source.node in group)
+        first_topic = min(source.topic for source in sources)
+        return Subtopology(self.names.get(first_topic, first_topic), sources, nodes, self.stored.stored_as())
 
     # --- description ---------------------------------------------------------------------------------------------
 
     def describe(self, application_id: str = "", partitions: Mapping[str, int] | None = None) -> Application:
-        """Describe the topology, also before the app runs: `print(app.topology.describe())`.
+        """Return a description of all operations, topics and stores. It needs no connection, so the app need not run.
 
-        `partitions`: how many its topics have, if that is known.
+        application_id   the `id` of the description
+        partitions       the number of partitions of each topic, if known. Then the description shows the number of
+                         tasks
+
+        print(app.topology.describe())
         """
-        origins = self._origins()
-        times = {each.node: each.timestamp for each in self.sources.values()}
+        origins = self._find_origins()
+        partition_counts = partitions or {}
         parts = []
-        for each in self.subtopologies():
-            topics = sorted(source.topic for source in each.sources)
-            parts.append(
-                SubtopologyDescription(
-                    name=each.name,
-                    topics=topics,
-                    internal=[topic for topic in topics if topic in self.internal],
-                    partitions=max((partitions or {}).get(topic, 0) for topic in topics),
-                    operations=[
-                        Operation(
-                            name=node.name,
-                            operation=node.operation,
-                            parents=[parent.name for parent in node.parents],
-                            topic=node.topic,
-                            stores=list(node.stores),
-                            table=node.table,
-                            named="".join(node.stores[:1]),
-                            place=self.nodes.index(node),
-                            code=fingerprint(times.get(node, node.make)),
-                            arguments={"timestamp": times[node] is not None} if node in times else node.arguments,
-                        )
-                        for node in each.nodes
-                    ],
-                    stores={
-                        name: _described(node, place, origins[node])
-                        for node in each.nodes
-                        for place, name in enumerate(node.stores)
-                    },
-                )
+        for subtopology in self.subtopologies():
+            topics = sorted(source.topic for source in subtopology.sources)
+            stores = {}
+            for node in subtopology.nodes:
+                for index, name in enumerate(node.stores):
+                    stores[name] = _describe_store(node, index, origins[node])
+            part = SubtopologyDescription(
+                name=subtopology.name,
+                topics=topics,
+                internal=[topic for topic in topics if topic in self.internal],
+                partitions=max(partition_counts.get(topic, 0) for topic in topics),
+                operations=[self._describe_operation(node) for node in subtopology.nodes],
+                stores=stores,
             )
-        return Application(id=application_id, parts=parts, orders=self.types.orders())
+            parts.append(part)
+        return Application(id=application_id, parts=parts, orders=self.types.get_field_orders())
 
-    def _origins(self) -> dict[Node, set[str]]:
-        """The topics from which the records of each node come. Internal topics are followed to theirs."""
-        found: dict[Node, set[str]] = {}
+    def _describe_operation(self, node: Node) -> Operation:
+        """Describe one node, with the fingerprint of its functions. That of a source is its `timestamp=`."""
+        source = next((source for source in self.sources.values() if source.node is node), None)
+        if source is None:
+            code = compute_fingerprint(node.make)
+            arguments = node.arguments
+        else:
+            code = compute_fingerprint(source.timestamp)
+            arguments = {"timestamp": source.timestamp is not None}
+        return Operation(
+            name=node.name,
+            operation=node.operation,
+            parents=[parent.name for parent in node.parents],
+            topic=node.topic,
+            stores=list(node.stores),
+            table=node.table,
+            named=node.stores[0] if node.stores else "",
+            place=self.nodes.index(node),
+            code=code,
+            arguments=arguments,
+        )
+
+    def _find_origins(self) -> dict[Node, set[str]]:
+        """Return the topics from which the records of each node come. Internal topics are followed to their origins."""
+        origins_by_node: dict[Node, set[str]] = {}
         for node in self.nodes:
-            origins = {topic for parent in node.parents for topic in found[parent]}
+            origins = {topic for parent in node.parents for topic in origins_by_node[parent]}
             if not node.parents and node.topic is not None:
                 sink, _ = self.internal.get(node.topic, (None, None))
-                origins = {node.topic} if sink is None else found.get(sink, {node.topic})
-            found[node] = origins
-        return found
+                origins = {node.topic} if sink is None else origins_by_node.get(sink, {node.topic})
+            origins_by_node[node] = origins
+        return origins_by_node
 
 
-def _described(node: Node, place: int, origins: set[str]) -> StoredState:
-    """Describe one of the stores of a node."""
+def _describe_store(node: Node, index: int, origins: set[str]) -> StoredState:
+    """Describe the store `node.stores[index]`. Only the first store of a node with a `format` can be queried."""
     store = StoredState(operation=node.operation, origins=sorted(origins))
-    if node.format is None or place:
+    if node.format is None or index:
         return store
     key = encoding(node.format.key)
     value = encoding(node.format.value)
@@ -341,18 +379,32 @@ def _described(node: Node, place: int, origins: set[str]) -> StoredState:
 
 
 def encoding(serde: Serde) -> str:
-    """How values are stored: `"x"` in quotes is itself as text and as bytes, and something else as JSON."""
+    """Return how a serde stores values: "text", "bytes" or "json", or "windows of" one of these.
+
+    It finds out by decoding `"x"` with its quotes, which stays the same as text and as bytes, but not as JSON.
+    """
     if isinstance(serde, WindowedSerde):
-        return f"windows of {encoding(Serde(serde.encode, lambda key: serde.decode((key or b'') + b'@0/1').key))}"
+
+        def decode_key(key: bytes | None) -> Any:
+            return serde.decode((key or b"") + b"@0/1").key
+
+        return f"windows of {encoding(Serde(serde.encode, decode_key))}"
     try:
         decoded = serde.decode(b'"x"')
-    except Exception:  # a type that JSON text does not have
+    except Exception:  # a type that a JSON string does not have
         return "json"
-    return {b'"x"': "bytes", '"x"': "text"}.get(decoded, "json") if isinstance(decoded, str | bytes) else "json"
+    if isinstance(decoded, bytes) and decoded == b'"x"':
+        return "bytes"
+    if isinstance(decoded, str) and decoded == '"x"':
+        return "text"
+    return "json"
 
 
 def checked_ms(name: str, span: Span, *, least: int = 0) -> int:
-    """Return a duration of a topology in ms. Raises if it is wrong, or less than `least` ms."""
+    """Convert the duration in the argument `name` to ms.
+
+    Raises STREAMS_INVALID_TOPOLOGY if it is wrong, or below `least`.
+    """
     try:
         return span_ms(name, span, least_ms=least)
     except DurationError as error:
@@ -360,5 +412,5 @@ def checked_ms(name: str, span: Span, *, least: int = 0) -> int:
 
 
 def wrong(problem: str) -> KafkaError:
-    """The error of a topology that cannot run."""
+    """Return the STREAMS_INVALID_TOPOLOGY error for a topology that cannot run. The caller raises it."""
     return KafkaError(ErrorCode.STREAMS_INVALID_TOPOLOGY, f"The topology is wrong: {problem}.")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from redbroker.streams.flow import Flow, K, New, Result, V
-from redbroker.streams.functions import check_initial, fold, with_key
+from redbroker.streams.functions import adapt_to_key, check_initial, warn_if_return_missing
 from redbroker.streams.operators.aggregation import Aggregation
 from redbroker.streams.operators.key_windows import KeyWindowView
 from redbroker.streams.operators.sessions import Sessions
@@ -35,40 +35,61 @@ To = TypeVar("To", bound=Flow[Any, Any])
 
 
 class Windowed(Flow[K, V], Generic[To, K, V]):
-    """Records grouped by key and window. The results have a `WindowedKey`."""
+    """Records grouped by key and window, as `windowed_by` returns them. The keys of its results are `WindowedKey`s.
+
+    `count`, `reduce` and `aggregate` return a table that changes with each record; after `final`, a stream.
+    """
 
     def __init__(
         self,
         flow: Flow[K, V],
         windows: Windows,
-        late: str | None,
+        late_topic: str | None,
         retention_ms: int | None,
         idle_ms: int | None,
-        final: bool = False,
+        is_final: bool = False,
     ) -> None:
         super().__init__(flow._app, flow._node, flow._key, flow._value)
         self._windows = windows
-        self._late = late
+        self._late_topic = late_topic
         self._retention_ms = retention_ms
-        self._final = final
+        self._is_final = is_final
         self._idle_ms = idle_ms
 
     def final(self) -> Windowed[Stream[Any, Any], K, V]:
-        """Put out one result for each key and window, when the window closes. So the results are a stream.
+        """Ask for one result per key and window, when the window closes.
 
-        Kafka Streams: `emitStrategy(onWindowClose())`, or `suppress(untilWindowCloses(…))`.
+        So the aggregate that follows returns a stream.
+
+        In Kafka Streams, this is `emitStrategy(onWindowClose())`, or `suppress(untilWindowCloses(…))`. Raises a
+        KafkaError with STREAMS_INVALID_TOPOLOGY if `windowed_by` has got a `retention`, because final results are not
+        kept.
+
+        orders.group_by_key().windowed_by(tumbling("1m")).final().count().to("orders-per-minute")
         """
         if self._retention_ms is not None:
             raise wrong("final results are not kept. Fix: remove retention=, and query .to_table() of the results")
-        return Windowed(self, self._windows, self._late, None, self._idle_ms, final=True)
+        return Windowed(self, self._windows, self._late_topic, retention_ms=None, idle_ms=self._idle_ms, is_final=True)
 
     @overload
     def count(self: Windowed[Table, K, V], *, store: str | None = None) -> Table[WindowedKey[K], int]: ...
     @overload
     def count(self: Windowed[Stream, K, V], *, store: str | None = None) -> Stream[WindowedKey[K], int]: ...
     def count(self, *, store: str | None = None) -> Flow[Any, Any]:
-        """Count the records of each key and window."""
-        return self._aggregate("count", lambda: 0, lambda key, value, count: count + 1, lambda key, a, b: a + b, store)
+        """Count the records of each key and window. Return a table, or a stream after `final`.
+
+        `store` names the state, for `app.query`. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if that name is
+        taken.
+
+        orders.group_by_key().windowed_by(tumbling("1m")).count(store="per-minute")
+        """
+        return self._aggregate(
+            "count",
+            initial=lambda: 0,
+            update=lambda key, value, count: count + 1,
+            merge=lambda key, count, other_count: count + other_count,
+            store=store,
+        )
 
     @overload
     def reduce(
@@ -79,19 +100,25 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         self: Windowed[Stream, K, V], function: Callable[[V, V], V], *, store: str | None = None
     ) -> Stream[WindowedKey[K], V]: ...
     def reduce(self, function: Callable[[Any, Any], Any], *, store: str | None = None) -> Flow[Any, Any]:
-        """Combine the values of each key and window: `function(combined, value)`. The first value is the start.
+        """Combine the values of each key and window with `function(combined, value)`.
 
-        The function also combines the results of sessions that become one.
+        Return a table, or a stream after `final`.
+
+        The first value of a window is its first result. The function also combines the results of sessions that become
+        one. `store` names the state, for `app.query`. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if that name is
+        taken.
+
+        prices.group_by_key().windowed_by(tumbling("1h")).reduce(max)
         """
-        self._types.values_of(function)
+        self._types.register_value_functions(function)
 
-        def merge(key: Any, one: Any, other: Any) -> Any:
-            return other if one is None else function(one, other)
+        def merge(key: Any, combined: Any, other: Any) -> Any:
+            return other if combined is None else function(combined, other)
 
         def update(key: Any, value: Any, so_far: Any) -> Any:
             return merge(key, so_far, value)
 
-        return self._aggregate("reduce", lambda: None, fold(function, update), merge, store)
+        return self._aggregate("reduce", lambda: None, warn_if_return_missing(function, update), merge, store)
 
     @overload
     def aggregate(
@@ -137,18 +164,28 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         merge: Callable[..., Any] | None = None,
         store: str | None = None,
     ) -> Flow[Any, Any]:
-        """Aggregate the records of each key and window: `update(value, aggregate)` or `update(key, value, aggregate)`.
+        """Aggregate the records of each key and window. Return a table, or a stream after `final`.
 
-        The first aggregate of a window is `initial()`. Only sessions need `merge(one, other)`, or
-        `merge(key, one, other)`: it returns the aggregate of two sessions that become one.
+        initial   returns the first aggregate of a window
+        update    `update(value, aggregate)` or `update(key, value, aggregate)` returns the next aggregate. None deletes
+                  it
+        merge     only for sessions: `merge(one, other)` or `merge(key, one, other)` returns the aggregate of two that
+                  become one
+        store     the name of the state, for `app.query`
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a function has other parameters, if sessions lack `merge`,
+        or if the name is taken.
+
+        orders.group_by_key().windowed_by(tumbling("1h")).aggregate(lambda: 0, lambda order, total: total +
+        order["cents"])
         """
         if merge is None and isinstance(self._windows, SessionWindows):
             raise wrong("sessions can become one. Fix: pass merge=, a function that returns the aggregate of two")
         check_initial(initial)
-        self._types.values_of(initial, update, merge)
-        return self._aggregate(
-            "aggregate", initial, fold(update, with_key(update, 1)), with_key(merge or update, 1), store
-        )
+        self._types.register_value_functions(initial, update, merge)
+        update_with_key = warn_if_return_missing(update, adapt_to_key(update, extra_arguments=1))
+        merge_with_key = adapt_to_key(merge or update, extra_arguments=1)
+        return self._aggregate("aggregate", initial, update_with_key, merge_with_key, store)
 
     def _aggregate(
         self,
@@ -158,51 +195,68 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         merge: Callable[[Any, Any, Any], Any],
         store: str | None,
     ) -> Flow[Any, Any]:
+        """Add a windowed aggregate to the topology, whose functions all take the key.
+
+        Return its stream if final, else its table.
+        """
         windows = self._windows
         key = self._key
         name = store or self._app.topology.new_name(operation)
         value = self._types.value
         state = self._types.state
-        of = Aggregation(
-            name, key, self._value, state, initial, update, merge, self._final, self._retention_ms or 0, self._late
+        aggregation = Aggregation(
+            store=name,
+            key=key,
+            value=self._value,
+            result=state,
+            initial=initial,
+            update=update,
+            merge=merge,
+            is_final=self._is_final,
+            retention_ms=self._retention_ms or 0,
+            late_topic=self._late_topic,
         )
-        node = self._add(
+        node = self._add_node(
             operation,
-            lambda task: _operator(task, of, windows),
+            lambda task: _make_operator(task, aggregation, windows),
             name=name,
             stores=(name,),
-            topic=self._late,
-            format=_format(key, value, windows),
+            topic=self._late_topic,
+            format=_get_store_format(key, value, windows),
         )
         node.idle_ms = self._idle_ms
         node.arguments = {
             "grace": windows.grace_ms,
             "open": windows.open_ms,
-            "final": of.final,
-            "retention": of.retention_ms,
+            "final": aggregation.is_final,
+            "retention": aggregation.retention_ms,
         }
-        if self._final:
+        if self._is_final:
             return Table.stream_type(self._app, node, windowed(key), value)
-        return Table(self._app, node, windowed(key), value, lambda task: _view(task, name, key, value, windows))
+        return Table(self._app, node, windowed(key), value, lambda task: _make_view(task, name, key, value, windows))
 
 
-def _operator(task: TaskContext, of: Aggregation, windows: Windows) -> Operator:
+def _make_operator(task: TaskContext, aggregation: Aggregation, windows: Windows) -> Operator:
+    """Create the operator for this kind of windows in one task."""
     match windows:
         case TimeWindows():
-            return (FinalTimeWindows if of.final else TimeWindowUpdates)(task, of, windows)
+            operator_class = FinalTimeWindows if aggregation.is_final else TimeWindowUpdates
+            return operator_class(task, aggregation, windows)
         case SlidingWindows():
-            return Sliding(task, of, windows)
+            return Sliding(task, aggregation, windows)
         case SessionWindows():
-            return Sessions(task, of, windows)
+            return Sessions(task, aggregation, windows)
 
 
-def _view(task: TaskContext, store: str, key: Serde, value: Serde, windows: Windows) -> View:
+def _make_view(task: TaskContext, store: str, key: Serde, value: Serde, windows: Windows) -> View:
+    """Create the view with which other operators of a task read the windows in a store."""
     if isinstance(windows, TimeWindows):
-        return WindowView(task.windows(store), key, value)
-    return KeyWindowView(task.store(store), key, value)
+        return WindowView(task.state.get_windows(store), key, value)
+    return KeyWindowView(task.state.get_store(store), key, value)
 
 
-def _format(key: Serde, value: Serde, windows: Windows) -> StoreFormat:
+def _get_store_format(key: Serde, value: Serde, windows: Windows) -> StoreFormat:
+    """Return how a store with this kind of windows is laid out, for queries."""
     match windows:
         case TimeWindows():
             return StoreFormat(key, value, "windows", windows.layout)

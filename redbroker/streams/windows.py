@@ -5,7 +5,7 @@
                                        |5      15      25
     tumbling("month", tz=…)        the months of a time zone
     sliding(difference=10)         all records that are at most 10 apart, both ends inclusive
-    session(gap=10)                all records of a key without a pause of more than 10
+    session(gap=10)                all records of a key without a gap of more than 10
 
 A window closes when the stream time reaches its end plus `grace`. Later records for it are late.
 """
@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from itertools import repeat
-from typing import Literal, cast, get_args
+from typing import Literal, NamedTuple, cast, get_args
 
 from redbroker.base.arguments import zone
 from redbroker.base.durations import Span
@@ -37,20 +37,41 @@ __all__ = [
     "window_ends",
 ]
 
-NONE = timedelta()
+NO_GRACE = timedelta()
 Period = Literal["day", "week", "month", "year"]
-PERIODS: dict[str, tuple[int, Callable[[date], int], Callable[[int], date]]] = {
-    "day": (1, date.toordinal, date.fromordinal),
-    "week": (7, lambda day: (day.toordinal() - 1) // 7, lambda number: date.fromordinal(7 * number + 1)),
-    "month": (31, lambda day: 12 * day.year + day.month - 1, lambda number: date(number // 12, number % 12 + 1, 1)),
-    "year": (366, lambda day: day.year, lambda number: date(number, 1, 1)),
+
+
+class PeriodRule(NamedTuple):
+    """How to count the periods of a calendar, such as months.
+
+    max_days        the length of the longest one
+    get_number      returns the consecutive number of the period that has a day
+    get_first_day   returns the first day of the period with a number
+    """
+
+    max_days: int
+    get_number: Callable[[date], int]
+    get_first_day: Callable[[int], date]
+
+
+PERIODS = {
+    "day": PeriodRule(1, date.toordinal, date.fromordinal),
+    "week": PeriodRule(7, lambda day: (day.toordinal() - 1) // 7, lambda week: date.fromordinal(7 * week + 1)),
+    "month": PeriodRule(
+        31, lambda day: 12 * day.year + day.month - 1, lambda month: date(month // 12, month % 12 + 1, 1)
+    ),
+    "year": PeriodRule(366, lambda day: day.year, lambda year: date(year, 1, 1)),
 }
-"""The most days of a period, its number at a day, and its first day."""
 
 
 @dataclass(frozen=True)
 class TimeWindows:
-    """Windows of one size, which begin at multiples of `advance_ms`."""
+    """Windows of one size, as `tumbling` and `hopping` return them. The start is inclusive, and the end exclusive.
+
+    size_ms      the length of a window
+    advance_ms   windows begin at multiples of this, counted from 1970
+    grace_ms     how long after its end a window still accepts records, in stream time
+    """
 
     size_ms: int
     advance_ms: int
@@ -63,30 +84,34 @@ class TimeWindows:
 
     @property
     def layout(self) -> str:
-        """What the stored windows depend on; see `window_ends`."""
+        """What the stored windows depend on, as a string for the description. `window_ends` parses it."""
         return f"{self.size_ms}/{self.advance_ms}"
 
     def starts(self, times_ms: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
-        """The start of each window that has one of these times, and the place of this time."""
+        """Return two lists with one item for each pair of a time and a window that contains it.
+
+        The first has the start of the window, and the second the index of the time.
+        """
         size = self.size_ms
         advance = self.advance_ms
         if size == advance:
             return [time_ms - time_ms % size for time_ms in times_ms], range(len(times_ms))
         starts: list[int] = []
-        places: list[int] = []
-        for place, time_ms in enumerate(times_ms):
-            found = range(max(0, time_ms - size + advance) // advance * advance, time_ms + 1, advance)
-            starts += found
-            places += repeat(place, len(found))
-        return starts, places
+        indexes: list[int] = []
+        for index, time_ms in enumerate(times_ms):
+            first_start = max(0, time_ms - size + advance) // advance * advance
+            window_starts = range(first_start, time_ms + 1, advance)
+            starts += window_starts
+            indexes += repeat(index, len(window_starts))
+        return starts, indexes
 
     def closed(self, now_ms: Sequence[int]) -> Sequence[int]:
-        """The start of the last window that is closed, or a later time before the next start, at each stream time."""
+        """Return a limit for each stream time: the windows that start at or before it are closed."""
         open_ms = self.open_ms
-        return [each - open_ms for each in now_ms]
+        return [stream_ms - open_ms for stream_ms in now_ms]
 
     def end_ms(self, start_ms: int) -> int:
-        """The end of a window."""
+        """Return the exclusive end of the window with this start."""
         return start_ms + self.size_ms
 
 
@@ -102,38 +127,46 @@ class CalendarWindows(TimeWindows):
         return f"{self.period} {self.tz}"
 
     def starts(self, times_ms: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
+        """Return the start of the period that contains each time, and the indexes of these times."""
         starts = []
         start = 0
         end = 0
         for time_ms in times_ms:
             if not start <= time_ms < end:
-                start, end = self._around(time_ms)
+                start, end = self._find_bounds(time_ms)
             starts.append(start)
         return starts, range(len(times_ms))
 
     def closed(self, now_ms: Sequence[int]) -> Sequence[int]:
-        return [start - 1 for start in self.starts([each - self.grace_ms for each in now_ms])[0]]
+        """Return a limit for each stream time: the windows that start at or before it are closed."""
+        oldest_open_starts, _ = self.starts([stream_ms - self.grace_ms for stream_ms in now_ms])
+        return [start - 1 for start in oldest_open_starts]
 
     def end_ms(self, start_ms: int) -> int:
-        return self._around(start_ms)[1]
+        """Return the exclusive end of the period with this start."""
+        _, end_ms = self._find_bounds(start_ms)
+        return end_ms
 
-    def _around(self, time_ms: int) -> tuple[int, int]:
-        """The start and the end of the window at a time. No window begins before 1970."""
-        here = zone(self.tz)
-        _, number_of, first_day = PERIODS[self.period]
-
-        def start_ms(number: int) -> int:
-            day = first_day(number)
-            return round(datetime(day.year, day.month, day.day, tzinfo=here).timestamp() * 1000)
-
-        number = number_of(datetime.fromtimestamp(time_ms // 1000, here).date())
-        starts = [start_ms(each) for each in range(number - 1, number + 3)]  # a clock can go back to the day before
-        place = bisect_right(starts, time_ms)
-        return max(0, starts[place - 1]), starts[place]
+    def _find_bounds(self, time_ms: int) -> tuple[int, int]:
+        """Return the start and the end of the period that contains a time. No window begins before 1970."""
+        time_zone = zone(self.tz)
+        rule = PERIODS[self.period]
+        local_day = datetime.fromtimestamp(time_ms // 1000, time_zone).date()
+        period_number = rule.get_number(local_day)
+        starts = []
+        for nearby_number in range(period_number - 1, period_number + 3):  # a clock can go back to the day before
+            day = rule.get_first_day(nearby_number)
+            midnight = datetime(day.year, day.month, day.day, tzinfo=time_zone)
+            starts.append(round(midnight.timestamp() * 1000))
+        next_index = bisect_right(starts, time_ms)
+        return max(0, starts[next_index - 1]), starts[next_index]
 
 
 def window_ends(layout: str) -> Callable[[int], int]:
-    """A function that returns the end of a stored time window by its start. `layout`: that of the windows."""
+    """Return a function that gives the end of a stored time window by its start.
+
+    `layout` comes from the stored description: "<size>/<advance>" in ms, or "<period> <time zone>".
+    """
     size, _, _ = layout.partition("/")
     if size.isdigit():
         return lambda start_ms: start_ms + int(size)
@@ -143,7 +176,11 @@ def window_ends(layout: str) -> Callable[[int], int]:
 
 @dataclass(frozen=True)
 class SlidingWindows:
-    """Windows that begin or end at a record."""
+    """Windows that end at a record, or begin just after one, as `sliding` returns them. Both ends are inclusive.
+
+    difference_ms   how far apart the records of a window are at most
+    grace_ms        how long after its end a window still accepts records, in stream time
+    """
 
     difference_ms: int
     grace_ms: int
@@ -156,7 +193,11 @@ class SlidingWindows:
 
 @dataclass(frozen=True)
 class SessionWindows:
-    """Windows that grow with each record."""
+    """Windows that grow with each record of a key, as `session` returns them.
+
+    gap_ms     a session ends if its key has no record for longer than this
+    grace_ms   how long after this gap a session still accepts records, in stream time
+    """
 
     gap_ms: int
     grace_ms: int
@@ -171,17 +212,22 @@ Windows = TimeWindows | SlidingWindows | SessionWindows
 
 
 def check_windows(windows: object) -> None:
-    """Raise if an argument is not what the functions below return."""
+    """Raise STREAMS_INVALID_TOPOLOGY unless this is a result of `tumbling`, `hopping`, `sliding` or `session`."""
     if not isinstance(windows, Windows):
         size = repr(windows).removeprefix("datetime.") if isinstance(windows, Span) else '"5m"'
         raise wrong(f"an object of {type(windows).__name__} is not a window. Fix: windowed_by(tumbling({size}))")
 
 
-def tumbling(size: Period | Span, *, grace: Span = NONE, tz: str | None = None) -> TimeWindows:
-    """Windows that follow each other: each record is in one. They begin at multiples of `size` since 1970.
+def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = None) -> TimeWindows:
+    """Return windows for `windowed_by` that follow each other, so that each record is in exactly one.
 
-    With `tz`, `size` is "day", "week" (from Monday), "month" or "year" in this time zone. If the clock changes, a day
-    has 23 or 25 hours.
+    size    a duration: windows begin at its multiples since 1970. With `tz`: "day", "week" (from Monday), "month" or
+            "year"
+    grace   how long after its end a window still accepts records, in stream time
+    tz      the time zone of the calendar. If its clock changes, a day has 23 or 25 hours
+
+    Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a duration is wrong, or if only one of a period and `tz` is
+    given.
 
     orders.group_by_key().windowed_by(tumbling("5m", grace="10s")).count()
     orders.group_by_key().windowed_by(tumbling("month", tz="Europe/Berlin")).final().count()
@@ -191,8 +237,8 @@ def tumbling(size: Period | Span, *, grace: Span = NONE, tz: str | None = None) 
             raise wrong(f'size={size!r} is unknown. Fix: use {", ".join(get_args(Period))} or a duration such as "1h"')
         if tz is None:
             raise wrong(f'a {size} needs a time zone. Fix: tumbling("{size}", tz="Europe/Berlin")')
-        zone(tz)
-        longest_ms = (24 * PERIODS[size][0] + 1) * 3_600_000
+        zone(tz)  # raises if it is unknown
+        longest_ms = (24 * PERIODS[size].max_days + 1) * 3_600_000  # an hour more, if the clock changes
         return CalendarWindows(longest_ms, longest_ms, checked_ms("grace", grace), cast("Period", size), tz)
     if tz is not None:
         raise wrong(f'tz={tz!r} needs a day, week, month or year. Fix: tumbling("day", tz="{tz}")')
@@ -200,8 +246,13 @@ def tumbling(size: Period | Span, *, grace: Span = NONE, tz: str | None = None) 
     return TimeWindows(size_ms, size_ms, checked_ms("grace", grace))
 
 
-def hopping(size: Span, advance: Span, *, grace: Span = NONE) -> TimeWindows:
-    """Windows of `size` that begin every `advance`. So they overlap, and a record is in several.
+def hopping(size: Span, advance: Span, *, grace: Span = NO_GRACE) -> TimeWindows:
+    """Return windows for `windowed_by` that last `size` and begin every `advance`.
+
+    They overlap, so a record is in several.
+
+    A window accepts records until `grace` after its end, in stream time. Raises a KafkaError with
+    STREAMS_INVALID_TOPOLOGY if a duration is wrong, or if `advance` is longer than `size`.
 
     orders.group_by_key().windowed_by(hopping("1h", "5m")).count()
     """
@@ -212,16 +263,22 @@ def hopping(size: Span, advance: Span, *, grace: Span = NONE) -> TimeWindows:
     return TimeWindows(size_ms, advance_ms, checked_ms("grace", grace))
 
 
-def sliding(difference: Span, *, grace: Span = NONE) -> SlidingWindows:
-    """One window for each different set of records of a key that are at most `difference` apart.
+def sliding(difference: Span, *, grace: Span = NO_GRACE) -> SlidingWindows:
+    """Return windows for `windowed_by`: one for each set of a key's records that are at most `difference` apart.
+
+    A window accepts records until `grace` after its end, in stream time. Raises a KafkaError with
+    STREAMS_INVALID_TOPOLOGY if a duration is wrong.
 
     logins.group_by_key().windowed_by(sliding("1m")).count()
     """
     return SlidingWindows(checked_ms("difference", difference), checked_ms("grace", grace))
 
 
-def session(gap: Span, *, grace: Span = NONE) -> SessionWindows:
-    """Windows that end when a key has no record for longer than `gap`.
+def session(gap: Span, *, grace: Span = NO_GRACE) -> SessionWindows:
+    """Return windows for `windowed_by` that end when their key has no record for longer than `gap`.
+
+    A session accepts records until `grace` after this gap, in stream time. A record between two sessions can merge
+    them. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a duration is wrong.
 
     clicks.group_by_key().windowed_by(session("30m")).count()
     """

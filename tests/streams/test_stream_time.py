@@ -26,64 +26,64 @@ def read_to(end: int) -> Callable[[str], int]:
 def test_the_time_of_a_topic_is_the_largest_timestamp() -> None:
     time = StreamTime({}, internal=False)
     assert time.advance() == -1
-    assert time.of_records([5, 3, 8, 7]) == [5, 5, 8, 8]
+    assert time.observe_records([5, 3, 8, 7]) == [5, 5, 8, 8]
     assert time.advance() == 8
-    assert time.of_records([1]) == [8]
+    assert time.observe_records([1]) == [8]
 
 
 def test_a_limit_applies_when_the_records_before_it_are_read() -> None:
     time = StreamTime({}, internal=True)
-    assert time.of_internal_records([5, 9], [(), (("rb-now", b"12"),)]) == [5, 12]
+    assert time.observe_internal_records([5, 9], [(), (("rb-now", b"12"),)]) == [5, 12]
     assert time.advance() == -1  # how far the tasks upstream are is unknown
     assert time.set_limit(Limit(7, 9, {"in": 3}))
-    assert time.has_next_limit
-    time.read(read_to(2))
+    assert time.has_pending_limit
+    time.apply_pending_limit(read_to(2))
     assert time.advance() == -1
-    time.read(read_to(3))
+    time.apply_pending_limit(read_to(3))
     assert time.advance() == 7
     assert not time.set_limit(Limit(2, 9, {"in": 3}))  # never back
     assert time.set_limit(Limit(math.inf, 9, {"in": 3}))
-    time.read(read_to(3))
+    time.apply_pending_limit(read_to(3))
     assert time.advance() == 12
-    time.of_internal_records([20], [()])
+    time.observe_internal_records([20], [()])
     assert time.advance() < 20  # a task may have fallen behind since
 
 
 def test_a_task_without_records_goes_by_the_others() -> None:
     time = StreamTime({}, internal=True)
     assert time.set_limit(Limit(30, 40, {"in": 0}))
-    time.read(read_to(0))
+    time.apply_pending_limit(read_to(0))
     assert time.advance() == 30
     assert not time.set_limit(Limit(30, 50, {"in": 0}))
     assert time.set_limit(Limit(math.inf, 50, {"in": 0}))
-    time.read(read_to(0))
-    assert time.advance(first_ms=45) == 45  # the next record is first
+    time.apply_pending_limit(read_to(0))
+    assert time.advance(next_record_ms=45) == 45  # the next record is first
     assert time.advance() == 50
 
 
 def test_nothing_is_due_before_a_record_that_could_still_come() -> None:
     time = StreamTime({"time": b"7"}, internal=True)
-    assert (time.due_at(5), time.due_at(9)) == (5, 7)
-    assert StreamTime({}, internal=False).due_at(9) == 9
+    assert (time.cap_due_time(5), time.cap_due_time(9)) == (5, 7)
+    assert StreamTime({}, internal=False).cap_due_time(9) == 9
 
 
 def test_time_goes_on_with_the_clock_after_a_pause() -> None:
     time = StreamTime({}, internal=False)
-    assert time.due_ms(20, idle_ms=30) == math.inf
-    time.arrived(1_000)
-    time.of_records([10])
-    assert time.due_ms(20, idle_ms=30) == 1_030
-    assert time.due_ms(50, idle_ms=30) == 1_040
-    time.go_on(1_040)
+    assert time.compute_idle_deadline(20, idle_ms=30) == math.inf
+    time.note_arrival(1_000)
+    time.observe_records([10])
+    assert time.compute_idle_deadline(20, idle_ms=30) == 1_030
+    assert time.compute_idle_deadline(50, idle_ms=30) == 1_040
+    time.follow_clock(1_040)
     assert time.seen_ms == 50
-    assert time.due_ms(55, idle_ms=30) == 1_045  # no second pause
+    assert time.compute_idle_deadline(55, idle_ms=30) == 1_045  # no second pause
 
 
 def test_a_new_owner_continues() -> None:
     time = StreamTime({"time": b"7", "seen": b"12"}, internal=True)
     assert time.advance() == 7
     time.set_limit(Limit(math.inf, -1, {}))
-    time.read(read_to(0))
+    time.apply_pending_limit(read_to(0))
     assert time.advance() == 12
 
 
@@ -91,8 +91,8 @@ def test_nothing_is_due_before_a_record_that_an_earlier_version_has_left() -> No
     """It processed records behind internal topics as they came. So it may have seen later ones."""
     time = StreamTime({"time": b"7", "seen": b"90"}, internal=True)
     time.set_limit(Limit(50, 90, {}))
-    time.read(read_to(0))
-    assert time.advance(first_ms=20) == 20
+    time.apply_pending_limit(read_to(0))
+    assert time.advance(next_record_ms=20) == 20
     assert time.advance() == 50
 
 

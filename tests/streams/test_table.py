@@ -82,7 +82,7 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
     advance = foreign_key.Referenced.advance
 
     async def fail(self: Any, now_ms: int) -> bool:
-        if self._waiting.values.get(foreign_key.REST):
+        if self._waiting.values.get(foreign_key.UNSENT_FIELD):
             raise RuntimeError("a crash")
         return await advance(self, now_ms)
 

@@ -93,7 +93,7 @@ async def test_windows_close_in_parts_after_take_overs(
     monkeypatch.setattr(time_windows, "RESULTS_MAX", 20)
     monkeypatch.setattr(key_windows, "KEYS_MAX", 20)
     monkeypatch.setattr(window_store, "SORTED_MAX", sorted_max)
-    monkeypatch.setattr(cache, "FEW", 5 * sorted_max)
+    monkeypatch.setattr(cache, "ALWAYS_CACHED_COUNT", 5 * sorted_max)
     keys = [f"k{number:04}" for number in range(200)]
     for time_ms, last in ((1, ()), (2, ()), (3, [("end", 15)])):
         await process(counts_per_window(valkey.url, windows=windows), [*((key, time_ms) for key in keys), *last])

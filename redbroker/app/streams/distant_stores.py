@@ -7,24 +7,30 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
-    from redbroker.streams.query import Found, Stores
+    from redbroker.streams.query import StoreLocation, Stores
 
 
 class DistantStores:
-    """Reads in the event loop of the app, because its connections belong to that."""
+    """Passes the reads of a query to the event loop of the app, because its connections belong to that loop."""
 
     def __init__(self, stores: Stores, calls: AppLoop) -> None:
         self._stores = stores
         self._calls = calls
 
-    async def call(self, *words: Any) -> Any:
-        """The reply to a command of Redis."""
+    async def call(self, *arguments: Any) -> Any:
+        """Send a Redis command in the app's event loop, and return the reply.
+
+        The first argument is the key that it uses.
+        """
 
         async def call() -> Any:
-            return await self._stores.call(*words)
+            return await self._stores.call(*arguments)
 
         return await self._calls.run_async(call)
 
-    async def find(self, name: str) -> Found:
-        """Where a store is."""
+    async def find(self, name: str) -> StoreLocation:
+        """Return where a store is and how to decode it, looked up in the app's event loop.
+
+        Raises RESOURCE_NOT_FOUND.
+        """
         return await self._calls.run_async(functools.partial(self._stores.find, name))

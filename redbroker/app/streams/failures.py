@@ -7,6 +7,7 @@ sends them again.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -17,12 +18,13 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import record_name
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.failures import DeadLetter, Failures
+from redbroker.streams.topology import Node
 from redbroker.streams.values.any_value import ANY, decode_value
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.client.clock import Clock
-    from redbroker.streams.topology import Node, OnFailure, Source, Topology
+    from redbroker.streams.topology import OnFailure, Source, Topology
 
 
 log = logging.getLogger(logger_name(__name__))
@@ -45,7 +47,10 @@ ONE_TO_ONE = (
 
 
 def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) -> OnFailure:
-    """What happens to failed records of a topic, as its stream declares it. Raises ValueError if that is wrong."""
+    """Return what happens to failed records of a topic: by default "raise", or "dead-letter" if there is a `dlq`.
+
+    Raises ValueError if the arguments are wrong.
+    """
     if on_failure not in (None, "raise", "skip", "dead-letter"):
         raise ValueError(f"on_failure = {on_failure!r} is wrong: raise, skip or dead-letter.")
     if on_failure == "dead-letter" and dlq is None:
@@ -57,8 +62,11 @@ def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) ->
     return on_failure or ("raise" if dlq is None else "dead-letter")
 
 
-def advice(source: Source, record: ConsumerRecord, error: Exception) -> str:
-    """How to read lines such as `42` as text, if a function failed because it expects text."""
+def suggest_string_values(source: Source, record: ConsumerRecord, error: Exception) -> str:
+    """Return a hint for an error message if a function has failed because a line such as `42` was read as JSON.
+
+    That is so if the topic has no type, and the function has used a method of `str` on the value. Otherwise return "".
+    """
     if source.value is not ANY or not isinstance(error, AttributeError) or not hasattr(str, error.name or ""):
         return ""
     value = decode_value(ANY, record.value, record.headers)
@@ -68,53 +76,76 @@ def advice(source: Source, record: ConsumerRecord, error: Exception) -> str:
 
 
 class StreamFailures(Failures):
-    """Decides as the app has declared."""
+    """Decides about failed records as the app has declared for each source, with `on_failure` and `dlq`."""
 
     def __init__(self, topology: Topology, application_id: str, clock: Clock, after_max_ms: int) -> None:
         self._topology = topology
         self._application_id = application_id
         self._clock = clock
         self.after_max_ms = after_max_ms
-        self.continues = any(each.on_failure != "raise" for each in topology.sources.values())
+        self.continues = any(source.on_failure != "raise" for source in topology.sources.values())
 
-    def before(self, node: Node) -> dict[Node, Source | None]:
-        """A node and all before it, also beyond internal topics. Those that read a topic of the app have its source."""
-        found: dict[Node, Source | None] = {}
-        for each in (waiting := [node]):  # grows
-            if each not in found:
-                source = None if each.parents else self._topology.sources[str(each.topic)]
-                found[each] = None if source is None or source.internal else source
-                waiting += [self._topology.internal[source.topic][0]] if source and source.internal else each.parents
-        return found
+    def find_upstream(self, node: Node) -> dict[Node, Source | None]:
+        """Return a node and all nodes that lead to it, also through internal topics.
 
-    def repeats(self, source: Source) -> bool:
-        """Whether a record can have had other effects before it reached an internal topic. A row can be set again."""
-        before = self.before(source.node)
-        del before[source.node]
-        if all(each.is_table and not each.is_read_twice for each in before.values() if each is not None):
+        The value is the node's source if it reads a topic of the app, and otherwise None.
+        """
+        upstream: dict[Node, Source | None] = {}
+        queue = [node]
+        for current in queue:  # grows
+            if current in upstream:
+                continue
+            upstream[current] = None
+            if current.parents:
+                queue += current.parents
+                continue
+            source = self._topology.sources[str(current.topic)]
+            if source.internal:
+                sink, _ = self._topology.internal[source.topic]
+                queue.append(sink)
+            else:
+                upstream[current] = source
+        return upstream
+
+    def may_repeat_effects(self, source: Source) -> bool:
+        """Return whether a record may have had other effects before it reached the internal topic `source`.
+
+        That is so after an operation that counts or multiplies records, or whose results go several ways. Rows of
+        tables do not count, because they can be set again.
+        """
+        upstream = self.find_upstream(source.node)
+        del upstream[source.node]
+        origins = [origin for origin in upstream.values() if origin is not None]
+        if all(origin.is_table and not origin.is_read_twice for origin in origins):
             return False
-        parents = [parent for each in self._topology.nodes for parent in each.parents if parent.operation != "branch"]
-        return any(each.operation not in ONE_TO_ONE or parents.count(each) > 1 for each in before)
+        child_counts = Counter[Node]()
+        for node in self._topology.nodes:
+            child_counts.update(parent for parent in node.parents if parent.operation != "branch")
+        return any(node.operation not in ONE_TO_ONE or child_counts[node] > 1 for node in upstream)
 
     def handle(
         self, origins: Sequence[Source], record: ConsumerRecord, error: Exception, name: str = ""
     ) -> DeadLetter | None:
-        """Decide about what has failed. If it can come from several sources, the strictest one decides."""
+        """Log a failed record, and return its dead letter, or None to skip it. Raises INVALID_RECORD to stop the app.
+
+        If it can have come from several `origins`, the strictest one decides. `name` is what messages call the record.
+        """
         name = name or record_name(record.topic, record.partition, record.offset)
-        own = [each for each in origins if each.topic == record.topic]
-        why = f"{cause_of(error)}{line_of(error)}{advice(own[0], record, error) if own else ''}"
-        if any(each.on_failure == "raise" for each in origins):
+        own_sources = [source for source in origins if source.topic == record.topic]
+        hint = suggest_string_values(own_sources[0], record, error) if own_sources else ""
+        reason = f"{cause_of(error)}{line_of(error)}{hint}"
+        if any(source.on_failure == "raise" for source in origins):
             raise KafkaError(
                 ErrorCode.INVALID_RECORD,
-                f"{name} cannot be processed: {why}. The streams stop before it. Fix: correct the function or the"
+                f"{name} cannot be processed: {reason}. The streams stop before it. Fix: correct the function or the"
                 f" record, or set dlq=… or on_failure='skip' for the stream of {origins[0].topic}.",
             ) from error
-        why = ". ".join([why, *getattr(error, "__notes__", ())])
-        dlq = next((each.dlq for each in own or origins if each.on_failure == "dead-letter"), None)
+        reason = ". ".join([reason, *getattr(error, "__notes__", ())])
+        dlq = next((source.dlq for source in own_sources or origins if source.on_failure == "dead-letter"), None)
         if dlq is None:
-            log.error("%s cannot be processed and is skipped: %s", name, why, exc_info=error)
+            log.error("%s cannot be processed and is skipped: %s", name, reason, exc_info=error)
             return None
-        log.error("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, why, exc_info=error)
-        before = history_of(record if own else record._replace(headers=()))
-        headers = headers_after(record, error, self._application_id, before=before._replace(attempts=0))
+        log.error("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, reason, exc_info=error)
+        history = history_of(record if own_sources else record._replace(headers=()))
+        headers = headers_after(record, error, self._application_id, before=history._replace(attempts=0))
         return DeadLetter(dlq, headers, self._clock.now_ms())

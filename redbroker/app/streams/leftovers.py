@@ -13,8 +13,8 @@ from pydantic_core import from_json
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.engine.keys import TaskKeys
-from redbroker.streams.continuation import refused
-from redbroker.streams.query import Found, Query
+from redbroker.streams.continuation import build_refusal
+from redbroker.streams.query import Query, StoreLocation
 from redbroker.streams.topology import StoreFormat
 from redbroker.streams.values.serdes import BYTES, Serde
 from redbroker.streams.values.stored_fields import ChangedClass
@@ -32,77 +32,113 @@ POLL_S = 0.1
 SAMPLES = 100
 
 
-async def check_empty(engine: Engine, before: Application, name: str, needs_stop: bool) -> None:
-    """Raise if records wait in an internal topic. `needs_stop`: or if processes run that can send more."""
+async def check_topic_is_drained(engine: Engine, previous: Application, name: str, needs_stop: bool) -> None:
+    """Raise STREAMS_INVALID_TOPOLOGY if records wait in the internal topic `name`, which the new version does not read.
+
+    If processes of the `previous` version run, they get a few seconds to process the records. With `needs_stop`, it
+    raises if they run at all, because they can send more.
+    """
     problem = f"its internal topic {name} is removed or gets other records"
-    is_running = False
-    try:
-        await require_empty(engine.groups, engine.settings, before.id)
-    except KafkaError as error:
-        if error.code is not ErrorCode.NON_EMPTY_GROUP:
-            raise
-        is_running = True
+    is_running = await _has_running_processes(engine, previous.id)
     if is_running and needs_stop:
-        raise refused(before.id, f"{problem}, and the version before still runs", "stop its processes first, or ")
-    if (topic := await engine.topics.find(name)) is None:
-        return
-    bounds = list(map(raised, await engine.log.bounds([(topic, number) for number in range(topic.partitions)])))
-    call = engine.storage.call
-    unsent = 0
-    for part in before.parts:
-        if name in part.topics:
-            readers = _tasks(engine, before, part)
-        if not is_running and any(each.topic == name and each.parents for each in part.operations):
-            unsent += sum([await call(each.outbox, "LLEN", each.outbox) for each in _tasks(engine, before, part)])
-    for _ in range(POLLS if is_running else 1):
-        offsets = await asyncio.gather(*(call(each.task, "HGET", each.task, f"in {name}") for each in readers))
-        count = unsent + sum(
-            max(0, each.log_end_offset - max(each.log_start_offset, int(offset or 0)))
-            for each, offset in zip(bounds, offsets, strict=False)
+        raise build_refusal(
+            previous.id, f"{problem}, and the version before still runs", "stop its processes first, or "
         )
-        if not count:
+    topic = await engine.topics.find(name)
+    if topic is None:
+        return
+    results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
+    all_bounds = list(map(raised, results))
+    call = engine.storage.call
+    unsent_count = 0
+    for part in previous.parts:
+        if name in part.topics:
+            readers = _list_task_keys(engine, previous, part)
+        is_sender = any(operation.topic == name and operation.parents for operation in part.operations)
+        if is_sender and not is_running:
+            for sender in _list_task_keys(engine, previous, part):
+                unsent_count += await call(sender.outbox, "LLEN", sender.outbox)
+    for _ in range(POLLS if is_running else 1):
+        offsets = await asyncio.gather(*(call(reader.task, "HGET", reader.task, f"in {name}") for reader in readers))
+        waiting_count = unsent_count
+        for bounds, offset in zip(all_bounds, offsets, strict=False):
+            first_unprocessed = max(bounds.log_start_offset, int(offset or 0))
+            waiting_count += max(0, bounds.log_end_offset - first_unprocessed)
+        if not waiting_count:
             return
-        await asyncio.sleep(POLL_S * is_running)
-    raise refused(
-        before.id,
-        f"{problem}, while {count} records wait in it",
+        await asyncio.sleep(POLL_S if is_running else 0)
+    raise build_refusal(
+        previous.id,
+        f"{problem}, while {waiting_count} records wait in it",
         f"run the version before until it has no lag, or drop them with `redbroker topic delete {name}`, or ",
     )
 
 
-class Sample(NamedTuple):
-    """One store, for a query."""
+async def _has_running_processes(engine: Engine, application_id: str) -> bool:
+    """Return whether the consumer group of an application has members."""
+    try:
+        await require_empty(engine.groups, engine.settings, application_id)
+    except KafkaError as error:
+        if error.code is not ErrorCode.NON_EMPTY_GROUP:
+            raise
+        return True
+    return False
+
+
+class SingleStore(NamedTuple):
+    """Lets a `Query` read one store whose location is known already."""
 
     call: Callable[..., Awaitable[Any]]
-    found: Found
+    location: StoreLocation
 
-    async def find(self, name: str) -> Found:
-        return self.found
+    async def find(self, name: str) -> StoreLocation:
+        return self.location
 
 
-async def check_samples(engine: Engine, topology: Topology, before: Application, now: Application) -> None:
-    """Read some entries of each store. Raises if they do not fit their classes any more."""
+async def check_samples(engine: Engine, topology: Topology, previous: Application, current: Application) -> None:
+    """Decode up to `SAMPLES` entries of each store that the `previous` version has left.
+
+    Raises ChangedClass if they do not fit their classes any more.
+    """
     for node in topology.nodes:
-        form = node.format if node.joined_key is None else StoreFormat(node.joined_key, BYTES, "windows")
-        for name in node.stores[:1] if node.joined_key is None else node.stores[1:]:
-            if form is None or (part := before.part_of(now.stored_as()[name])) is None:
+        if node.joined_key is None:
+            store_format = node.format
+            names = node.stores[:1]
+        else:  # a join of streams: only the keys of its two sides are checked
+            store_format = StoreFormat(node.joined_key, BYTES, "windows")
+            names = node.stores[1:]
+        if store_format is None:
+            continue
+        for name in names:
+            part = previous.part_of(current.stored_as()[name])
+            if part is None:
                 continue
-            keys = _same_keys(form.key, name)
-            found = Found(form.kind, keys, form.value, int, _tasks(engine, now, part))
-            count = 0
-            async for _ in Query(partial(Sample, engine.storage.call, found), name).items():
-                if (count := count + 1) == SAMPLES:
+            location = StoreLocation(
+                kind=store_format.kind,
+                key=_make_key_checker(store_format.key, name),
+                value=store_format.value,
+                get_window_end=int,  # the ends do not matter here
+                tasks=_list_task_keys(engine, current, part),
+            )
+            sample_count = 0
+            async for _ in Query(partial(SingleStore, engine.storage.call, location), name).items():
+                sample_count += 1
+                if sample_count == SAMPLES:
                     break
 
 
-def _same_keys(keys: Serde, store: str) -> Serde:
-    """A serde that raises if a stored key of a class would not be found again. A join also has other fields."""
+def _make_key_checker(keys: Serde, store: str) -> Serde:
+    """Return a serde whose `decode` only checks a stored key, and raises ChangedClass if it would not be found.
+
+    That is so if its class encodes it in another way now. Only JSON objects and arrays are checked, because the store
+    of a join also has fields that are no keys.
+    """
 
     def decode(data: bytes | None) -> None:
-        plain = None
+        parsed = None
         with suppress(ValueError):
-            plain = from_json(without_type(data) or b"")
-        if isinstance(plain, dict | list) and keys.encode(keys.decode(data)) != data:
+            parsed = from_json(without_type(data) or b"")
+        if isinstance(parsed, dict | list) and keys.encode(keys.decode(data)) != data:
             raise ChangedClass(
                 f"The class of the keys in the store {store!r} has other fields, so its state would not be found",
                 "keep the class as it was",
@@ -111,7 +147,8 @@ def _same_keys(keys: Serde, store: str) -> Serde:
     return Serde(keys.encode, decode)
 
 
-def _tasks(engine: Engine, app: Application, part: SubtopologyDescription) -> list[TaskKeys]:
+def _list_task_keys(engine: Engine, app: Application, part: SubtopologyDescription) -> list[TaskKeys]:
+    """Return the Redis keys of each task of a subtopology."""
     prefix = engine.settings.key_prefix
     stored_as = app.stored_as()
-    return [TaskKeys(prefix, app.id, part.name, number, stored_as) for number in range(part.partitions)]
+    return [TaskKeys(prefix, app.id, part.name, partition, stored_as) for partition in range(part.partitions)]

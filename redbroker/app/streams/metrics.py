@@ -8,34 +8,42 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-OPERATIONS = {
+OPERATION_COUNTERS = {
     "records": "Records that an operation has processed.",
     "late": "Records that were too late for a window.",
     "skipped": "Records that were skipped: without a key, or wrong.",
     "dead": "Records sent to the dead-letter topic.",
 }
-APPLICATION = {
+APPLICATION_GAUGES = {
     "tasks": "Tasks of this process.",
     "lag_records": "Records that the tasks have not processed.",
     "lag_s": "Age of the oldest record that is fetched and not yet processed.",
     "undelivered": "Batches of outputs that are stored, and not yet in their topics.",
 }
-STORES = {"entries": "Entries of a store in the tasks of this process.", "bytes": "Redis memory of these entries."}
+STORE_GAUGES = {
+    "entries": "Entries of a store in the tasks of this process.",
+    "bytes": "Redis memory of these entries.",
+}
+METRIC_NAMES = {"lag_s": "lag_seconds", "undelivered": "undelivered_batches"}
+"""The names of the gauges that differ from their keys in `health`."""
 
 
 def stream_metrics(health: Mapping[str, Any] | None) -> list[Metric]:
-    """The metrics with their values; without values if there are no streams."""
+    """Build the Prometheus metrics from the result of `StreamRunner.health`.
+
+    Without streams (None), they have no samples.
+    """
     counters = {
-        key: CounterMetricFamily(f"redbroker_streams_{key}", text, labels=("application", "operation"))
-        for key, text in OPERATIONS.items()
+        key: CounterMetricFamily(f"redbroker_streams_{key}", help_text, labels=("application", "operation"))
+        for key, help_text in OPERATION_COUNTERS.items()
     }
     gauges = {
-        key: GaugeMetricFamily(f"redbroker_streams_{NAMES.get(key, key)}", text, labels=("application",))
-        for key, text in APPLICATION.items()
+        key: GaugeMetricFamily(f"redbroker_streams_{METRIC_NAMES.get(key, key)}", help_text, labels=("application",))
+        for key, help_text in APPLICATION_GAUGES.items()
     }
     stores = {
-        key: GaugeMetricFamily(f"redbroker_streams_store_{key}", text, labels=("application", "store"))
-        for key, text in STORES.items()
+        key: GaugeMetricFamily(f"redbroker_streams_store_{key}", help_text, labels=("application", "store"))
+        for key, help_text in STORE_GAUGES.items()
     }
     commits = CounterMetricFamily("redbroker_streams_commits", "Commits of tasks.", labels=("application",))
     times = GaugeMetricFamily(
@@ -57,6 +65,3 @@ def stream_metrics(health: Mapping[str, Any] | None) -> list[Metric]:
         for subtopology, time_ms in health["stream_time_ms"].items():
             times.add_metric((name, subtopology), time_ms / 1_000)
     return [*counters.values(), *gauges.values(), *stores.values(), commits, times]
-
-
-NAMES = {"lag_s": "lag_seconds", "undelivered": "undelivered_batches"}

@@ -41,9 +41,10 @@ from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
 from redbroker.streams.stores.cache import CacheLimit
 from redbroker.streams.tasks.purge import purge_regularly
-from redbroker.streams.tasks.sizes import Sizes
-from redbroker.streams.tasks.task import BLOCKED_S, Task
+from redbroker.streams.tasks.sizes import StoreSizes
+from redbroker.streams.tasks.task import Task
 from redbroker.streams.tasks.upstream import Upstream
+from redbroker.streams.tasks.waiter import BLOCKED_MIN_DELAY_S
 from redbroker.streams.topology import Subtopology, Topology
 from redbroker.streams.values.serdes import SchemaSerde
 
@@ -58,8 +59,8 @@ COMMIT_S = 1.0
 UPSTREAM_S = 0.1
 UPSTREAM_IDLE_S = 1.0
 """How often to look how far the tasks upstream are: if something would be due, and otherwise."""
-PAUSE_S = 0.001
-"""The pause after that, for each task upstream. So the requests need a small part of the time."""
+DELAY_PER_TASK_S = 0.001
+"""The delay after that, for each task upstream. So the requests need a small part of the time."""
 COMMIT_TIMEOUT_MS = 1_000
 RETRY_S = 0.1
 LOOK_S = 0.5
@@ -93,12 +94,14 @@ class StreamRunner(Runner, RebalanceListener):
         self._create_topics = create_topics
         self._creating = asyncio.Lock()
         subtopologies = topology.subtopologies()
-        self._subtopologies = {source.topic: each for each in subtopologies for source in each.sources}
+        self._subtopologies = {
+            source.topic: subtopology for subtopology in subtopologies for source in subtopology.sources
+        }
         self._internal = frozenset(topology.internal)
         self._cache = CacheLimit(config.state_cache_bytes)
         self._turns = Turns()
-        api = opentelemetry()
-        self._spans = None if api is None else StreamSpans(api, application_id)
+        otel_api = opentelemetry()
+        self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
         self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
         if uncertain := topology.uncertain():
             log.warning(
@@ -117,53 +120,65 @@ class StreamRunner(Runner, RebalanceListener):
         super().__init__(self.consumer)
         self.tasks: dict[TaskName, Task] = {}
         self._counts: Counter[tuple[str, str]] = Counter()
-        self.sizes = Sizes(self._engine, self.tasks)
+        self.sizes = StoreSizes(self._engine, self.tasks)
         self._blocked = asyncio.Event()  # a task has records, and waits for others
         self._running: dict[TaskName, asyncio.Task[None]] = {}
         self._loading: dict[TopicPartition, asyncio.Task[None]] = {}  # partitions that wait for a schema
         self._problem: str | None = None  # why tasks cannot commit, and the way out
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
+        """Subscribe to the source topics, and start the runner's background loops.
+
+        Stream tasks start when they are assigned.
+        """
         self.consumer.subscribe(self._subtopologies, listener=self)
-        steps = [self._read(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
-        steps.append(self._watch_commits())
-        if any(source.internal for each in self._subtopologies.values() for source in each.sources):
-            steps += self._follow_upstream(), purge_regularly(self._engine, self.tasks)
-        return [self._supervisor.start(each) for each in steps]
+        loops = [self._read_records(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
+        loops.append(self._watch_commits())
+        if any(source.internal for source in self._topology.sources.values()):
+            loops += self._follow_upstream(), purge_regularly(self._engine, self.tasks)
+        return [self._supervisor.start(loop) for loop in loops]
 
     async def _drain(self) -> None:
+        """Stop the background loops, and then store and stop all stream tasks."""
         await self._supervisor.stop()
         await self.on_revoked(self.consumer.assignment())
 
     def health(self) -> dict[str, Any]:
-        """State, lag and counts of this process, without a request to Redis. The sizes of stores are samples."""
+        """Return the state, lag and counts of this process, without a request to Redis.
+
+        The sizes of stores are samples.
+        """
         health = self.consumer.health()
         tasks = list(self.tasks.values())
         times_ms: dict[str, int] = {}
-        for each in tasks:
-            if each.time.seen_ms >= 0:
-                name = each.subtopology.name
-                times_ms[name] = min(each.time.seen_ms, times_ms.get(name, each.time.seen_ms))
-        names = [node.name for each in set(self._subtopologies.values()) for node in each.nodes]
-        events = ("records", "late", "skipped", "dead")
+        for task in tasks:
+            if task.time.seen_ms >= 0:
+                name = task.subtopology.name
+                times_ms[name] = min(task.time.seen_ms, times_ms.get(name, task.time.seen_ms))
+        operations = {}
+        for subtopology in set(self._subtopologies.values()):
+            for node in subtopology.nodes:
+                operations[node.name] = {
+                    event: self._counts[node.name, event] for event in ("records", "late", "skipped", "dead")
+                }
         return {
             "application": self.application_id,
             "state": health.state if self._problem is None else "rejected",
             "problem": self._problem,
             "tasks": len(tasks),
-            "lag_records": health.lag_records + sum(len(each.inputs) for each in tasks),
+            "lag_records": health.lag_records + sum(len(task.inputs) for task in tasks),
             "lag_s": health.lag_s,
-            "undelivered": sum(each.commits.undelivered for each in tasks),
+            "undelivered": sum(task.commits.undelivered for task in tasks),
             "commits": self._counts[COMMITS],
             "stream_time_ms": times_ms,
-            "operations": {name: {event: self._counts[name, event] for event in events} for name in names},
+            "operations": operations,
             "stores": {
                 name: {"entries": size.entries, "bytes": size.nbytes} for name, size in self.sizes.by_store.items()
             },
         }
 
     async def is_settled(self) -> bool:
-        """Whether all partitions are assigned to this process, and all their records are processed.
+        """Return whether all partitions are assigned to this process, and all their records are processed.
 
         Raises what has stopped the streams.
         """
@@ -174,26 +189,33 @@ class StreamRunner(Runner, RebalanceListener):
             raise
 
     async def _is_settled(self) -> bool:
+        """Return whether this process runs all tasks, these have read and processed everything, and none can go on."""
         self._supervisor.check()
         topics = [self._engine.topics.get(name) for name in self._subtopologies]
-        partitions = {TopicPartition(each.name, number) for each in topics if each for number in range(each.partitions)}
-        before = self._activity()
-        running = {(each.name, number) for each, number in self._tasks_of(partitions)} <= self._running.keys()
-        if None in topics or None in before or not running or not partitions <= self.consumer.assignment():
+        partitions: set[TopicPartition] = set()
+        for topic in filter(None, topics):
+            partitions.update(TopicPartition(topic.name, partition) for partition in range(topic.partitions))
+        commit_numbers = self._list_idle_commit_numbers()
+        task_names = {(subtopology.name, partition) for subtopology, partition in self._find_tasks(partitions)}
+        if None in topics or None in commit_numbers:
+            return False
+        if not task_names <= self._running.keys() or not partitions <= self.consumer.assignment():
             return False
         for partition, end in (await self.consumer.end_offsets(*partitions)).items():
             if end != await self.consumer.position(partition):  # after a failover, it can be smaller
                 return False
-        if before != self._activity():  # one may have sent records to another
+        if commit_numbers != self._list_idle_commit_numbers():  # one task may have sent records to another
             return False
-        return not await self._upstream.refresh([each for each in self.tasks.values() if each.awaited])
+        can_go_on = await self._upstream.refresh([task for task in self.tasks.values() if task.awaited_topics])
+        return not can_go_on
 
-    def _activity(self) -> list[int | None]:
-        """A number per task that grows with each commit; None while it is busy."""
+    def _list_idle_commit_numbers(self) -> list[int | None]:
+        """Return the number of the last commit of each running task; None for one that is busy or not open."""
         tasks = [self.tasks.get(name) for name in self._running]
-        return [None if task is None or task.busy else task.commits.number for task in tasks]
+        return [None if task is None or task.is_busy else task.commits.number for task in tasks]
 
-    async def _read(self) -> None:
+    async def _read_records(self) -> None:
+        """Pass the consumer's records to their tasks until cancelled. A partition whose task has enough is paused."""
         while True:
             try:
                 records = await self.consumer.getchunk(timeout_ms=POLL_MS)
@@ -205,60 +227,76 @@ class StreamRunner(Runner, RebalanceListener):
             topic = records[0].topic
             partition = records[0].partition
             task = self.tasks.get((self._subtopologies[topic].name, partition))
-            if task is not None and not await self._waits_for_schemas(task, records) and not task.add(topic, records):
+            if task is None or await self._postpone_for_schemas(task, records):
+                continue
+            has_room = task.add(topic, records)
+            if not has_room:
                 self.consumer.pause(TopicPartition(topic, partition), keep=True)
 
-    async def _waits_for_schemas(self, task: Task, records: Sequence[ConsumerRecord]) -> bool:
-        """Records whose times are in values with a missing schema have no order yet. Read them again later."""
+    async def _postpone_for_schemas(self, task: Task, records: Sequence[ConsumerRecord]) -> bool:
+        """Postpone records whose times are in values with a schema that is not loaded. Return whether it has.
+
+        They have no order yet. So their partition is paused and rewound, and resumed once the schema is loaded.
+        """
         first = records[0]
         source = task.inputs.by_topic[records[0].topic].source
-        if source.timestamp is None or not isinstance(values := source.value, SchemaSerde):
+        value_serde = source.value
+        if source.timestamp is None or not isinstance(value_serde, SchemaSerde):
             return False
-        if not values.schema.is_missing(records):
+        if not value_serde.schema.is_missing(records):
             return False
-        at = TopicPartition(first.topic, first.partition)
-        self.consumer.pause(at)
-        await self.consumer.seek(at, first.offset)
+        topic_partition = TopicPartition(first.topic, first.partition)
+        self.consumer.pause(topic_partition)
+        await self.consumer.seek(topic_partition, first.offset)
 
         async def resume_later() -> None:
             try:
-                await values.schema.load(records)
+                await value_serde.schema.load(records)
             finally:
-                del self._loading[at]
-            if (task.subtopology.name, at.partition) in self.tasks:
-                self._resume(at.partition, at.topic)
+                del self._loading[topic_partition]
+            if (task.subtopology.name, topic_partition.partition) in self.tasks:
+                self._resume(topic_partition.partition, topic_partition.topic)
 
-        if at not in self._loading:
-            self._loading[at] = self._supervisor.start(resume_later())
+        if topic_partition not in self._loading:
+            self._loading[topic_partition] = self._supervisor.start(resume_later())
         return True
 
     async def _add_broken(self, broken: BrokenBatchError) -> None:
-        """Continue after a batch that cannot be decoded. For its task, it is one record that fails."""
+        """Seek past a batch that cannot be decoded, and give it to its task as one record that fails."""
         topic, partition = broken.partition
         await self.consumer.seek(broken.partition, broken.end)
         task = self.tasks.get((self._subtopologies[topic].name, partition))
         if task is not None:
-            task.add_broken(ConsumerRecord(topic, partition, broken.end - 1, -1, None, broken.batch), broken)
+            record = ConsumerRecord(
+                topic, partition, offset=broken.end - 1, timestamp_ms=-1, key=None, value=broken.batch
+            )
+            task.add_broken(record, broken)
 
     async def _follow_upstream(self) -> None:
-        """Let tasks go on that wait for others: at once if they have records, and otherwise after a moment."""
+        """Keep refreshing the limits of tasks that wait for others: at once if one is blocked, else after a moment.
+
+        Every `UPSTREAM_IDLE_S`, all tasks are refreshed, also those that have been blocked for long.
+        """
         loop = asyncio.get_running_loop()
-        all_s = 0.0
+        next_full_refresh_s = 0.0
         while True:
             began_s = loop.time()
             self._blocked.clear()
-            is_turn = began_s > all_s
-            if is_turn:
-                all_s = began_s + UPSTREAM_IDLE_S
-            tasks = [each for each in self.tasks.values() if is_turn or each.pause_s < UPSTREAM_IDLE_S]
+            is_full_refresh = began_s > next_full_refresh_s
+            if is_full_refresh:
+                next_full_refresh_s = began_s + UPSTREAM_IDLE_S
+            tasks = list(self.tasks.values())
+            if not is_full_refresh:
+                tasks = [task for task in tasks if task.backoff_s < UPSTREAM_IDLE_S and task.waits_for_others]
             with contextlib.suppress(KafkaError):  # the next attempt follows
-                await self._upstream.refresh([each for each in tasks if each.waits_for_others or is_turn])
-            await asyncio.sleep(max(BLOCKED_S, PAUSE_S * self._upstream.tasks))
+                await self._upstream.refresh(tasks)
+            await asyncio.sleep(max(BLOCKED_MIN_DELAY_S, DELAY_PER_TASK_S * self._upstream.task_count))
             with contextlib.suppress(TimeoutError):
                 async with timeout(UPSTREAM_S):
                     await self._blocked.wait()
 
     async def _commit_regularly(self) -> None:
+        """Every `COMMIT_S`, wake the tasks that have read past their last commit, and commit offsets to the group."""
         while True:
             await asyncio.sleep(COMMIT_S)
             for task in self.tasks.values():
@@ -266,35 +304,44 @@ class StreamRunner(Runner, RebalanceListener):
             await self._commit_offsets(self.tasks.values())
 
     async def _watch_commits(self) -> None:
-        """Say why tasks cannot commit, if that takes longer than a failover."""
+        """Log why tasks cannot commit if that takes longer than a failover, and show it in `health`.
+
+        Runs until cancelled.
+        """
         loop = asyncio.get_running_loop()
-        worked_s = loop.time()
+        last_success_s = loop.time()
         while True:
             await asyncio.sleep(LOOK_S)
-            error = next(filter(None, (each.commits.error for each in self.tasks.values())), None)
+            error = next(filter(None, (task.commits.error for task in self.tasks.values())), None)
             if error is None:
                 if self._problem is not None:
                     log.warning("The streams of %s continue.", self.application_id)
-                worked_s = loop.time()
+                last_success_s = loop.time()
                 self._problem = None
-            elif loop.time() - worked_s >= REJECTED_S:
+            elif loop.time() - last_success_s >= REJECTED_S:
                 is_new = self._problem is None
-                self._problem = _problem_of(error, self.application_id)
+                self._problem = _describe_problem(error, self.application_id)
                 if is_new:
                     log.error("%s", self._problem)
 
     async def _keep_topics(self) -> None:
-        """Create deleted topics also if this process has no task: without topics, there are no partitions."""
+        """Create deleted topics again, until cancelled.
+
+        This is also needed if the process has no task: without topics, there are no partitions.
+        """
         while True:
             await asyncio.sleep(COMMIT_S)
             try:
-                await self._require_topics()
+                await self._recreate_missing_topics()
             except KafkaError as error:
                 if not error.retriable:
                     raise
 
     async def _commit_offsets(self, tasks: Iterable[Task]) -> None:
-        """Commit to the group what the tasks have stored. Only its lag depends on this."""
+        """Commit to the group the offsets that these tasks have stored.
+
+        Only its lag depends on this, so errors are ignored.
+        """
         offsets = {
             TopicPartition(topic, task.partition): OffsetAndMetadata(position.offset)
             for task in tasks
@@ -305,7 +352,7 @@ class StreamRunner(Runner, RebalanceListener):
                 await self.consumer.commit(offsets, timeout_ms=COMMIT_TIMEOUT_MS)
             except KafkaError:  # producers may have failed, too, and still have records: the input is not idle
                 for task in self.tasks.values():
-                    task.time.arrived(self._clock.now_ms())
+                    task.time.note_arrival(self._clock.now_ms())
 
     # --- tasks ---------------------------------------------------------------------------------------------------
 
@@ -322,39 +369,41 @@ class StreamRunner(Runner, RebalanceListener):
                 self.application_id,
                 subtopology,
                 partition,
-                self._clock,
-                self.failures,
-                Counts(self._counts),
-                self._cache,
-                self._turns,
-                self._spans,
+                clock=self._clock,
+                failures=self.failures,
+                counts=Counts(self._counts),
+                cache=self._cache,
+                turns=self._turns,
+                spans=self._spans,
             )
             try:
-                await self._require_topics()
-                await self._open(task)
+                await self._recreate_missing_topics()
+                await self._open_task(task)
                 await task.run(partial(self._resume, partition), self._blocked.set)
             except KafkaError as error:
                 if not error.retriable and error.code not in LOST:
                     raise
                 log.warning("Task %s:%d begins again after its last commit: %s", *name, error)
             self.tasks.pop(name, None)
-            self._pause(subtopology, partition)
+            self._pause_task(subtopology, partition)
             await task.abandon()
             if self.consumer.membership is not None:
                 await self.consumer.membership.next_response()
             await asyncio.sleep(RETRY_S)
 
-    async def _require_topics(self) -> None:
+    async def _recreate_missing_topics(self) -> None:
         """Create the topics of the app again if one was deleted: internal ones with the partitions that they had."""
         topics = self._engine.topics
-        wanted = {node.topic for node in self._topology.nodes} | {each.dlq for each in self._topology.sources.values()}
+        topic_names = {node.topic for node in self._topology.nodes} | {
+            source.dlq for source in self._topology.sources.values()
+        }
         async with self._creating:
-            missing = sorted(name for name in wanted if name and topics.get(name) is None)
+            missing = sorted(name for name in topic_names if name and topics.get(name) is None)
             if missing:
                 log.warning("Topics of the streams were deleted, and are created again: %s", ", ".join(missing))
                 await self._create_topics()
 
-    async def _open(self, task: Task) -> None:
+    async def _open_task(self, task: Task) -> None:
         """Take a task, and read its topics from where its last commit ends, whatever the group has committed."""
         consumer = self.consumer
         partition = task.partition
@@ -366,53 +415,69 @@ class StreamRunner(Runner, RebalanceListener):
             return consumer.polled_to(TopicPartition(topic, partition))
 
         owner = f"{consumer.config.client_id}@{socket.gethostname()}:{os.getpid()}"
-        for topic, start in (await task.open(owner, at_end, read_to)).items():
-            at = TopicPartition(topic, partition)
-            if start is not None:
-                await consumer.seek(at, start.offset, leader_epoch=start.leader_epoch)
-            elif topic in self._internal:
-                await consumer.seek_to_beginning(at)
-            elif topic in self._topology.stored.starts:
-                starts = self._topology.stored.starts[topic]
-                await consumer.seek(at, starts[partition] if partition < len(starts) else 0)
-                if self._topology.sources[topic].is_read_twice and any(starts[partition : partition + 1]):
-                    log.warning(
-                        "%s:%d is a stream and a table, and begins at offset %d after a reset. The table lacks earlier"
-                        " rows. Fix: reset the app to the start.",
-                        topic,
-                        partition,
-                        starts[partition],
-                    )
+        positions = await task.open(owner, at_end, read_to)
+        for topic, position in positions.items():
+            topic_partition = TopicPartition(topic, partition)
+            if position is None:
+                await self._seek_to_first_record(task, topic_partition)
             else:
-                await consumer.seek_to_default(at)
-                if consumer.config.auto_offset_reset != "earliest":
-                    task.start_at(topic, await consumer.position(at))
+                await consumer.seek(topic_partition, position.offset, leader_epoch=position.leader_epoch)
             if topic in self._internal:
-                consumer.default_to_beginning(at)
+                consumer.default_to_beginning(topic_partition)
         self.tasks[task.subtopology.name, partition] = task  # before the first record arrives
         for source in task.subtopology.sources:
             self._resume(partition, source.topic)
 
-    def _pause(self, subtopology: Subtopology, partition: int) -> None:
-        """Read none of the topics of a task."""
-        needed = {TopicPartition(source.topic, partition) for source in subtopology.sources}
-        if here := needed & self.consumer.assignment():
-            self.consumer.pause(*here)
+    async def _seek_to_first_record(self, task: Task, topic_partition: TopicPartition) -> None:
+        """Seek to where a task begins a topic that it has never read.
+
+        That is the start of an internal topic, the offset that a reset has set, or what `auto_offset_reset` says.
+        """
+        consumer = self.consumer
+        topic, partition = topic_partition
+        if topic in self._internal:
+            await consumer.seek_to_beginning(topic_partition)
+        elif topic in self._topology.stored.starts:
+            reset_offsets = self._topology.stored.starts[topic]
+            offset = reset_offsets[partition] if partition < len(reset_offsets) else 0
+            await consumer.seek(topic_partition, offset)
+            if offset and self._topology.sources[topic].is_read_twice:
+                log.warning(
+                    "%s:%d is a stream and a table, and begins at offset %d after a reset. The table lacks earlier"
+                    " rows. Fix: reset the app to the start.",
+                    topic,
+                    partition,
+                    offset,
+                )
+        else:
+            await consumer.seek_to_default(topic_partition)
+            if consumer.config.auto_offset_reset != "earliest":
+                task.start_at(topic, await consumer.position(topic_partition))
+
+    def _pause_task(self, subtopology: Subtopology, partition: int) -> None:
+        """Pause those partitions of a task that are assigned to this process."""
+        task_partitions = {TopicPartition(source.topic, partition) for source in subtopology.sources}
+        if assigned := task_partitions & self.consumer.assignment():
+            self.consumer.pause(*assigned)
 
     def _resume(self, partition: int, topic: str) -> None:
-        at = TopicPartition(topic, partition)
-        if at in self.consumer.assignment():
-            self.consumer.resume(at)
+        """Resume reading a partition of a topic, if it is still assigned to this process."""
+        topic_partition = TopicPartition(topic, partition)
+        if topic_partition in self.consumer.assignment():
+            self.consumer.resume(topic_partition)
 
     # --- rebalances ----------------------------------------------------------------------------------------------
 
     async def on_assigned(self, partitions: Iterable[TopicPartition]) -> None:
-        """Start the tasks that have all their partitions now. Stop if a topic has more than the state allows."""
+        """Start the tasks that have all their partitions now.
+
+        Fail the runner if a topic with state has got more partitions.
+        """
         if self.is_stopping:  # then nothing would stop them
             return
         assigned = self.consumer.assignment()
-        for subtopology, partition in self._tasks_of(partitions):
-            self._pause(subtopology, partition)
+        for subtopology, partition in self._find_tasks(partitions):
+            self._pause_task(subtopology, partition)
             try:
                 check_partition(self._topology.stored, subtopology.name, partition)
             except KafkaError as error:
@@ -424,39 +489,41 @@ class StreamRunner(Runner, RebalanceListener):
 
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
         """Store what the tasks have processed, and stop them. If that takes too long, the next owner repeats it."""
-        tasks = await self._stop(partitions)
-        is_earlier = False
-        if any(each.awaited for each in tasks):
+        tasks = await self._stop_tasks(partitions)
+        for_earlier_version = False
+        if any(task.awaited_topics for task in tasks):
             with contextlib.suppress(KafkaError):
-                is_earlier = await has_earlier_version(self._engine, self.application_id)
+                for_earlier_version = await has_earlier_version(self._engine, self.application_id)
         closing = Tasks()
-        for each in tasks:
-            closing.start(each.close(for_earlier_version=is_earlier)).add_done_callback(_closed)
+        for task in tasks:
+            closing.start(task.close(for_earlier_version=for_earlier_version)).add_done_callback(_log_close_error)
         await closing.wait(self.consumer.config.close_timeout_ms / 1000)
         closing.cancel()
-        await asyncio.gather(*(each.abandon() for each in tasks))
+        await asyncio.gather(*(task.abandon() for task in tasks))
         await self._commit_offsets(tasks)
 
     async def on_lost(self, partitions: Iterable[TopicPartition]) -> None:
-        """Other processes own the tasks already."""
-        await asyncio.gather(*(each.abandon() for each in await self._stop(partitions)))
+        """Stop and abandon the tasks of these partitions without a last commit: other processes own them already."""
+        tasks = await self._stop_tasks(partitions)
+        await asyncio.gather(*(task.abandon() for task in tasks))
 
-    def _tasks_of(self, partitions: Iterable[TopicPartition]) -> list[tuple[Subtopology, int]]:
-        found = {(self._subtopologies[each.topic], each.partition) for each in partitions}
-        return sorted(found, key=lambda each: (each[0].name, each[1]))
+    def _find_tasks(self, partitions: Iterable[TopicPartition]) -> list[tuple[Subtopology, int]]:
+        """Return the (subtopology, partition) of each task that reads one of these partitions, sorted."""
+        tasks = {(self._subtopologies[topic], partition) for topic, partition in partitions}
+        return sorted(tasks, key=lambda task: (task[0].name, task[1]))
 
-    async def _stop(self, partitions: Iterable[TopicPartition]) -> list[Task]:
-        """Stop the tasks of these partitions. Returns those that were open."""
+    async def _stop_tasks(self, partitions: Iterable[TopicPartition]) -> list[Task]:
+        """Pause and cancel the tasks of these partitions, and forget them. Return those that were open."""
         names = []
-        for subtopology, partition in self._tasks_of(partitions):
-            self._pause(subtopology, partition)  # the task may keep some of its partitions
+        for subtopology, partition in self._find_tasks(partitions):
+            self._pause_task(subtopology, partition)  # the task may keep some of its partitions
             names.append((subtopology.name, partition))
         await stop(*(self._running.pop(name, None) for name in names))
-        return [task for name in names if (task := self.tasks.pop(name, None)) is not None]
+        return [self.tasks.pop(name) for name in names if name in self.tasks]
 
 
-def _problem_of(error: KafkaError, application_id: str) -> str:
-    """What to do if Redis rejects the writes of tasks."""
+def _describe_problem(error: KafkaError, application_id: str) -> str:
+    """Return the message for tasks whose writes Redis rejects, with the fix."""
     fix = "`redbroker doctor` shows what Redis needs"
     if "maxmemory" in error.message:
         fix = (
@@ -469,7 +536,7 @@ def _problem_of(error: KafkaError, application_id: str) -> str:
     )
 
 
-def _closed(closing: asyncio.Task[None]) -> None:
-    """Log why a task could not store what it has processed. That can be after the time for it."""
+def _log_close_error(closing: asyncio.Task[None]) -> None:
+    """Log why a task could not store what it has processed, if so. That can be after the time for it has ended."""
     if not closing.cancelled() and (error := closing.exception()):
         log.info("A task was not closed, so its next owner repeats some work: %s", error)

@@ -26,7 +26,7 @@ LINKS_MAX = 128
 
 
 class StreamSpans:
-    """The spans of one application: see `redbroker.streams.tasks.task.Spans`."""
+    """Creates the OpenTelemetry spans for the batches of one application."""
 
     def __init__(self, api: OpenTelemetry, application_id: str) -> None:
         self._api = api
@@ -38,23 +38,26 @@ class StreamSpans:
         return tracing.has_provider(self._api)
 
     @contextlib.contextmanager
-    def around(self, runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
-        """Run a block in the span of a batch. Returns the records with the headers that their results must have.
+    def trace_batch(self, runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
+        """Run a block in the span of a batch. It gives the records with the headers that their results must have.
 
-        If a batch of several records fails, its parts are processed again. Its spans do not end, so none is exported.
+        If a batch of several records fails, its chunks are processed again. Its spans do not end, so none is exported.
         """
         api = self._api
         spans = list[Any]()
-        names = api.propagate.get_global_textmap().fields
-        traced = [
-            (source, [self._continued(each, names, spans) if each.headers else each for each in records])
-            for source, records in runs
-        ]
+        trace_headers = api.propagate.get_global_textmap().fields
+        traced: list[Run] = []
+        for task_input, records in runs:
+            traced_records = [
+                self._continue_trace(record, trace_headers, spans) if record.headers else record for record in records
+            ]
+            traced.append((task_input, traced_records))
         count = sum(len(records) for _, records in runs)
-        first = runs[0][1][0]
+        _, first_records = runs[0]
+        first_record = first_records[0]
         if count > 1 or not spans:
-            links = [api.trace.Link(each.get_span_context()) for each in spans[:LINKS_MAX]]
-            spans.append(self._start(first, api.context.Context(), links, count))
+            links = [api.trace.Link(span.get_span_context()) for span in spans[:LINKS_MAX]]
+            spans.append(self._start_span(first_record, api.context.Context(), links, count))
         token = api.context.attach(api.trace.set_span_in_context(spans[-1]))
         is_final = True
         try:
@@ -65,19 +68,24 @@ class StreamSpans:
             raise
         finally:
             api.context.detach(token)
-            for each in spans if is_final else ():
-                each.end()
+            if is_final:
+                for span in spans:
+                    span.end()
 
-    def _continued(self, record: ConsumerRecord, names: set[str], spans: list[Any]) -> ConsumerRecord:
-        """Add a span for a record if its trace is sampled, and return the record with the headers of that span."""
+    def _continue_trace(self, record: ConsumerRecord, trace_headers: set[str], spans: list[Any]) -> ConsumerRecord:
+        """If a record belongs to a sampled trace, start a child span and append it to `spans`.
+
+        Return the record with the headers of that span, or else unchanged. `trace_headers` are the names of these
+        headers.
+        """
         api = self._api
-        carrier = tracing.carrier_of([each for each in record.headers if each[0] in names])
+        carrier = tracing.carrier_of([header for header in record.headers if header[0] in trace_headers])
         if not carrier or carrier.get("traceparent", "").endswith("-00"):  # not sampled: `extract` takes 10 µs
             return record
         context = api.propagate.extract(carrier, api.context.Context())
         if not api.trace.get_current_span(context).get_span_context().trace_flags.sampled:
             return record
-        span = self._start(record, context)
+        span = self._start_span(record, context)
         if not span.is_recording():
             return record
         spans.append(span)
@@ -85,7 +93,8 @@ class StreamSpans:
         added = tuple((name, value.encode()) for name, value in carrier.items())
         return record._replace(headers=tracing.merge_headers(tuple(record.headers), added))
 
-    def _start(self, record: ConsumerRecord, context: Any, links: Sequence[Any] = (), count: int = 1) -> Any:
+    def _start_span(self, record: ConsumerRecord, context: Any, links: Sequence[Any] = (), count: int = 1) -> Any:
+        """Start a consumer span `process <topic>` within `context`, for `count` records that begin with this one."""
         attributes = tracing.attributes_of(record, self._group, count)
-        kind = self._api.trace.SpanKind.CONSUMER
-        return tracing.tracer(self._api).start_span(f"process {record.topic}", context, kind, attributes, links)
+        span_kind = self._api.trace.SpanKind.CONSUMER
+        return tracing.tracer(self._api).start_span(f"process {record.topic}", context, span_kind, attributes, links)

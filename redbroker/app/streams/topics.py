@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.app.retries import FAILURE_BYTES_MAX
-from redbroker.app.streams.leftovers import check_empty, check_samples
+from redbroker.app.streams.leftovers import check_samples, check_topic_is_drained
 from redbroker.app.topics.creation import READABLE_BYTES
 from redbroker.app.topics.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
 from redbroker.engine.streams.applications import Applications
@@ -28,101 +28,138 @@ async def create_joined(engine: Engine, topology: Topology, declared: Mapping[st
 
     The cluster's `num.partitions` may have changed since those were created.
     """
-    for each in topology.subtopologies():
-        found = {source.topic: await engine.topics.find(source.topic) for source in each.sources}
-        sizes = {topic.partitions for topic in found.values() if topic is not None}
-        for name in found if len(sizes) == 1 else ():
-            if found[name] is None and name in declared and declared[name].new_partitions is None:
-                await engine.topics.ensure(name, min(sizes), declared[name].configs)
+    for subtopology in topology.subtopologies():
+        missing_names = []
+        partition_counts = set()
+        for source in subtopology.sources:
+            topic = await engine.topics.find(source.topic)
+            if topic is None:
+                missing_names.append(source.topic)
+            else:
+                partition_counts.add(topic.partitions)
+        if len(partition_counts) != 1:
+            continue
+        [partition_count] = partition_counts
+        for name in missing_names:
+            if name in declared and declared[name].new_partitions is None:
+                await engine.topics.ensure(name, partition_count, declared[name].configs)
 
 
 async def prepare(engine: Engine, application_id: str, topology: Topology) -> None:
-    """Compare the topology with the stored one, store it, and create its topics. If it is wrong, nothing is stored."""
-    sizes: dict[str, int] = {}
-    warnings: list[str] = []
-    tables = sorted(name for name, each in topology.sources.items() if each.is_table and not each.is_read_twice)
+    """Compare the topology with the stored one, store its description, and create its topics.
 
-    async def change(stored: bytes | None) -> bytes:
-        before = Application(id=application_id) if stored is None else read_application(application_id, stored)
+    `topology` gets the names that its subtopologies, stores and internal topics have in Redis. Raises
+    STREAMS_INVALID_TOPOLOGY if it is wrong or cannot continue with the stored state. Then no description is stored.
+    """
+    partition_counts: dict[str, int] = {}
+    warnings: list[str] = []
+    tables = sorted(name for name, source in topology.sources.items() if source.is_table and not source.is_read_twice)
+
+    async def adopt_stored(stored: bytes | None) -> bytes:
+        previous = Application(id=application_id) if stored is None else read_application(application_id, stored)
         topology.names = {}
-        internal, changed = adopt_topics(before, topology.describe(application_id))
-        topology.move_topics(internal)
-        sizes.update(await _partitions(engine, topology))
-        warnings[:] = _check_sizes(topology, sizes)
-        names, now = adopt(before, topology.describe(application_id, sizes), warnings.append)
-        for topic, needs_stop in changed.items():
-            await check_empty(engine, before, topic, needs_stop)
-        await check_samples(engine, topology, before, now)
-        topology.names = names
-        topology.stored = now
+        internal_topics, must_be_empty = adopt_topics(previous, topology.describe(application_id))
+        topology.move_topics(internal_topics)
+        partition_counts.update(await _plan_partition_counts(engine, topology))
+        warnings[:] = _check_partition_counts(topology, partition_counts)
+        part_names, current = adopt(previous, topology.describe(application_id, partition_counts), warnings.append)
+        for topic, needs_stop in must_be_empty.items():
+            await check_topic_is_drained(engine, previous, topic, needs_stop)
+        await check_samples(engine, topology, previous, current)
+        topology.names = part_names
+        topology.stored = current
         topology.stored.is_sorted = True
         topology.stored.tables = tables
         topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
         return topology.stored.stored()
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)
-    await applications.change(application_id, change)
-    for text in warnings:
-        log.warning("%s", text)
+    await applications.change(application_id, adopt_stored)
+    for warning in warnings:
+        log.warning("%s", warning)
+    await _create_topics(engine, topology, partition_counts)
+
+
+async def _create_topics(engine: Engine, topology: Topology, partition_counts: Mapping[str, int]) -> None:
+    """Create the missing internal, dead-letter and other topics of a topology.
+
+    The first two kinds get their configs.
+    """
     topics = engine.topics
     for name in topology.internal:
         configs = {**FOR_WORK, "max.message.bytes": READABLE_BYTES}  # whatever the app has read fits
-        await complete_for_work(topics, await topics.ensure(name, sizes[name], configs))
+        await complete_for_work(topics, await topics.ensure(name, partition_counts[name], configs))
     for source in topology.sources.values():
         if source.dlq is not None:
-            found = await topics.ensure(source.topic)
-            nbytes = max(found.max_message_bytes + FAILURE_BYTES_MAX, READABLE_BYTES)
-            configs = {**for_dead_letters(found), "max.message.bytes": nbytes}
-            await complete(topics, await topics.ensure(source.dlq, found.partitions, configs), configs)
+            source_topic = await topics.ensure(source.topic)
+            max_bytes = max(source_topic.max_message_bytes + FAILURE_BYTES_MAX, READABLE_BYTES)
+            configs = {**for_dead_letters(source_topic), "max.message.bytes": max_bytes}
+            await complete(topics, await topics.ensure(source.dlq, source_topic.partitions, configs), configs)
     for node in topology.nodes:
         if node.topic is not None:
-            await engine.topics.ensure(node.topic)
+            await topics.ensure(node.topic)
 
 
 async def has_earlier_version(engine: Engine, application_id: str) -> bool:
-    """Whether the process that started last has a version that does not sort internal topics: after a return to it."""
+    """Return whether the process that started last has a version that does not sort internal topics.
+
+    That is so after a return to such a version.
+    """
     stored = await Applications(engine.storage, engine.durability, engine.settings.key_prefix).read(application_id)
     return stored is not None and not read_application(application_id, stored).is_sorted
 
 
-def _check_sizes(topology: Topology, sizes: Mapping[str, int]) -> list[str]:
-    """Raise if joined topics have different numbers of partitions. Returns warnings for numbers without an effect."""
-    for each in topology.subtopologies():
-        own = {source.topic: sizes[source.topic] for source in each.sources}
-        if len(set(own.values())) > 1:
-            numbers = ", ".join(f"{name} has {size}" for name, size in own.items())
+def _check_partition_counts(topology: Topology, partition_counts: Mapping[str, int]) -> list[str]:
+    """Raise STREAMS_INVALID_TOPOLOGY if joined topics have different numbers of partitions.
+
+    Return a warning for each `partitions=` that has no effect, because its internal topic exists with another number.
+    """
+    for subtopology in topology.subtopologies():
+        joined_counts = {source.topic: partition_counts[source.topic] for source in subtopology.sources}
+        if len(set(joined_counts.values())) > 1:
+            numbers = ", ".join(f"{name} has {count}" for name, count in joined_counts.items())
             raise wrong(
                 f"joined topics need equal numbers of partitions, but {numbers}. Fix: call .repartition() on one"
                 " of the streams, so that it gets as many as the other"
             )
     return [
-        f"{topic} keeps its {sizes[topic]} partitions. It gets {wanted} when the app is reset."
-        for topic, (_, wanted) in topology.internal.items()
-        if isinstance(wanted, int) and wanted != sizes[topic]
+        f"{topic} keeps its {partition_counts[topic]} partitions. It gets {declared_count} when the app is reset."
+        for topic, (_, declared_count) in topology.internal.items()
+        if isinstance(declared_count, int) and declared_count != partition_counts[topic]
     ]
 
 
-async def _partitions(engine: Engine, topology: Topology) -> dict[str, int]:
-    """How many partitions each source topic has.
+async def _plan_partition_counts(engine: Engine, topology: Topology) -> dict[str, int]:
+    """Return how many partitions each topic that the topology reads has, or will get.
 
-    A new internal one gets as many as the topics that are joined with it, or as the largest source of its records.
+    Missing source topics are created.
+
+    A new internal topic gets as many as the topics that are joined with it, or as the largest source of its records.
     """
-    sizes: dict[str, int] = {}
-    free: set[str] = set()  # topics whose number can still change
-    largest: dict[Node, int] = {}  # parents come before their children, and a sink before the source of its topic
+    partition_counts: dict[str, int] = {}
+    flexible_topics: set[str] = set()  # whose number can still change
+    # Parents come before their children, and a sink before the source of its topic.
+    largest_source: dict[Node, int] = {}
     for node in topology.nodes:
-        if not node.parents and node.topic is not None and node.topic not in topology.internal:
-            sizes[node.topic] = (await engine.topics.ensure(node.topic)).partitions
-        largest[node] = max([largest[parent] for parent in node.parents], default=sizes.get(node.topic or "", 1))
+        if node.parents:
+            largest_source[node] = max(largest_source[parent] for parent in node.parents)
+        else:
+            if node.topic is not None and node.topic not in topology.internal:
+                partition_counts[node.topic] = (await engine.topics.ensure(node.topic)).partitions
+            largest_source[node] = partition_counts.get(node.topic or "", 1)
         if node.operation == "sink" and node.topic in topology.internal:
-            found = await engine.topics.find(node.topic)
-            _, wanted = topology.internal[node.topic]
-            if found is None and not isinstance(wanted, int):
-                free.add(node.topic)
-            wanted = largest[wanted] if isinstance(wanted, Node) else wanted or largest[node]
-            sizes[node.topic] = found.partitions if found else wanted
-    for each in topology.subtopologies():
-        topics = {source.topic for source in each.sources}
-        number = max(sizes[topic] for topic in (topics - free or topics))
-        sizes |= dict.fromkeys(topics & free, number)
-    return sizes
+            existing = await engine.topics.find(node.topic)
+            _, declared = topology.internal[node.topic]
+            if existing is not None:
+                partition_counts[node.topic] = existing.partitions
+            elif isinstance(declared, int):
+                partition_counts[node.topic] = declared or largest_source[node]
+            else:  # None, or a node whose records must be in the same partitions
+                partition_counts[node.topic] = largest_source[declared or node]
+                flexible_topics.add(node.topic)
+    for subtopology in topology.subtopologies():
+        topics = {source.topic for source in subtopology.sources}
+        fixed_topics = topics - flexible_topics
+        shared_count = max(partition_counts[topic] for topic in fixed_topics or topics)
+        partition_counts |= dict.fromkeys(topics & flexible_topics, shared_count)
+    return partition_counts

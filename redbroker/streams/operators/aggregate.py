@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.functions import CONSTANT
+from redbroker.streams.functions import IMMUTABLE_TYPES
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 from redbroker.streams.stores.store import TIME
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Aggregate(Operator):
-    """`update(key, value, aggregate)` returns the new aggregate; None deletes it.
+    """Keeps one aggregate per key. `update(key, value, aggregate)` returns the new one; None deletes it.
 
     Records without a key or value are skipped. The time of an aggregate is that of its latest record. It is decoded for
     each record, so `update` may change it, and earlier results stay what they were.
@@ -32,7 +32,7 @@ class Aggregate(Operator):
         update: Callable[[Any, Any, Any], Any],
     ) -> None:
         super().__init__()
-        self._store = task.store(store)
+        self._store = task.state.get_store(store)
         self._key = key
         self._value = value
         self._initial = initial
@@ -41,27 +41,30 @@ class Aggregate(Operator):
         self._name = store
 
     async def process(self, records: Records) -> None:
-        records = self._counts.usable(self._name, records, values=True)
+        """Update the stored aggregate of each record's key, and forward the changes with their previous values."""
+        records = self._counts.skip_incomplete(self._name, records, needs_value=True)
         store = self._store
         update = self._update
         encode, decode = self._value
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await store.load(fields)
-        old = []
-        new = []
+        old_values = []
+        new_values = []
         times_ms = []
         for field, key, value, time_ms in zip(fields, records.keys, records.values, records.times_ms, strict=True):
             stored = store.get(field)
             if stored is None:
-                before = None
-                after = update(key, value, self._initial())
+                old_aggregate = None
+                new_aggregate = update(key, value, self._initial())
             else:
-                before = decode(stored[TIME.size :])
-                after = update(key, value, before if type(before) in CONSTANT else decode(stored[TIME.size :]))
+                old_aggregate = decode(stored[TIME.size :])
+                # `update` may change its argument, so it gets a copy, unless the value cannot be changed.
+                argument = old_aggregate if type(old_aggregate) in IMMUTABLE_TYPES else decode(stored[TIME.size :])
+                new_aggregate = update(key, value, argument)
                 time_ms = max(time_ms, TIME.unpack_from(stored)[0])
-            data = encode(after)
+            data = encode(new_aggregate)
             store.put(field, None if data is None else TIME.pack(time_ms) + data)
-            old.append(before)
-            new.append(after)
+            old_values.append(old_aggregate)
+            new_values.append(new_aggregate)
             times_ms.append(time_ms)
-        await self.forward(Records(records.keys, new, times_ms, records.headers, records.now_ms, old))
+        await self.forward(Records(records.keys, new_values, times_ms, records.headers, records.now_ms, old=old_values))

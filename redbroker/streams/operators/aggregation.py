@@ -20,9 +20,9 @@ class Aggregation:
     initial        returns the first aggregate
     update         `update(key, value, aggregate)` returns the next one. None deletes it
     merge          `merge(key, one, other)` returns the aggregate of two sessions
-    final          each window has one result, when it closes. Otherwise each record has one
+    is_final       each window has one result, when it closes. Otherwise each record has one
     retention_ms   how long a window is kept at least; see `Grouped.windowed_by`
-    late           the topic for late records
+    late_topic     the topic for late records
     """
 
     store: str
@@ -32,6 +32,6 @@ class Aggregation:
     initial: Callable[[], Any]
     update: Callable[[Any, Any, Any], Any]
     merge: Callable[[Any, Any, Any], Any]
-    final: bool
+    is_final: bool
     retention_ms: int
-    late: str | None
+    late_topic: str | None

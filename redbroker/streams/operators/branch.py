@@ -17,9 +17,10 @@ class Branch(Operator):
         self._tests = tests
 
     async def process(self, records: Records) -> None:
-        rest = records
+        """Send each record to the branch of the first test that it matches, or else to the last branch."""
+        remaining = records
         for test, forward in zip((*self._tests, None), self.next, strict=True):
-            matches = [True] * len(rest.keys) if test is None else list(map(bool, test(rest)))
+            matches = [True] * len(remaining.keys) if test is None else list(map(bool, test(remaining)))
             if any(matches):
-                await forward(rest.where(matches))
-            rest = rest.where([not each for each in matches])
+                await forward(remaining.select_where(matches))
+            remaining = remaining.select_where([not is_match for is_match in matches])

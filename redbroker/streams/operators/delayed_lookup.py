@@ -14,83 +14,98 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.joins import Joiner
     from redbroker.streams.records import Headers, Row
-    from redbroker.streams.stores.view import Rows
+    from redbroker.streams.stores.view import RowLookup
     from redbroker.streams.values.serdes import Serde
 
 
 DUE_MAX = 1_000
-NUMBER = b"number"
+SEQUENCE_FIELD = b"number"
 """The field with the number of the last record that waits. Other fields are longer."""
 
 
 class DelayedLookup(TableLookup):
-    """Records wait in a store until the stream time is their time and `grace_ms`. Later ones are joined at once."""
+    """Lets records wait in a store until the stream time reaches their time plus `grace_ms`, and then joins them.
+
+    Records that come later than that are joined at once.
+    """
 
     def __init__(
         self,
         task: TaskContext,
         name: str,
-        rows: Rows,
+        rows: RowLookup,
         joiner: Joiner,
         *,
-        left: bool,
+        is_left_join: bool,
         serdes: tuple[Serde, Serde],
         grace_ms: int,
     ) -> None:
-        super().__init__(task, name, rows, joiner, left=left, needs_key=not left)
+        super().__init__(task, name, rows, joiner, is_left_join=is_left_join, needs_key=not is_left_join)
         self._time = task.time
-        self._store = task.store(name)
-        self._timers = task.timers(name)
+        self._store = task.state.get_store(name)
+        self._timers = task.state.get_timers(name)
         self._key, self._value = serdes
         self._grace_ms = grace_ms
         self.delay_ms = grace_ms
 
     async def process(self, records: Records) -> None:
-        await self._store.load([NUMBER])
+        """Store records that must wait, and join all that have waited long enough.
+
+        Records without a key or value, and those whose grace is over, do not wait.
+        """
+        await self._store.load([SEQUENCE_FIELD])
         ready: list[Row] = []
         for row in zip(*records[:-1], strict=True):
             key, value, time_ms, headers, now_ms = row
             if key is None or value is None or time_ms + self._grace_ms < now_ms:
                 ready.append(row)
                 continue
-            self._keep(key, value, time_ms, headers)
-            due_ms = self._time.due_at(now_ms)
-            while self._timers.next_ms <= due_ms and await self._take(due_ms, ready):
+            self._store_waiting(key, value, time_ms, headers)
+            due_ms = self._time.cap_due_time(now_ms)
+            while self._timers.next_due_ms <= due_ms and await self._take_due(due_ms, ready):
                 pass
-        await super().process(Records.of(ready))
+        await super().process(Records.from_rows(ready))
 
     @property
-    def next_ms(self) -> float:
-        """When the next record has waited long enough."""
-        return self._timers.next_ms
+    def next_due_ms(self) -> float:
+        """The stream time at which the next record has waited long enough."""
+        return self._timers.next_due_ms
 
     async def advance(self, now_ms: int) -> bool:
-        """Join what has waited long enough, in the order of time, then key."""
+        """Join records that have waited long enough, in the order of time, then key. Return whether there were any."""
         ready: list[Row] = []
-        more = await self._take(now_ms, ready)
-        await super().process(Records.of(ready))
-        return more
+        may_have_more = await self._take_due(now_ms, ready)
+        await super().process(Records.from_rows(ready))
+        return may_have_more
 
-    def _keep(self, key: Any, value: Any, time_ms: int, headers: Headers) -> None:
-        number = int(self._store.get(NUMBER) or 0) + 1
-        self._store.put(NUMBER, b"%d" % number)
-        field = TIME.pack(time_ms) + (self._key.encode(key) or b"") + TIME.pack(number)
-        names = orjson.dumps([(name, None if data is None else data.hex()) for name, data in headers])
-        self._store.put(field, TIME.pack(len(names)) + names + (self._value.encode(value) or b""))
+    def _store_waiting(self, key: Any, value: Any, time_ms: int, headers: Headers) -> None:
+        """Store a record, and set a timer for the end of its wait.
+
+        Its field is time, key and a sequence number. The value is the size of the headers, these as JSON, and the
+        value.
+        """
+        sequence = int(self._store.get(SEQUENCE_FIELD) or 0) + 1
+        self._store.put(SEQUENCE_FIELD, b"%d" % sequence)
+        field = TIME.pack(time_ms) + (self._key.encode(key) or b"") + TIME.pack(sequence)
+        header_json = orjson.dumps([(name, None if data is None else data.hex()) for name, data in headers])
+        self._store.put(field, TIME.pack(len(header_json)) + header_json + (self._value.encode(value) or b""))
         self._timers.put(field, time_ms + self._grace_ms)
 
-    async def _take(self, now_ms: int, ready: list[Row]) -> bool:
-        """Add records that have waited long enough. False if there were none."""
-        due = [field for _, field in await self._timers.due(now_ms, DUE_MAX)]
-        await self._store.load(due)
-        for field in due:
+    async def _take_due(self, now_ms: int, ready: list[Row]) -> bool:
+        """Move up to `DUE_MAX` records that have waited long enough from the store to `ready`.
+
+        Return False if none had.
+        """
+        due_fields = [field for _, field in await self._timers.pop_due(now_ms, DUE_MAX)]
+        await self._store.load(due_fields)
+        for field in due_fields:
             stored = self._store.get(field) or b""
-            end = TIME.size + TIME.unpack_from(stored)[0]
-            names = orjson.loads(stored[TIME.size : end])
-            headers = tuple((name, None if data is None else bytes.fromhex(data)) for name, data in names)
+            headers_end = TIME.size + TIME.unpack_from(stored)[0]
+            hex_headers = orjson.loads(stored[TIME.size : headers_end])
+            headers = tuple((name, None if data is None else bytes.fromhex(data)) for name, data in hex_headers)
             key = self._key.decode(field[TIME.size : -TIME.size])
-            value = self._value.decode(stored[end:])
+            value = self._value.decode(stored[headers_end:])
             time_ms = TIME.unpack_from(field)[0]
             ready.append((key, value, time_ms, headers, time_ms))
             self._store.put(field, None)
-        return bool(due)
+        return bool(due_fields)

@@ -24,7 +24,7 @@ class Expiring(Operator):
 
     A record for an expired row begins a new one. So a batch is split there: the results do not depend on batches.
 
-    timers   one for each row. It is moved only when it is due, and not with each update
+    Each row has one timer. It is moved only when it is due, and not with each update
     """
 
     def __init__(
@@ -32,70 +32,89 @@ class Expiring(Operator):
     ) -> None:
         super().__init__()
         operator.next = self.next
-        self._operator = operator
-        self._store = task.store(store)
-        self._timers = task.timers(store)
+        self._wrapped = operator
+        self._store = task.state.get_store(store)
+        self._timers = task.state.get_timers(store)
         self._key = key
         self._value = value
         self._ttl_ms = ttl_ms
 
     @property
-    def next_ms(self) -> float:
-        return self._timers.next_ms
+    def next_due_ms(self) -> float:
+        return self._timers.next_due_ms
 
     async def process(self, records: Records) -> None:
+        """Pass records to the wrapped operator. Before a record whose row has expired, delete this row."""
         fields: list[Any] = list(map(self._key.encode, records.keys))
-        await self._store.load([each for each in fields if each is not None])
-        oldest: dict[Any, int] = {None: NEVER}  # the times of rows, or earlier ones
-        done = 0
-        for place, (field, time_ms, now_ms) in enumerate(zip(fields, records.times_ms, records.now_ms, strict=True)):
-            if field not in oldest:
-                oldest[field] = self._time_ms(field)
-            if oldest[field] + self._ttl_ms <= now_ms:
-                await self._process(records, fields, done, place)
-                done = place
-                oldest[field] = self._time_ms(field)
-                if oldest[field] + self._ttl_ms <= now_ms:
-                    await self._expire([(oldest[field] + self._ttl_ms, field)])
-                    oldest[field] = NEVER
+        await self._store.load([field for field in fields if field is not None])
+        # By field: a time that is not after that of its row, also with the records that are not processed yet.
+        earliest_ms: dict[Any, int] = {None: NEVER}
+        processed_count = 0
+        for index, (field, time_ms, now_ms) in enumerate(zip(fields, records.times_ms, records.now_ms, strict=True)):
+            if field not in earliest_ms:
+                earliest_ms[field] = self._get_row_time(field)
+            if earliest_ms[field] + self._ttl_ms <= now_ms:
+                # The row may have expired. Only the records before this one can have renewed it.
+                await self._process_range(records, fields, processed_count, index)
+                processed_count = index
+                earliest_ms[field] = self._get_row_time(field)
+                expiry_ms = earliest_ms[field] + self._ttl_ms
+                if expiry_ms <= now_ms:
+                    await self._delete_rows([(expiry_ms, field)])
+                    earliest_ms[field] = NEVER
             if field is not None:
-                oldest[field] = min(oldest[field], time_ms)
-        await self._process(records, fields, done, len(fields))
+                earliest_ms[field] = min(earliest_ms[field], time_ms)
+        await self._process_range(records, fields, processed_count, len(fields))
 
-    async def _process(self, records: Records, fields: list[Any], first: int, last: int) -> None:
-        """Process some records, and set the timers of new rows."""
-        before = {field: self._time_ms(field) for field in fields[first:last] if field is not None}
-        await self._operator.process(records.part(first, last))
-        for field, time_ms in before.items():
-            if (now := self._time_ms(field)) < time_ms:
-                self._timers.put(field, now + self._ttl_ms)
+    async def _process_range(self, records: Records, fields: list[Any], start: int, end: int) -> None:
+        """Pass the records from `start` to before `end` to the wrapped operator.
 
-    def _time_ms(self, field: bytes) -> int:
-        """The time of a row; `NEVER` if there is none."""
+        Then set the timers of rows that are new, or have an earlier time than before.
+        """
+        old_times_ms = {field: self._get_row_time(field) for field in fields[start:end] if field is not None}
+        await self._wrapped.process(records.select_range(start, end))
+        for field, old_time_ms in old_times_ms.items():
+            new_time_ms = self._get_row_time(field)
+            if new_time_ms < old_time_ms:  # a new row had the time `NEVER`
+                self._timers.put(field, new_time_ms + self._ttl_ms)
+
+    def _get_row_time(self, field: bytes) -> int:
+        """Return the time of a loaded row, or `NEVER` if there is none."""
         row = self._store.get(field)
         return NEVER if row is None else int(TIME.unpack_from(row)[0])
 
     async def advance(self, now_ms: int) -> bool:
-        """Delete expired rows, in the order of time, then key."""
-        due = await self._timers.due(now_ms, ROWS_MAX)
-        more = len(due) == ROWS_MAX
-        last = due[-1] if more else (math.inf, b"")  # other rows can expire after this one
-        await self._store.load([field for _, field in due])
-        expired = []
-        for _, field in due:
-            expiry = self._time_ms(field) + self._ttl_ms, field
-            if expiry[0] <= now_ms and expiry <= last:
-                expired.append(expiry)
-            elif expiry[0] < NEVER:
-                self._timers.put(field, expiry[0])
-        await self._expire(sorted(expired))
-        return more
+        """Delete expired rows in the order of time, then key, and move the timers of rows that were updated since.
 
-    async def _expire(self, rows: list[tuple[int, bytes]]) -> None:
-        """Delete rows (time, key), and forward that."""
+        Return True if more timers may be due.
+        """
+        due_timers = await self._timers.pop_due(now_ms, ROWS_MAX)
+        has_more = len(due_timers) == ROWS_MAX
+        last_timer = due_timers[-1] if has_more else (math.inf, b"")  # other rows can expire after this one
+        await self._store.load([field for _, field in due_timers])
+        expired = []
+        for _, field in due_timers:
+            expiry_ms = self._get_row_time(field) + self._ttl_ms
+            if expiry_ms <= now_ms and (expiry_ms, field) <= last_timer:
+                expired.append((expiry_ms, field))
+            elif expiry_ms < NEVER:
+                self._timers.put(field, expiry_ms)
+        await self._delete_rows(sorted(expired))
+        return has_more
+
+    async def _delete_rows(self, rows: list[tuple[int, bytes]]) -> None:
+        """Delete rows, given as (time of expiry, field), and forward a tombstone with the old value for each."""
         keys = [self._key.decode(field) for _, field in rows]
-        old = [self._value.decode((self._store.get(field) or b"")[TIME.size :]) for _, field in rows]
+        old_values = [self._value.decode((self._store.get(field) or b"")[TIME.size :]) for _, field in rows]
         for _, field in rows:
             self._store.put(field, None)
         times_ms = [time_ms for time_ms, _ in rows]
-        await self.forward(Records(keys, [None] * len(rows), times_ms, [()] * len(rows), times_ms, old))
+        tombstones = Records(
+            keys,
+            values=[None] * len(rows),
+            times_ms=times_ms,
+            headers=[()] * len(rows),
+            now_ms=times_ms,
+            old=old_values,
+        )
+        await self.forward(tombstones)

@@ -1,6 +1,6 @@
 """Joins a table with the rows that its rows refer to, as in KIP-213. These may be in other partitions.
 
-    orders   {customer: c1} ──► Referring ──► subscription topic, key c1 ──┐
+    orders   {customer: c1} ──► subscribe ──► subscription topic, key c1 ──┐
                                                                           ▼
     customers                                            c1 {name: Ann} ──► Referenced ──┐
                                                                                          ▼
@@ -39,33 +39,36 @@ if TYPE_CHECKING:
 
 NO_ROW = -1
 """The hash of a row that does not exist."""
-FIRST: Reference = (-1, b"")
-REST = b"rest"
+BEFORE_FIRST_REFERENCE: Reference = (-1, b"")
+UNSENT_FIELD = b"rest"
 PAGE = 1_000
-READS = 50
+CONCURRENT_READS = 50
 """References that are read at once, and how many such reads run at once."""
 PART_BYTES = 8 << 20
 """About so much is sent before a commit. The rest of a change of many rows follows after it."""
 RESPONSE_BYTES = 200
-HEAD = struct.Struct(">Biq")
-ROW = struct.Struct(">i")
+SUBSCRIPTION_HEADER = struct.Struct(">Biq")
+ROW_PARTITION = struct.Struct(">i")
 """The partition of a row, in front of its key."""
 DIGEST = struct.Struct(">q")
 
 
-class Answer(IntEnum):
-    """What the other table does with a subscription."""
+class Instruction(IntEnum):
+    """What the task of the referenced row does with a subscription. The numbers are sent through an internal topic."""
 
-    ALWAYS = 0
-    IF_FOUND = 1
-    DELETE = 2  # the row does not refer to this key any more
-    DELETE_SILENTLY = 3
+    RESPOND_ALWAYS = 0
+    RESPOND_IF_FOUND = 1
+    DELETE = 2  # the row does not refer to this key any more, and gets an empty response
+    DELETE_SILENTLY = 3  # and here it gets none
 
 
 class Subscription(NamedTuple):
-    """A row refers to a key. `answer` is an `Answer`. `key` and `partition` are those of the row, `digest` its hash."""
+    """The message that a row refers to a foreign key.
 
-    answer: int
+    `instruction` is an `Instruction`. `key` and `partition` are those of the referring row, and `digest` is its hash.
+    """
+
+    instruction: int
     partition: int
     digest: int
     key: bytes
@@ -81,15 +84,20 @@ class Response(NamedTuple):
 
 def _decode_subscription(data: bytes | None) -> Subscription:
     assert data is not None
-    answer, partition, digest = HEAD.unpack_from(data)
-    return Subscription(answer, partition, digest, data[HEAD.size :])
+    instruction, partition, digest = SUBSCRIPTION_HEADER.unpack_from(data)
+    return Subscription(instruction, partition, digest, data[SUBSCRIPTION_HEADER.size :])
 
 
-SUBSCRIPTION = Serde(lambda each: HEAD.pack(*each[:3]) + each.key, _decode_subscription)
+def _encode_subscription(subscription: Subscription) -> bytes:
+    instruction, partition, digest, key = subscription
+    return SUBSCRIPTION_HEADER.pack(instruction, partition, digest) + key
 
 
-def response_serde(value: Serde) -> Serde:
-    """Encodes responses: the hash, and after a zero byte the value if there is one."""
+SUBSCRIPTION = Serde(_encode_subscription, _decode_subscription)
+
+
+def make_response_serde(value: Serde) -> Serde:
+    """Return the serde of responses: the hash, and after a zero byte the value if there is one."""
 
     def encode(response: Response) -> bytes:
         data = value.encode(response.value)
@@ -97,163 +105,193 @@ def response_serde(value: Serde) -> Serde:
 
     def decode(data: bytes | None) -> Response:
         assert data is not None
-        found = data[DIGEST.size + 1 :] if len(data) > DIGEST.size else None
-        return Response(-1, DIGEST.unpack_from(data)[0], value.decode(found))
+        value_data = data[DIGEST.size + 1 :] if len(data) > DIGEST.size else None
+        [digest] = DIGEST.unpack_from(data)
+        return Response(
+            partition=-1, digest=digest, value=value.decode(value_data)
+        )  # only the sender needs a partition
 
     return Serde(encode, decode)
 
 
-def digest_of(key: bytes, value: bytes | None) -> int:
-    """The hash of a row: 52 bits, because Redis stores it as a score."""
+def hash_row(key: bytes, value: bytes | None) -> int:
+    """Return the hash of an encoded row, or `NO_ROW` for None. It has 52 bits, because Redis stores it as a score."""
     if value is None:
         return NO_ROW
     return int.from_bytes(blake2b(key + b"\0" + value, digest_size=8).digest(), "big") >> 12
 
 
-def subscriber(
+def make_subscriber(
     foreign_key: Callable[[Any, Any], Any], key: Serde, value: Serde, partition: int, left_join: bool
 ) -> Callable[[Records], Records]:
-    """A function that makes subscriptions from the changes of a table."""
+    """Return a function that turns changes of a table into subscriptions, whose keys are the rows' foreign keys.
+
+    `foreign_key(key, row)` returns the key that a row refers to. `partition` is that of the task, for the responses.
+    """
 
     def subscribe(records: Records) -> Records:
         assert records.old is not None
         keys: list[Any] = []
         subscriptions: list[Subscription] = []
-        places: list[int] = []
-        for place, (row, new, old) in enumerate(zip(records.keys, records.values, records.old, strict=True)):
+        indexes: list[int] = []
+        for index, (row_key, new, old) in enumerate(zip(records.keys, records.values, records.old, strict=True)):
             if new is None and old is None:
                 continue
-            before = None if old is None else foreign_key(row, old)
-            after = None if new is None else foreign_key(row, new)
-            if found := _answers(before, after, left_join):
-                data = key.encode(row)
-                assert data is not None
-                digest = digest_of(data, value.encode(new))
-                for to, answer in found:
-                    keys.append(to)
-                    subscriptions.append(Subscription(answer, partition, digest, data))
-                    places.append(place)
-        return records.at(places)._replace(keys=keys, values=subscriptions, old=None)
+            old_foreign_key = None if old is None else foreign_key(row_key, old)
+            new_foreign_key = None if new is None else foreign_key(row_key, new)
+            if instructions := _plan_subscriptions(old_foreign_key, new_foreign_key, left_join):
+                encoded_key = key.encode(row_key)
+                assert encoded_key is not None
+                digest = hash_row(encoded_key, value.encode(new))
+                for target_key, instruction in instructions:
+                    keys.append(target_key)
+                    subscriptions.append(Subscription(instruction, partition, digest, encoded_key))
+                    indexes.append(index)
+        return records.select_at(indexes)._replace(keys=keys, values=subscriptions, old=None)
 
     return subscribe
 
 
-def _answers(before: Any, after: Any, left_join: bool) -> list[tuple[Any, Answer]]:
-    """Where a changed row must subscribe, as in Kafka's SubscriptionSendProcessorSupplier.
+def _plan_subscriptions(old_key: Any, new_key: Any, is_left_join: bool) -> list[tuple[Any, Instruction]]:
+    """Return the (foreign key, instruction) pairs to send for a row that referred to `old_key`, and now to `new_key`.
 
-    `before` and `after` are the foreign keys. Without one, a left join still needs a response: from a partition that
-    looks up nothing.
+    The rules are those of Kafka's SubscriptionSendProcessorSupplier. Without a foreign key, a left join still needs a
+    response: from a partition that looks up nothing.
     """
-    moved = [(before, Answer.DELETE_SILENTLY)] if before is not None and before != after else []
-    if left_join:
-        return [*moved, (after, Answer.ALWAYS)]
-    if after is not None:
-        return [*moved, (after, Answer.ALWAYS if moved else Answer.IF_FOUND)]
-    return [] if before is None else [(before, Answer.DELETE)]
+    has_moved = old_key is not None and old_key != new_key
+    unsubscribe = [(old_key, Instruction.DELETE_SILENTLY)] if has_moved else []
+    if is_left_join:
+        return [*unsubscribe, (new_key, Instruction.RESPOND_ALWAYS)]
+    if new_key is not None:
+        instruction = Instruction.RESPOND_ALWAYS if has_moved else Instruction.RESPOND_IF_FOUND
+        return [*unsubscribe, (new_key, instruction)]
+    return [] if old_key is None else [(old_key, Instruction.DELETE)]
 
 
-class Changed(NamedTuple):
-    """A changed row whose subscribers do not know it yet. `after` is the last one that does."""
+class UnsentChange(NamedTuple):
+    """A change of a row that not all its subscribers have got yet. `after` is the last subscriber that has."""
 
     key: bytes
     value: bytes | None
     time_ms: int
     now_ms: int
     headers: Headers
-    after: Reference = FIRST
+    after: Reference = BEFORE_FIRST_REFERENCE
 
 
 class Referenced(Operator):
-    """The task of the rows that others refer to. It answers subscriptions, and sends changes to all subscribers.
+    """Runs in the task of the rows that others refer to.
 
-    If there are very many, it sends in parts, with commits between them. `waiting` has the rest.
+    It responds to subscriptions, and sends changes to subscribers.
+
+    If there are very many, it sends in chunks, with commits between them. The store `<name>-waiting` has the rest.
     """
 
     def __init__(self, task: TaskContext, store: str, view: View, key: Serde, value: Serde) -> None:
         super().__init__()
-        self._references = task.references(store)
-        self._waiting = task.store(f"{store}-waiting")
+        self._references = task.state.get_references(store)
+        self._waiting = task.state.get_store(f"{store}-waiting")
         self._view = view
         self._key = key
         self._value = value
 
     async def subscribe(self, records: Records) -> None:
-        """Process subscriptions."""
+        """Store or delete the reference of each subscription, and forward a response if its instruction says so."""
         await self._view.load([key for key in records.keys if key is not None])
-        put = self._references.put
-        encode = self._key.encode
+        put_reference = self._references.put
+        encode_key = self._key.encode
         keys: list[bytes] = []
         responses: list[Response] = []
         times_ms: list[int] = []
-        places: list[int] = []
-        for place, (key, each, time_ms) in enumerate(zip(records.keys, records.values, records.times_ms, strict=True)):
-            deleted = each.answer in (Answer.DELETE, Answer.DELETE_SILENTLY)
-            found = None
-            if (field := encode(key)) is not None:
-                put(field, ROW.pack(each.partition) + each.key, None if deleted else each.digest)
-                found = self._view.get(key)
-            if each.answer == Answer.DELETE_SILENTLY or (each.answer == Answer.IF_FOUND and found is None):
+        indexes: list[int] = []
+        columns = zip(records.keys, records.values, records.times_ms, strict=True)
+        for index, (foreign_key, subscription, time_ms) in enumerate(columns):
+            instruction, partition, digest, subscriber_key = subscription
+            is_deletion = instruction in (Instruction.DELETE, Instruction.DELETE_SILENTLY)
+            row = None
+            field = encode_key(foreign_key)
+            if field is not None:
+                put_reference(field, ROW_PARTITION.pack(partition) + subscriber_key, None if is_deletion else digest)
+                row = self._view.get(foreign_key)
+            if instruction == Instruction.DELETE_SILENTLY or (
+                instruction == Instruction.RESPOND_IF_FOUND and row is None
+            ):
                 continue
-            value = None if found is None or deleted else self._value.encode(found.value)
-            keys.append(each.key)
-            responses.append(Response(each.partition, each.digest, value))
-            times_ms.append(time_ms if found is None else max(time_ms, found.time_ms))
-            places.append(place)
-        await self.forward(records.at(places)._replace(keys=keys, values=responses, times_ms=times_ms))
+            value = None if row is None or is_deletion else self._value.encode(row.value)
+            keys.append(subscriber_key)
+            responses.append(Response(partition, digest, value))
+            times_ms.append(time_ms if row is None else max(time_ms, row.time_ms))
+            indexes.append(index)
+        await self.forward(records.select_at(indexes)._replace(keys=keys, values=responses, times_ms=times_ms))
 
     async def change(self, records: Records) -> None:
-        """Process changes of rows."""
+        """Send changes of the referenced rows to their subscribers, and store what does not fit into this commit.
+
+        If earlier changes are still unsent, the new ones wait behind them.
+        """
         keys: Any = map(self._key.encode, records.keys)
         values = map(self._value.encode, records.values)
-        changed = list(map(Changed, keys, values, records.times_ms, records.now_ms, records.headers))
-        await self._waiting.load([REST])
-        before = self._waiting.get(REST)
-        if rest := await self._send(changed) if before is None else _decode_rest(before) + changed:
-            self._waiting.put(REST, _encode_rest(rest))
+        changes = list(map(UnsentChange, keys, values, records.times_ms, records.now_ms, records.headers))
+        await self._waiting.load([UNSENT_FIELD])
+        stored_unsent = self._waiting.get(UNSENT_FIELD)
+        if stored_unsent is None:
+            unsent = await self._send(changes)
+        else:
+            unsent = _decode_unsent(stored_unsent) + changes
+        if unsent:
+            self._waiting.put(UNSENT_FIELD, _encode_unsent(unsent))
 
     @property
-    def next_ms(self) -> float:
-        """Whether there is a rest, maybe one that an earlier owner has left."""
-        return math.inf if self._waiting.is_missing(REST) else -math.inf
+    def next_due_ms(self) -> float:
+        """-infinity if changes may be unsent, also by an earlier owner of the task: then `advance` is due at once."""
+        return math.inf if self._waiting.is_known_missing(UNSENT_FIELD) else -math.inf
 
     async def advance(self, now_ms: int) -> bool:
-        await self._waiting.load([REST])
-        data = self._waiting.get(REST)
+        """Send the next chunk of the stored unsent changes. Return whether some are still left."""
+        await self._waiting.load([UNSENT_FIELD])
+        data = self._waiting.get(UNSENT_FIELD)
         if data is None:
             return False
-        rest = await self._send(_decode_rest(data))
-        self._waiting.put(REST, _encode_rest(rest) if rest else None)
-        return bool(rest)
+        unsent = await self._send(_decode_unsent(data))
+        self._waiting.put(UNSENT_FIELD, _encode_unsent(unsent) if unsent else None)
+        return bool(unsent)
 
-    async def _send(self, changed: list[Changed]) -> list[Changed]:
-        """Send changes to their subscribers, in order, until it is enough for one commit. Returns the rest."""
-        sent: list[tuple[bytes, Response, int, Headers, int]] = []
-        room = PART_BYTES
-        done = 0
-        while done < len(changed) and room > 0:
-            some = changed[done : done + READS]
-            pages = await asyncio.gather(*(self._references.read(each.key, each.after, PAGE) for each in some))
-            for each, page in zip(some, pages, strict=True):
-                size = RESPONSE_BYTES + len(each.value or b"")
-                while page and room > 0:
-                    for digest, row in sorted(page, key=itemgetter(1)):
-                        response = Response(ROW.unpack_from(row)[0], digest, each.value)
-                        sent.append((row[ROW.size :], response, each.time_ms, each.headers, each.now_ms))
-                    room -= len(page) * size
-                    each = each._replace(after=page[-1])
-                    page = await self._references.read(each.key, each.after, PAGE) if len(page) == PAGE else []
-                if page:
-                    changed[done] = each
+    async def _send(self, changes: list[UnsentChange]) -> list[UnsentChange]:
+        """Forward a response for each subscriber of each change, in order, until about `PART_BYTES` are sent.
+
+        Return the changes that are left. The first of them notes how far it has got.
+        """
+        responses: list[tuple[bytes, Response, int, Headers, int]] = []
+        bytes_left = PART_BYTES
+        done_count = 0
+        read_references = self._references.read
+        while done_count < len(changes) and bytes_left > 0:
+            chunk = changes[done_count : done_count + CONCURRENT_READS]
+            first_pages = await asyncio.gather(*(read_references(change.key, change.after, PAGE) for change in chunk))
+            for change, page in zip(chunk, first_pages, strict=True):
+                response_bytes = RESPONSE_BYTES + len(change.value or b"")
+                while page and bytes_left > 0:
+                    for digest, subscriber in sorted(page, key=itemgetter(1)):
+                        [partition] = ROW_PARTITION.unpack_from(subscriber)
+                        key = subscriber[ROW_PARTITION.size :]
+                        response = Response(partition, digest, change.value)
+                        responses.append((key, response, change.time_ms, change.headers, change.now_ms))
+                    bytes_left -= len(page) * response_bytes
+                    change = change._replace(after=page[-1])
+                    page = await read_references(change.key, change.after, PAGE) if len(page) == PAGE else []
+                if page:  # there is no room for it
+                    changes[done_count] = change
                     break
-                done += 1
-        await self.forward(Records.of(sent))
-        return changed[done:]
+                done_count += 1
+        await self.forward(Records.from_rows(responses))
+        return changes[done_count:]
 
 
 class ResponseSink(Sink):
     """Sends each response to the partition of its subscription. So the rows can be in any partition."""
 
-    def partitions(self, records: Records, keys: Sequence[bytes | None]) -> Iterable[TopicPartition]:
+    def choose_partitions(self, records: Records, keys: Sequence[bytes | None]) -> Iterable[TopicPartition]:
+        """Return the partition that each response names, whatever its key is."""
         return [TopicPartition(self.topic, response.partition) for response in records.values]
 
 
@@ -268,35 +306,45 @@ class Responses(Operator):
         self._joiner = joiner
 
     async def process(self, records: Records) -> None:
+        """Join each response with its row, and forward the results. Drop responses for rows that have changed since."""
         await self._view.load(records.keys)
         results: list[Any] = []
-        current: list[bool] = []
+        are_current: list[bool] = []
         for key, response in zip(records.keys, records.values, strict=True):
-            found = self._view.get(key)
-            row = None if found is None else found.value
+            timed_row = self._view.get(key)
+            row = None if timed_row is None else timed_row.value
             field = self._key.encode(key)
             assert field is not None
-            current.append(digest_of(field, self._value.encode(row)) == response.digest)
-            if not current[-1] and row is not None and (data := self._view.data(key)):  # its class may have changed
-                current[-1] = digest_of(field, data) == response.digest
-            results.append(self._joiner.join(key, row, response.value) if current[-1] else None)
-        await self.forward(records.with_values(results).where(current))
+            is_current = hash_row(field, self._value.encode(row)) == response.digest
+            if not is_current and row is not None:
+                # Its class may have changed, so that it is encoded in another way now.
+                stored_bytes = self._view.get_source_bytes(key)
+                is_current = bool(stored_bytes) and hash_row(field, stored_bytes) == response.digest
+            are_current.append(is_current)
+            results.append(self._joiner.join(key, row, response.value) if is_current else None)
+        await self.forward(records.with_values(results).select_where(are_current))
 
 
-def _encode_rest(rest: Sequence[Changed]) -> bytes:
-    """JSON has no bytes, so they become text with the same characters."""
-    return orjson.dumps([tuple(each) for each in rest], lambda data: data.decode("latin-1"))
+def _encode_unsent(changes: Sequence[UnsentChange]) -> bytes:
+    """Encode unsent changes as JSON. It has no bytes, so they become strings with the same characters (Latin-1)."""
+    return orjson.dumps([tuple(change) for change in changes], lambda data: data.decode("latin-1"))
 
 
-def _decode_rest(data: bytes) -> list[Changed]:
-    return [
-        Changed(
-            key.encode("latin-1"),
-            None if value is None else value.encode("latin-1"),
-            time_ms,
-            now_ms,
-            [(name, None if data is None else data.encode("latin-1")) for name, data in headers],
-            (after[0], after[1].encode("latin-1")),
+def _decode_unsent(data: bytes) -> list[UnsentChange]:
+    """Decode unsent changes from JSON, in which their bytes are Latin-1 strings."""
+
+    def to_bytes(text: str | None) -> bytes | None:
+        return None if text is None else text.encode("latin-1")
+
+    changes = []
+    for key, value, time_ms, now_ms, text_headers, (after_digest, after_row) in orjson.loads(data):
+        change = UnsentChange(
+            key=key.encode("latin-1"),
+            value=to_bytes(value),
+            time_ms=time_ms,
+            now_ms=now_ms,
+            headers=[(name, to_bytes(text)) for name, text in text_headers],
+            after=(after_digest, after_row.encode("latin-1")),
         )
-        for key, value, time_ms, now_ms, headers, after in orjson.loads(data)
-    ]
+        changes.append(change)
+    return changes

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.late import LateRecords
 from redbroker.streams.records import Records
-from redbroker.streams.stores.key_window import END, NEXT, KeyWindow, read_windows, write_windows
+from redbroker.streams.stores.key_window import NEXT_DUE, KeyWindow, decode_windows, encode_windows, get_end_ms
 from redbroker.streams.stores.store import Store
-from redbroker.streams.stores.view import Valued, View
+from redbroker.streams.stores.view import TimedValue, View
 from redbroker.streams.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from redbroker.streams.values.serdes import Serde
 
 
-MANY = 100
-KNOWN_MAX = 10
+MANY_WINDOWS = 100
+DECODED_KEYS_MAX = 10
 """So many keys with many windows stay decoded for the next batch."""
 CHANGES_MAX = 1_000
 """Changes of windows before the event loop can do something else."""
@@ -53,27 +53,27 @@ class KeyWindows(Operator):
     needs_value = False
     """Whether records without a value are skipped."""
 
-    def __init__(self, task: TaskContext, of: Aggregation, *, close_ms: int, keep_ms: int) -> None:
+    def __init__(self, task: TaskContext, aggregation: Aggregation, *, close_ms: int, keep_ms: int) -> None:
         super().__init__()
-        self._store = task.store(of.store)
-        self._timers = task.timers(of.store)
-        self._late = LateRecords(task, of)
+        self._store = task.state.get_store(aggregation.store)
+        self._timers = task.state.get_timers(aggregation.store)
+        self._late = LateRecords(task, aggregation)
         self._counts = task.counts
         self._batch = task.batch
-        self._name = of.store
-        self._key = of.key
-        self._value = of.result
-        self._initial = of.initial
-        self._update = of.update
-        self._known: dict[bytes, tuple[bytes, list[KeyWindow]]] = {}  # keys with many windows: as stored, and decoded
-        self._final = of.final
+        self._name = aggregation.store
+        self._key = aggregation.key
+        self._value = aggregation.result
+        self._initial = aggregation.initial
+        self._update = aggregation.update
+        self._decoded: dict[bytes, tuple[bytes, list[KeyWindow]]] = {}  # keys with many windows: stored, and decoded
+        self._is_final = aggregation.is_final
         self._close_ms = close_ms
-        self._keep_ms = max(keep_ms, of.retention_ms)
+        self._keep_ms = max(keep_ms, aggregation.retention_ms)
 
     @property
-    def next_ms(self) -> float:
-        """No window is due before this stream time."""
-        return self._timers.next_ms
+    def next_due_ms(self) -> float:
+        """The stream time before which no window is due."""
+        return self._timers.next_due_ms
 
     def add(
         self, windows: list[KeyWindow], key: Any, value: Any, time_ms: int, now_ms: int
@@ -85,128 +85,163 @@ class KeyWindows(Operator):
         raise NotImplementedError
 
     async def process(self, records: Records) -> None:
-        records = self._counts.usable(self._name, records, values=self.needs_value)
+        """Add each record to the windows of its key, store these, and report late records.
+
+        Unless only final results are wanted, each change of a window is forwarded.
+        """
+        records = self._counts.skip_incomplete(self._name, records, needs_value=self.needs_value)
         if not records.keys:
             return
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
-        windows = {field: self._windows(field) for field in dict.fromkeys(fields)}
+        windows_by_field = {field: self._get_windows(field) for field in dict.fromkeys(fields)}
         results: list[Row] = []
-        late = []
-        count = 0
+        are_late = []
+        change_count = 0
         for field, key, value, time_ms, headers, now_ms in zip(
             fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=True
         ):
-            changed, is_late = self.add(windows[field], key, value, time_ms, now_ms)
-            late.append(is_late)
-            count += len(changed)
-            if count > CHANGES_MAX:
-                self._batch.expect(self._name, count)
+            changes, is_late = self.add(windows_by_field[field], key, value, time_ms, now_ms)
+            are_late.append(is_late)
+            change_count += len(changes)
+            if change_count > CHANGES_MAX:
+                self._batch.expect_results(self._name, change_count)
                 await asyncio.sleep(0)
-                count = 0
-            if not self._final:
-                for window, new, old in changed:
-                    name = WindowedKey(key, window.start_ms, window.end_ms)
-                    results.append((name, new, window.time_ms, headers, now_ms, old))
-        for field, some in windows.items():
-            self._save(field, some)
-        if any(late):
-            await self._late.add(records, late)
-        await self.forward(Records.of(results))
+                change_count = 0
+            if not self._is_final:
+                for window, new, old in changes:
+                    windowed_key = WindowedKey(key, window.start_ms, window.end_ms)
+                    results.append((windowed_key, new, window.time_ms, headers, now_ms, old))
+        for field, key_windows in windows_by_field.items():
+            self._save_windows(field, key_windows)
+        if any(are_late):
+            await self._late.report(records, are_late)
+        await self.forward(Records.from_rows(results))
 
-    def _windows(self, field: bytes) -> list[KeyWindow]:
-        """The windows of a key, in the order of their end. The caller may change the list, and saves it."""
+    def _get_windows(self, field: bytes) -> list[KeyWindow]:
+        """Return the windows of a loaded key, in the order of their end.
+
+        The caller may change the list, and saves it.
+        """
         stored = self._store.get(field)
         if stored is None:
             return []
-        known = self._known.pop(field, None)
-        if known is not None and known[0] is stored:
-            return known[1]
-        windows = read_windows(stored)
+        if field in self._decoded:
+            cached_bytes, cached_windows = self._decoded.pop(field)
+            if cached_bytes is stored:
+                return cached_windows
+        windows = decode_windows(stored)
         if len(windows) > 1:
-            windows.sort(key=END)
+            windows.sort(key=get_end_ms)
         return windows
 
-    def _save(self, field: bytes, windows: list[KeyWindow]) -> None:
-        """Store the windows of a key, and when the first of them is due."""
+    def _save_windows(self, field: bytes, windows: list[KeyWindow]) -> None:
+        """Store the windows of a key, or delete the key if it has none.
+
+        Its timer is set if the key is new, or if a window is due before the stored time. It is never moved to later.
+        """
         stored = self._store.get(field)
         if not windows:
             if stored is not None:
                 self._store.put(field, None)
                 self._timers.put(field, None)
             return
-        next_ms = self._due_ms(windows[0])
-        if windows[0].is_out:  # a later window can be due earlier, for its result
-            next_ms = min([next_ms, *(self._due_ms(each) for each in windows if not each.is_out)])
-        if stored is None or next_ms < NEXT.unpack_from(stored)[0]:
-            self._timers.put(field, next_ms)
+        next_due_ms = self._compute_due_time(windows[0])
+        if windows[0].is_emitted:  # a later window can be due earlier, for its result
+            next_due_ms = min(
+                [next_due_ms, *(self._compute_due_time(window) for window in windows if not window.is_emitted)]
+            )
+        if stored is None or next_due_ms < NEXT_DUE.unpack_from(stored)[0]:
+            self._timers.put(field, next_due_ms)
         else:
-            next_ms = NEXT.unpack_from(stored)[0]
-        stored = write_windows(next_ms, windows)
+            next_due_ms = NEXT_DUE.unpack_from(stored)[0]
+        stored = encode_windows(next_due_ms, windows)
         self._store.put(field, stored)
-        if len(windows) > MANY:
-            if len(self._known) == KNOWN_MAX:
-                self._known.clear()
-            self._known[field] = stored, windows
+        if len(windows) > MANY_WINDOWS:
+            if len(self._decoded) == DECODED_KEYS_MAX:
+                self._decoded.clear()
+            self._decoded[field] = stored, windows
 
-    def _due_ms(self, window: KeyWindow) -> int:
-        """When something must be done with a window. Its end is not included, so it is one ms later."""
-        return window.end_ms + 1 + (self._close_ms if self._final and not window.is_out else self._keep_ms)
+    def _compute_due_time(self, window: KeyWindow) -> int:
+        """Return the stream time at which a window's final result is due, or else at which it can be deleted."""
+        awaits_result = self._is_final and not window.is_emitted
+        wait_ms = self._close_ms if awaits_result else self._keep_ms
+        return window.end_ms + 1 + wait_ms  # the end belongs to the window
 
     async def advance(self, now_ms: int) -> bool:
-        """Forward the results of closed windows, in the order of their end, then key. Delete what is not needed."""
-        due = await self._timers.due(now_ms, KEYS_MAX)
-        more = len(due) == KEYS_MAX
-        last = due[-1] if more else (math.inf, b"")  # other keys can have windows after this one
-        await self._store.load([field for _, field in due])
-        closed: list[tuple[int, bytes, KeyWindow]] = []
-        ended_ms = now_ms - 1 - (self._close_ms if self._final else self._keep_ms)
-        for _, field in due:
-            kept = []
-            windows = self._windows(field)
-            count = bisect_right(windows, ended_ms, key=END)  # nothing is due for the others
-            for window in windows[:count]:
-                due_ms = self._due_ms(window)
-                if self._final and not window.is_out:
-                    if due_ms > now_ms or (due_ms, field) > last:
-                        kept.append(window)
-                        continue
-                    closed.append((window.end_ms, field, window))
-                    due_ms = window.end_ms + 1 + self._keep_ms
-                if due_ms > now_ms:
-                    kept.append(KeyWindow(window.start_ms, window.end_ms, window.time_ms, window.data, self._final))
-            windows[:count] = kept
-            self._store.put(field, None)
-            self._save(field, windows)
-        closed.sort(key=lambda each: each[:2])
-        keys = [WindowedKey(self._key.decode(field), each.start_ms, each.end_ms) for _, field, each in closed]
-        values = [self._value.decode(each.data) for _, _, each in closed]
-        times_ms = [each.time_ms for _, _, each in closed]
-        await self.forward(Records(keys, values, times_ms, [()] * len(keys), times_ms))
-        return more
+        """Forward the final results of closed windows, in the order of their end, then key. Delete outdated windows.
+
+        Return True if more keys may be due.
+        """
+        due_timers = await self._timers.pop_due(now_ms, KEYS_MAX)
+        has_more = len(due_timers) == KEYS_MAX
+        last_timer = due_timers[-1] if has_more else (math.inf, b"")  # other keys can have windows after this one
+        await self._store.load([field for _, field in due_timers])
+        closed: list[tuple[bytes, KeyWindow]] = []
+        for _, field in due_timers:
+            closed += self._close_windows(field, now_ms, last_timer)
+        closed.sort(key=lambda pair: (pair[1].end_ms, pair[0]))
+        keys = [WindowedKey(self._key.decode(field), window.start_ms, window.end_ms) for field, window in closed]
+        values = [self._value.decode(window.data) for _, window in closed]
+        times_ms = [window.time_ms for _, window in closed]
+        await self.forward(Records(keys, values, times_ms, headers=[()] * len(keys), now_ms=times_ms))
+        return has_more
+
+    def _close_windows(
+        self, field: bytes, now_ms: int, last_timer: tuple[float, bytes]
+    ) -> list[tuple[bytes, KeyWindow]]:
+        """Delete the outdated windows of a key whose timer has come, and set its next timer.
+
+        Return (field, window) for each window whose final result is due. A result that is due after `last_timer` waits
+        for the next call of `advance`, so that results stay in order.
+        """
+        windows = self._get_windows(field)
+        last_due_end_ms = now_ms - 1 - (self._close_ms if self._is_final else self._keep_ms)
+        due_count = bisect_right(windows, last_due_end_ms, key=get_end_ms)  # nothing is due for the others
+        closed = []
+        kept = []
+        for window in windows[:due_count]:
+            due_ms = self._compute_due_time(window)
+            if self._is_final and not window.is_emitted:
+                if due_ms > now_ms or (due_ms, field) > last_timer:
+                    kept.append(window)
+                    continue
+                closed.append((field, window))
+                due_ms = window.end_ms + 1 + self._keep_ms
+            if due_ms > now_ms:
+                kept.append(
+                    KeyWindow(window.start_ms, window.end_ms, window.time_ms, window.data, is_emitted=self._is_final)
+                )
+        windows[:due_count] = kept
+        self._store.put(field, None)  # then the key counts as new, and gets a new timer
+        self._save_windows(field, windows)
+        return closed
 
 
 class KeyWindowView(View):
-    """Reads windows by `WindowedKey`, for other operators of the same task: see `View`."""
+    """Reads sliding windows and sessions by `WindowedKey`, for other operators of the same task."""
 
     def __init__(self, store: Store, key: Serde, value: Serde) -> None:
         self._store = store
         self._encode = key.encode
         self._decode = value.decode
-        self._read: dict[bytes, tuple[bytes | None, dict[tuple[int, int], KeyWindow]]] = {}
+        self._decoded: dict[bytes, tuple[bytes | None, dict[tuple[int, int], KeyWindow]]] = {}
         """By key: its windows as they are stored, and by start and end."""
 
     async def load(self, keys: Iterable[WindowedKey[Any]]) -> None:
-        """Read the values of some keys."""
-        self._read.clear()
-        await self._store.load([self._encode(each.key) or b"" for each in keys])
+        """Read all windows of these keys from Redis."""
+        self._decoded.clear()
+        await self._store.load([self._encode(windowed_key.key) or b"" for windowed_key in keys])
 
-    def get(self, key: WindowedKey[Any]) -> Valued | None:
-        """The value of a key; None if there is no such window."""
+    def get(self, key: WindowedKey[Any]) -> TimedValue | None:
+        """Return the value and time of a loaded key's window; None if there is no such window."""
         field = self._encode(key.key) or b""
         stored = self._store.get(field)
-        read = self._read.get(field)
-        if read is None or read[0] is not stored:
-            read = self._read[field] = stored, {(each.start_ms, each.end_ms): each for each in read_windows(stored)}
-        found = read[1].get((key.start_ms, key.end_ms))
-        return None if found is None else Valued(self._decode(found.data), found.time_ms)
+        if field not in self._decoded or self._decoded[field][0] is not stored:
+            self._decoded[field] = (
+                stored,
+                {(window.start_ms, window.end_ms): window for window in decode_windows(stored)},
+            )
+        _, windows_by_bounds = self._decoded[field]
+        window = windows_by_bounds.get((key.start_ms, key.end_ms))
+        return None if window is None else TimedValue(self._decode(window.data), window.time_ms)

@@ -8,44 +8,48 @@ from typing import TYPE_CHECKING
 from redbroker.base.units import counted
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.records import Records
-from redbroker.streams.timestamps import time_text
+from redbroker.streams.timestamps import format_time
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operators.aggregation import Aggregation
 
 
-def count_late(task: TaskContext, operation: str, records: Records, late: Sequence[bool]) -> None:
-    """Count the records that are `late`, and log the first of them with what has made it so."""
-    if not any(late):
+def count_late(task: TaskContext, operation: str, records: Records, is_late: Sequence[bool]) -> None:
+    """Count the records for which `is_late` is true, and warn about the first, with what has moved the stream time."""
+    if not any(is_late):
         return
-    place = late.index(True)
-    count = sum(late)
-    now_ms = records.now_ms[place]
-    task.counts.add(operation, "late", count)
+    first_index = is_late.index(True)
+    late_count = sum(is_late)
+    now_ms = records.now_ms[first_index]
+    task.counts.add(operation, "late", late_count)
     task.counts.warn(
         ("late", operation),
         "%s came too late for %s in partition %d. The first has the time %s, and the stream time was moved to %s by %s."
         " Fix: correct the clock of its producer, or allow more time with grace= or history=.",
-        counted(count, "record"),
+        counted(late_count, "record"),
         operation,
         task.partition,
-        time_text(records.times_ms[place]),
-        time_text(now_ms),
-        task.time.cause(now_ms) or "a record with that time",
+        format_time(records.times_ms[first_index]),
+        format_time(now_ms),
+        task.time.describe_cause(now_ms) or "a record with that time",
     )
 
 
 class LateRecords:
     """Counts late records, and sends them to the topic for them, if there is one."""
 
-    def __init__(self, task: TaskContext, of: Aggregation) -> None:
+    def __init__(self, task: TaskContext, aggregation: Aggregation) -> None:
         self._task = task
-        self._operation = of.store
-        self._sink = None if of.late is None else Sink(task, of.late, of.key.for_others(), of.value.for_others())
+        self._operation = aggregation.store
+        self._sink: Sink | None = None
+        if aggregation.late_topic is not None:
+            key = aggregation.key.for_others()
+            value = aggregation.value.for_others()
+            self._sink = Sink(task, aggregation.late_topic, key, value)
 
-    async def add(self, records: Records, late: Sequence[bool]) -> None:
-        """Add the records that are `late`, unchanged."""
-        count_late(self._task, self._operation, records, late)
+    async def report(self, records: Records, is_late: Sequence[bool]) -> None:
+        """Count the records for which `is_late` is true, and send them unchanged to the late topic, if any."""
+        count_late(self._task, self._operation, records, is_late)
         if self._sink is not None:
-            await self._sink.process(records.where(late))
+            await self._sink.process(records.select_where(is_late))

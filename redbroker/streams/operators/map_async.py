@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from redbroker.streams.functions import cancelled_as_failure
+from redbroker.streams.functions import treat_cancel_as_failure
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 
@@ -23,18 +23,22 @@ class MapAsync(Operator):
         self._concurrency = concurrency
 
     async def process(self, records: Records) -> None:
+        """Forward the records with the function's results as their values, in order.
+
+        Raises the first error of a call.
+        """
         results: list[Any] = [None] * len(records.keys)
         rows = enumerate(zip(records.keys, records.values, strict=True))  # shared: each worker takes the next one
 
         async def work() -> None:
-            for place, (key, value) in rows:
-                with cancelled_as_failure():
-                    results[place] = await self._function(key, value)
+            for index, (key, value) in rows:
+                with treat_cancel_as_failure():
+                    results[index] = await self._function(key, value)
 
         try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(min(self._concurrency, len(results))):
                     group.create_task(work())
-        except ExceptionGroup as failed:
-            raise failed.exceptions[0] from None
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
         await self.forward(records.with_values(results))

@@ -7,8 +7,8 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.functions import cancelled_as_failure, own_copy
-from redbroker.streams.marks import without_marks
+from redbroker.streams.functions import copy_if_mutable, treat_cancel_as_failure
+from redbroker.streams.marks import remove_marks
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 
@@ -26,13 +26,19 @@ LATEST_MS = 1 << 52
 
 
 class KeyContext:
-    """The `ctx` of a function that `process` calls.
+    """The `ctx` that `process` passes to its function and to `on_timer`: the state and the timer of one key.
 
-    key           the key of the record
-    state         a value of any type for topics. What the function leaves here is stored; None deletes it
-    timestamp_ms  time of the record, or of the timer
-    now_ms        the stream time
+    key           the key of the record, or of the timer
+    state         the state of this key; None at first. It can have any type that a topic can have. What the function
+                  leaves here is stored; None deletes it
+    timestamp_ms  the time of the record, or of the timer, in ms since 1970
+    now_ms        the stream time: the largest timestamp that the task has reached
     clock_ms      the time of the clock, which a test can move
+
+    def count_visits(visit, ctx):
+        ctx.state = (ctx.state or 0) + 1
+        ctx.forward(ctx.state)
+    visits.process(count_visits, store="visits")
     """
 
     __slots__ = ("_headers", "_results", "clock_ms", "is_by_clock", "key", "now_ms", "state", "timer", "timestamp_ms")
@@ -40,7 +46,7 @@ class KeyContext:
     def __init__(self, results: list[Row], clock_ms: int = -1) -> None:
         self._results = results
         self.clock_ms = clock_ms
-        self.timer: tuple[int | None] | None = None  # what the function sets
+        self.timer: tuple[int | None] | None = None  # None: unchanged. (None,): cancelled. Otherwise (due time,)
         self.is_by_clock = False
         self.key: Any = None
         self.state: Any = None
@@ -50,36 +56,45 @@ class KeyContext:
 
     @property
     def headers(self) -> Headers:
-        """Headers of the record, which its results have, too."""
-        return self._headers and without_marks(self._headers)
+        """The headers of the record, as (name, value) pairs. Its results get them, too. A timer has none."""
+        return remove_marks(self._headers) if self._headers else self._headers
 
     def forward(self, value: Any, *, timestamp_ms: int | None = None) -> None:
-        """Pass a value with the same key to the next operation."""
+        """Pass a copy of `value` to the next operation, with the current key and headers. Call it once for each result.
+
+        The result has the time `timestamp_ms`; by default that of the record or timer. Raises ValueError if this is not
+        a time in ms since 1970.
+        """
         time_ms = self.timestamp_ms if timestamp_ms is None else int(timestamp_ms)
         if not 0 <= time_ms <= LATEST_MS:
             raise ValueError(f"timestamp_ms = {timestamp_ms} is wrong: it is a time in ms since 1970")
-        self._results.append((self.key, own_copy(value), time_ms, self._headers, self.now_ms))
+        self._results.append((self.key, copy_if_mutable(value), time_ms, self._headers, self.now_ms))
 
     def set_timer(self, due_ms: int, *, clock: bool = False) -> None:
-        """Call `on_timer` for this key when the stream time is `due_ms`. It replaces the timer that the key has.
+        """Have `on_timer` called for this key when the stream time reaches `due_ms`.
 
-        With `clock=True`, the time of the clock counts, also if no records arrive: `set_timer(ctx.clock_ms + 60_000,
-        clock=True)`. `on_timer` can set the next one, which must be later.
+        It replaces the key's earlier timer.
+
+        With `clock=True`, the time of the clock counts instead, also if no records arrive. `on_timer` can set the next
+        timer. That must be later: otherwise the call fails with ValueError.
+
+        ctx.set_timer(ctx.timestamp_ms + 60_000)
+        ctx.set_timer(ctx.clock_ms + 60_000, clock=True)
         """
         self.timer = (min(int(due_ms), LATEST_MS),)
         self.is_by_clock = clock
 
     def cancel_timer(self) -> None:
-        """Remove the timer of this key."""
+        """Remove the timer of this key, if it has one, so that `on_timer` is not called."""
         self.timer = (None,)
         self.is_by_clock = False
 
 
 class Process(Operator):
-    """`function(key, value, ctx)` for each record, and `on_timer(key, ctx)` for each timer. Null keys are skipped.
+    """Calls `function(key, value, ctx)` for each record, and `on_timer(key, ctx)` for each timer.
 
-    Timers that are due at the time of a record are called before it. So the results do not depend on how records are
-    split into batches.
+    Records without a key are skipped. Timers that are due at the time of a record are called before it. So the results
+    do not depend on how records are split into batches.
     """
 
     def __init__(
@@ -92,11 +107,11 @@ class Process(Operator):
         on_timer: Callable[[Any, KeyContext], None] | None,
     ) -> None:
         super().__init__()
-        self._store = task.store(store)
-        self._timers = task.timers(store)
+        self._store = task.state.get_store(store)
+        self._timers = task.state.get_timers(store)
         self._time = task.time
         self._task = task
-        self._clock_timers = task.clock_timers(store)
+        self._clock_timers = task.state.get_clock_timers(store)
         self._counts = task.counts
         self._batch = task.batch
         self._name = store
@@ -104,10 +119,14 @@ class Process(Operator):
         self._value = value
         self._function = function
         self._on_timer = on_timer
-        self._leave_out = task.leave_out
+        self._report_failed_timer = task.report_failed_timer
 
     async def process(self, records: Records) -> None:
-        records = self._counts.usable(self._name, records)
+        """Call the function for each record with its key's state, and `on_timer` for timers that are due between.
+
+        Then forward what they have passed to `ctx.forward`.
+        """
+        records = self._counts.skip_incomplete(self._name, records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
         results: list[Row] = []
@@ -117,78 +136,96 @@ class Process(Operator):
         for field, key, value, time_ms, headers, now_ms in zip(
             fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=True
         ):
-            if timers.next_ms <= (due_ms := self._time.due_at(now_ms)):
+            due_ms = self._time.cap_due_time(now_ms)
+            if timers.next_due_ms <= due_ms:
                 while await self._call_timers(timers, due_ms, results):
                     pass
-            stored = self._begin(ctx, field, key, time_ms, now_ms, headers)
+            stored = self._prepare_context(ctx, field, key, time_ms, now_ms, headers)
             function(key, value, ctx)
-            self._end(ctx, field, stored)
-            if ctx.timer is not None and timers.next_ms <= due_ms:  # a late record has set it
-                while await self._call_timers(timers, due_ms, results, due_ms):
+            self._save_context(ctx, field, stored)
+            if ctx.timer is not None and timers.next_due_ms <= due_ms:  # a late record has set it
+                while await self._call_timers(timers, due_ms, results, done_ms=due_ms):
                     pass
-        await self.forward(Records.of(results))
+        await self.forward(Records.from_rows(results))
 
     @property
-    def next_ms(self) -> float:
-        return self._timers.next_ms
+    def next_due_ms(self) -> float:
+        return self._timers.next_due_ms
 
     @property
-    def next_clock_ms(self) -> float:
-        return self._clock_timers.next_ms
+    def next_due_clock_ms(self) -> float:
+        return self._clock_timers.next_due_ms
 
     async def advance(self, now_ms: int) -> bool:
+        """Call `on_timer` for timers that are due by the stream time, then by the clock.
+
+        Return whether there were any.
+        """
         results: list[Row] = []
-        more = await self._call_timers(self._timers, now_ms, results)
-        more |= await self._call_timers(self._clock_timers, self._task.clock_ms, results)
-        await self.forward(Records.of(results))
-        return more
+        had_timers = await self._call_timers(self._timers, now_ms, results)
+        had_timers |= await self._call_timers(self._clock_timers, self._task.clock_ms, results)
+        await self.forward(Records.from_rows(results))
+        return had_timers
 
     async def _call_timers(self, timers: Timers, now_ms: int, results: list[Row], done_ms: int = -1) -> bool:
-        """Call `on_timer` for some timers up to `now_ms`, earliest first, and add results. False if none was due.
+        """Call `on_timer` for up to `DUE_MAX` timers that are due at `now_ms`, earliest first.
 
-        `done_ms`: what was due up to this time is done. So the results must not be earlier for later operations.
+        Return False if none was.
+
+        Its results are added to `results`. If a call fails, its results and its state are dropped, and the failure is
+        reported, which can raise. `done_ms` is the stream time up to which everything is done already, or -1. For later
+        operations, the results must not be earlier.
         """
-        due = await timers.due(now_ms, DUE_MAX)
+        due_timers = await timers.pop_due(now_ms, DUE_MAX)
         is_by_clock = timers is self._clock_timers
         if is_by_clock:
             done_ms = self._time.now_ms
-        if len(due) == DUE_MAX:  # there can be millions, and the group waits for heartbeats
+        if len(due_timers) == DUE_MAX:  # there can be millions, and the group waits for heartbeats
             await asyncio.sleep(0)
-        self._batch.expect(self._name, len(due))
-        await self._store.load([field for _, field in due])
+        self._batch.expect_results(self._name, len(due_timers))
+        await self._store.load([field for _, field in due_timers])
         ctx = KeyContext(results, self._task.clock_ms)
-        for due_ms, field in due:
+        for due_ms, field in due_timers:
             key = self._key.decode(field)
-            stored = self._begin(ctx, field, key, due_ms, done_ms if is_by_clock else max(due_ms, done_ms), ())
-            count = len(results)
+            stream_ms = done_ms if is_by_clock else max(due_ms, done_ms)
+            stored = self._prepare_context(ctx, field, key, time_ms=due_ms, now_ms=stream_ms, headers=())
+            result_count = len(results)
             try:
                 if self._on_timer is not None:
-                    with cancelled_as_failure():
+                    with treat_cancel_as_failure():
                         self._on_timer(key, ctx)
-                again_ms = None if ctx.timer is None or ctx.is_by_clock != is_by_clock else ctx.timer[0]
-                if again_ms is not None and again_ms <= due_ms:
-                    raise ValueError(f"on_timer has set the timer {again_ms} again, which would never end")
-                self._end(ctx, field, stored)
+                next_timer_ms = None if ctx.timer is None or ctx.is_by_clock != is_by_clock else ctx.timer[0]
+                if next_timer_ms is not None and next_timer_ms <= due_ms:
+                    raise ValueError(f"on_timer has set the timer {next_timer_ms} again, which would never end")
+                self._save_context(ctx, field, stored)
             except Exception as error:
-                del results[count:]
-                self._leave_out(self._name, key, self._value.decode(stored), error)
-        return bool(due)
+                del results[result_count:]
+                self._report_failed_timer(self._name, key, self._value.decode(stored), error)
+        return bool(due_timers)
 
-    def _begin(
+    def _prepare_context(
         self, ctx: KeyContext, field: bytes, key: Any, time_ms: int, now_ms: int, headers: Headers
     ) -> bytes | None:
+        """Fill `ctx` for the next call, with the decoded state of the key. Return this state as it is stored."""
         stored = self._store.get(field)
-        ctx.key, ctx.state, ctx.timestamp_ms, ctx.now_ms = key, self._value.decode(stored), time_ms, now_ms
+        ctx.state = self._value.decode(stored)
+        ctx.key = key
+        ctx.timestamp_ms = time_ms
+        ctx.now_ms = now_ms
         ctx._headers = headers
         ctx.timer = None
         return stored
 
-    def _end(self, ctx: KeyContext, field: bytes, stored: bytes | None) -> None:
+    def _save_context(self, ctx: KeyContext, field: bytes, stored: bytes | None) -> None:
+        """Store the state in `ctx` if it differs from `stored`, and the timer if the call has set or cancelled it.
+
+        A key has only one timer, so one by the clock removes one by the stream time, and the other way round.
+        """
         state = self._value.encode(ctx.state)
         if state != stored:
             self._store.put(field, state)
         if ctx.timer is not None:
             [due_ms] = ctx.timer
             self._timers.put(field, None if ctx.is_by_clock else due_ms)
-            if ctx.is_by_clock or self._clock_timers.next_ms < math.inf:
+            if ctx.is_by_clock or self._clock_timers.next_due_ms < math.inf:
                 self._clock_timers.put(field, due_ms if ctx.is_by_clock else None)

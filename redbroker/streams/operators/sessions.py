@@ -6,7 +6,7 @@ from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.operators.key_windows import Change, KeyWindows
-from redbroker.streams.stores.key_window import END, START, KeyWindow
+from redbroker.streams.stores.key_window import KeyWindow, get_end_ms, get_start_ms
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
@@ -15,38 +15,44 @@ if TYPE_CHECKING:
 
 
 class Sessions(KeyWindows):
-    """Windows of all records of a key without a longer pause than the gap."""
+    """Aggregates sessions: the records of a key that follow each other within the gap."""
 
-    def __init__(self, task: TaskContext, of: Aggregation, windows: SessionWindows) -> None:
+    def __init__(self, task: TaskContext, aggregation: Aggregation, windows: SessionWindows) -> None:
         close_ms = windows.gap_ms + windows.grace_ms
-        super().__init__(task, of, close_ms=close_ms, keep_ms=close_ms)
+        super().__init__(task, aggregation, close_ms=close_ms, keep_ms=close_ms)
         self._gap_ms = windows.gap_ms
-        self._merge = of.merge
-        self.delay_ms = close_ms + 1 if of.final else 0
+        self._merge = aggregation.merge
+        self.delay_ms = close_ms + 1 if aggregation.is_final else 0
 
     def add(
         self, windows: list[KeyWindow], key: Any, value: Any, time_ms: int, now_ms: int
     ) -> tuple[list[Change], bool]:
+        """Merge a record and the open sessions within its gap into one session, which replaces them in `windows`.
+
+        Return the changes as (window, new value, old value), in which replaced sessions are deleted, and whether the
+        record is late: then nothing changes.
+        """
         encode, decode = self._value
         gap_ms = self._gap_ms
-        first_ms = max(time_ms - gap_ms, now_ms - self._close_ms)  # a closed session may still be here, and stays
-        first = bisect_left(windows, first_ms, key=END)
-        last = bisect_right(windows, time_ms + gap_ms, first, key=START)
-        found = windows[first:last]
-        start_ms = min([time_ms, *(each.start_ms for each in found)])
-        end_ms = max([time_ms, *(each.end_ms for each in found)])
+        # A closed session may still be here, and stays as it is.
+        earliest_end_ms = max(time_ms - gap_ms, now_ms - self._close_ms)
+        first = bisect_left(windows, earliest_end_ms, key=get_end_ms)
+        last = bisect_right(windows, time_ms + gap_ms, first, key=get_start_ms)
+        merged_sessions = windows[first:last]
+        start_ms = min([time_ms, *(old_session.start_ms for old_session in merged_sessions)])
+        end_ms = max([time_ms, *(old_session.end_ms for old_session in merged_sessions)])
         if end_ms + self._close_ms < now_ms:
             return [], True
         aggregate = self._initial()
-        changed: list[Change] = []
-        before = None
-        for each in found:
-            aggregate = self._merge(key, aggregate, decode(each.data))
+        changes: list[Change] = []
+        old_aggregate = None
+        for old_session in merged_sessions:
+            aggregate = self._merge(key, aggregate, decode(old_session.data))
             if start_ms == end_ms:
-                before = decode(each.data)  # the same session continues
+                old_aggregate = decode(old_session.data)  # the same session continues
             else:
-                changed.append((each, None, decode(each.data)))
+                changes.append((old_session, None, decode(old_session.data)))
         aggregate = self._update(key, value, aggregate)
-        session = KeyWindow(start_ms, end_ms, end_ms, encode(aggregate))
+        session = KeyWindow(start_ms, end_ms, time_ms=end_ms, data=encode(aggregate))
         windows[first:last] = [] if session.data is None else [session]
-        return [*changed, (session, aggregate, before)], False
+        return [*changes, (session, aggregate, old_aggregate)], False

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.errors import KafkaError
 from redbroker.engine.metadata.topic import check_name
 from redbroker.engine.streams.stored_task import StateError
-from redbroker.streams.marks import without_marks
+from redbroker.streams.marks import remove_marks
 from redbroker.streams.operator import Operator
-from redbroker.streams.stream_time import with_time
-from redbroker.streams.values.any_value import with_content_types
+from redbroker.streams.stream_time import add_time_headers
+from redbroker.streams.values.any_value import mark_plain_text
 from redbroker.streams.values.serdes import SchemaSerde
 from redbroker.streams.values.windowed_key import WindowedSerde, key_of
 
 if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
     from redbroker.streams.context import TaskContext
-    from redbroker.streams.records import Records
+    from redbroker.streams.records import Headers, Records
     from redbroker.streams.values.serdes import Serde
 
 
@@ -48,9 +48,13 @@ class Sink(Operator):
         self.topic = topic
         self.internal = internal
         self._has_marks = task.has_marks
-        self._unregistered = [each.schema for each in (key, value) if isinstance(each, SchemaSerde)]
+        self._unregistered = [serde.schema for serde in (key, value) if isinstance(serde, SchemaSerde)]
 
     async def process(self, records: Records) -> None:
+        """Encode the records, and add them to the outputs of the task's next commit.
+
+        Before the first ones, the topic's schemas are registered. Raises StateError if that fails.
+        """
         while self._unregistered:
             try:
                 await self._unregistered[-1].register()
@@ -59,55 +63,72 @@ class Sink(Operator):
             self._unregistered.pop()
         keys = list(map(self._key.encode, records.keys))
         values = list(map(self._value.encode, records.values))
-        headers_of = records.headers
-        if not self.internal:
-            if self._has_marks and any(headers_of):
-                headers_of = list(map(without_marks, headers_of))
-            headers_of = with_content_types(records.values, values, headers_of)
+        if self.internal:
+            headers = self._build_internal_headers(records)
         else:
-            places_ms = self._outputs.in_order(self.topic, records.now_ms) if self.keeps_order else records.now_ms
-            now_ms = [max(0, each - self.ahead_ms) for each in records.now_ms] if self.ahead_ms else records.now_ms
-            if not places_ms == now_ms == records.times_ms:
-                headers_of = list(map(with_time, headers_of, records.times_ms, now_ms, places_ms))
-        self._outputs.add(self.topic, self.partitions(records, keys), keys, values, records.times_ms, headers_of)
+            headers = records.headers
+            if self._has_marks and any(headers):
+                headers = list(map(remove_marks, headers))
+            headers = mark_plain_text(records.values, values, headers)
+        partitions = self.choose_partitions(records, keys)
+        self._outputs.add(self.topic, partitions, keys, values, records.times_ms, headers)
 
-    def partitions(self, records: Records, keys: Sequence[bytes | None]) -> Iterable[TopicPartition]:
-        """Where the records go. A window goes where its key goes."""
-        return map(
-            self._outputs.partitioner(self.topic, internal=self.internal),
-            map(key_of, keys) if isinstance(self._key, WindowedSerde) else keys,
-        )
+    def _build_internal_headers(self, records: Records) -> Sequence[Headers]:
+        """Return the headers for an internal topic: with stream time and sort time, if these are not the timestamps."""
+        sort_times_ms = records.now_ms
+        if self.keeps_order:
+            sort_times_ms = self._outputs.assign_sort_times(self.topic, records.now_ms)
+        stream_times_ms = records.now_ms
+        if self.ahead_ms:
+            stream_times_ms = [max(0, now_ms - self.ahead_ms) for now_ms in records.now_ms]
+        if sort_times_ms == stream_times_ms == records.times_ms:
+            return records.headers
+        return list(map(add_time_headers, records.headers, records.times_ms, stream_times_ms, sort_times_ms))
+
+    def choose_partitions(self, records: Records, keys: Sequence[bytes | None]) -> Iterable[TopicPartition]:
+        """Return the partition for each of the encoded keys. A window goes where its key goes."""
+        choose_partition = self._outputs.get_partitioner(self.topic, internal=self.internal)
+        deciding_keys = map(key_of, keys) if isinstance(self._key, WindowedSerde) else keys
+        return map(choose_partition, deciding_keys)
 
 
 class SinkByRecord(Operator):
-    """Sends each record to the topic that `topics` returns for it. Missing topics are created.
+    """Sends each record to the topic that `choose_topics` returns for it. Missing topics are created.
 
-    sink_to   creates the sink of a topic
+    make_sink   creates the sink of a topic
     """
 
     def __init__(
-        self, task: TaskContext, topics: Callable[[Records], Sequence[Any]], sink_to: Callable[[str], Sink]
+        self, task: TaskContext, choose_topics: Callable[[Records], Sequence[Any]], make_sink: Callable[[str], Sink]
     ) -> None:
         super().__init__()
         self._task = task
-        self._topics = topics
-        self._sink_to = sink_to
+        self._choose_topics = choose_topics
+        self._make_sink = make_sink
         self._sinks: dict[str, Sink] = {}
 
     async def process(self, records: Records) -> None:
-        places: dict[str, list[int]] = {}
-        for place, topic in enumerate(self._topics(records)):
+        """Group the records by their topic, and pass each group to its sink.
+
+        Raises TypeError if a topic is no string.
+        """
+        indexes_by_topic: dict[str, list[int]] = {}
+        for index, topic in enumerate(self._choose_topics(records)):
             if not isinstance(topic, str):
                 raise TypeError(f"the function of `to` returned {topic!r}. Fix: return the name of a topic")
-            places.setdefault(topic, []).append(place)
-        for topic, some in places.items():
+            indexes_by_topic.setdefault(topic, []).append(index)
+        for topic, indexes in indexes_by_topic.items():
             if topic not in self._sinks:
-                await self._create(topic)
-                self._sinks[topic] = self._sink_to(topic)
-            await self._sinks[topic].process(records if len(places) == 1 else records.at(some))
+                await self._ensure_topic(topic)
+                self._sinks[topic] = self._make_sink(topic)
+            await self._sinks[topic].process(records if len(indexes_by_topic) == 1 else records.select_at(indexes))
 
-    async def _create(self, topic: str) -> None:
-        """Create a topic if it does not exist."""
+    async def _ensure_topic(self, topic: str) -> None:
+        """Create a topic if it does not exist.
+
+        Raises ValueError instead if the task sends to `CREATED_MAX` topics already, and StateError if the cluster
+        fails.
+        """
         check_name(topic)
         try:
             if await self._task.engine.topics.find(topic) is None:

@@ -14,7 +14,7 @@ from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.operators.key_windows import Change, KeyWindows
-from redbroker.streams.stores.key_window import START, KeyWindow
+from redbroker.streams.stores.key_window import KeyWindow, get_start_ms
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
@@ -23,126 +23,161 @@ if TYPE_CHECKING:
 
 
 class Sliding(KeyWindows):
-    """Records without a value are skipped."""
+    """Aggregates sliding windows. Records without a value are skipped."""
 
     needs_value = True
 
-    def __init__(self, task: TaskContext, of: Aggregation, windows: SlidingWindows) -> None:
+    def __init__(self, task: TaskContext, aggregation: Aggregation, windows: SlidingWindows) -> None:
         size_ms = windows.difference_ms
         close_ms = windows.grace_ms
         # A record that is not late needs the windows that begin up to twice the difference before it.
-        super().__init__(task, of, close_ms=close_ms, keep_ms=close_ms + 2 * size_ms)
+        super().__init__(task, aggregation, close_ms=close_ms, keep_ms=close_ms + 2 * size_ms)
         self._size_ms = size_ms
-        self.delay_ms = windows.open_ms + 1 if of.final else 0
+        self.delay_ms = windows.open_ms + 1 if aggregation.is_final else 0
 
     def add(
         self, windows: list[KeyWindow], key: Any, value: Any, time_ms: int, now_ms: int
     ) -> tuple[list[Change], bool]:
-        open_ms = now_ms - self._close_ms  # windows that end before this are closed
-        if time_ms + self._size_ms < open_ms:
+        """Add a record to the windows of its key, and create the windows that it begins or ends, in `windows`.
+
+        Return the changes as (window, new value, old value), and whether the record was late for a window.
+        """
+        earliest_open_end_ms = now_ms - self._close_ms  # windows that end before this are closed
+        if time_ms + self._size_ms < earliest_open_end_ms:
             return [], True
-        first = bisect_left(windows, time_ms - 2 * self._size_ms, key=START)
-        last = bisect_right(windows, time_ms + 1, first, key=START)
-        known = {each.start_ms: each for each in windows[first:last]}  # the record needs no others
-        addition = Addition(self, known, key, value, time_ms, open_ms)
+        first = bisect_left(windows, time_ms - 2 * self._size_ms, key=get_start_ms)
+        last = bisect_right(windows, time_ms + 1, first, key=get_start_ms)
+        nearby = {window.start_ms: window for window in windows[first:last]}  # the record needs no others
+        addition = Addition(
+            self, nearby, key=key, value=value, time_ms=time_ms, earliest_open_end_ms=earliest_open_end_ms
+        )
         if time_ms < self._size_ms:
             addition.add_early()
         else:
             addition.add()
-        windows[first:last] = sorted(known.values(), key=START)
+        windows[first:last] = sorted(nearby.values(), key=get_start_ms)
         return addition.changes, addition.is_late
 
-    def combine(self, key: Any, value: Any, before: KeyWindow | None) -> tuple[Any, bytes | None]:
-        """The aggregate of a window and one more record, also encoded. `before`: None for an empty window."""
-        aggregate = self._initial() if before is None else self._value.decode(before.data)
+    def combine(self, key: Any, value: Any, window: KeyWindow | None) -> tuple[Any, bytes | None]:
+        """Return the aggregate of a window plus one more value, decoded and encoded.
+
+        None stands for an empty window.
+        """
+        aggregate = self._initial() if window is None else self._value.decode(window.data)
         aggregate = self._update(key, value, aggregate)
         return aggregate, self._value.encode(aggregate)
 
-    def read(self, window: KeyWindow | None) -> Any:
-        """The aggregate of a window."""
+    def decode_aggregate(self, window: KeyWindow | None) -> Any:
+        """Return the aggregate of a window, or None if there is no window."""
         return None if window is None else self._value.decode(window.data)
 
 
 class Addition:
-    """Adds one record to the windows of its key. `known` has them by their start."""
+    """Adds one record to the windows of its key. It changes `windows`, which has those near the record by their start.
+
+    changes   each changed window, with its new and old value
+    is_late   whether one of the record's windows has closed already
+    """
 
     def __init__(
-        self, operator: Sliding, known: dict[int, KeyWindow], key: Any, value: Any, time_ms: int, open_ms: int
+        self,
+        operator: Sliding,
+        windows: dict[int, KeyWindow],
+        key: Any,
+        value: Any,
+        time_ms: int,
+        earliest_open_end_ms: int,
     ) -> None:
         self._operator = operator
-        self._known = known
+        self._windows = windows
         self._key = key
         self._value = value
         self._time_ms = time_ms
-        self._open_ms = open_ms
+        self._earliest_open_end_ms = earliest_open_end_ms
         self._size_ms = operator._size_ms
         self.changes: list[Change] = []
         self.is_late = False
 
     def add(self) -> None:
-        known = self._known
+        """Add the record to all windows that contain its time, and create those that it makes necessary.
+
+        These are the window after the previous record, the window that ends at this record, and the window after it.
+        """
+        windows = self._windows
         time_ms = self._time_ms
         size_ms = self._size_ms
-        before: KeyWindow | None = None  # the last window without this record
-        after: KeyWindow | None = None  # contains the records that follow it, if there are any
-        previous_ms: int | None = None  # the record before it
-        for start_ms in sorted(known, reverse=True):
-            window = known[start_ms]
+        window_before: KeyWindow | None = None  # the last window without this record
+        window_with_later: KeyWindow | None = None  # contains the records that follow it, if there are any
+        previous_ms: int | None = None  # the time of the record before it
+        for start_ms in sorted(windows, reverse=True):
+            window = windows[start_ms]
             if start_ms > time_ms:
                 continue
             if start_ms + size_ms < time_ms:
                 if start_ms >= time_ms - 2 * size_ms:
-                    before = window
+                    window_before = window
                     previous_ms = window.time_ms
                 break
-            self._change(start_ms, window)
+            self._add_to_window(start_ms, window)
             if start_ms + size_ms > time_ms:
-                after = after or window
+                window_with_later = window_with_later or window
             elif window.time_ms < time_ms:
                 previous_ms = window.time_ms
             else:
                 return  # there was a record with this time
-        if previous_ms is not None and previous_ms + 1 not in known and previous_ms + 1 + size_ms >= time_ms:
-            self._change(previous_ms + 1, None)
-        if time_ms - size_ms not in known:
+        if previous_ms is not None and previous_ms + 1 not in windows and previous_ms + 1 + size_ms >= time_ms:
+            self._add_to_window(previous_ms + 1, base=None)
+        if time_ms - size_ms not in windows:
             has_records = previous_ms is not None and time_ms - size_ms <= previous_ms
-            self._change(time_ms - size_ms, before if has_records else None)
-        self._begin_after(after)
+            self._add_to_window(time_ms - size_ms, window_before if has_records else None)
+        self._create_window_after(window_with_later)
 
     def add_early(self) -> None:
-        """Windows cannot begin before 0. So the one that begins there has all records up to its end."""
-        known = self._known
-        time_ms = self._time_ms
-        first = known.get(0)
-        after = None
-        for start_ms in sorted(known):
-            if 0 < start_ms <= time_ms:
-                after = known[start_ms]
-                self._change(start_ms, after)
-        if after is None and first is not None and first.time_ms > time_ms:
-            after = first
-        self._begin_after(after)
-        if first is not None and first.time_ms < time_ms and first.time_ms + 1 not in known:
-            self._change(first.time_ms + 1, None)
-        self._change(0, first)
+        """Add a record whose time is less than the size of a window.
 
-    def _change(self, start_ms: int, before: KeyWindow | None) -> None:
-        """Add the record to the window with this start. It is new if `before` is another one, or None."""
+        Windows cannot begin before 0. So the one that begins there has all records up to its end.
+        """
+        windows = self._windows
+        time_ms = self._time_ms
+        first_window = windows.get(0)
+        window_with_later = None
+        for start_ms in sorted(windows):
+            if 0 < start_ms <= time_ms:
+                window_with_later = windows[start_ms]
+                self._add_to_window(start_ms, window_with_later)
+        if window_with_later is None and first_window is not None and first_window.time_ms > time_ms:
+            window_with_later = first_window
+        self._create_window_after(window_with_later)
+        if first_window is not None and first_window.time_ms < time_ms and first_window.time_ms + 1 not in windows:
+            self._add_to_window(first_window.time_ms + 1, base=None)
+        self._add_to_window(start_ms=0, base=first_window)
+
+    def _add_to_window(self, start_ms: int, base: KeyWindow | None) -> None:
+        """Set the window with this start to the aggregate of `base` plus the record.
+
+        If it has closed, only set `is_late`.
+
+        `base` is the window itself; or, for a new window, another one with the same earlier records, or None.
+        """
         end_ms = start_ms + self._size_ms
-        if end_ms < self._open_ms:
+        if end_ms < self._earliest_open_end_ms:
             self.is_late = True
             return
-        old = self._known.pop(start_ms, None)
-        aggregate, data = self._operator.combine(self._key, self._value, before)
-        window = KeyWindow(start_ms, end_ms, max(self._time_ms, old.time_ms if old else 0), data)
+        old_window = self._windows.pop(start_ms, None)
+        aggregate, data = self._operator.combine(self._key, self._value, base)
+        window = KeyWindow(start_ms, end_ms, max(self._time_ms, old_window.time_ms if old_window else 0), data)
         if data is not None:
-            self._known[start_ms] = window
-        self.changes.append((window, aggregate, self._operator.read(old)))
+            self._windows[start_ms] = window
+        self.changes.append((window, aggregate, self._operator.decode_aggregate(old_window)))
 
-    def _begin_after(self, after: KeyWindow | None) -> None:
-        """Begin the window after the record, with the later records, if there are any."""
+    def _create_window_after(self, window_with_later: KeyWindow | None) -> None:
+        """Create the window just after the record, if it is missing and `window_with_later` has later records."""
         start_ms = self._time_ms + 1
-        if start_ms not in self._known and after is not None and after.time_ms > self._time_ms:
-            window = KeyWindow(start_ms, start_ms + self._size_ms, after.time_ms, after.data)
-            self._known[start_ms] = window
-            self.changes.append((window, self._operator.read(window), None))
+        if (
+            start_ms not in self._windows
+            and window_with_later is not None
+            and window_with_later.time_ms > self._time_ms
+        ):
+            window = KeyWindow(start_ms, start_ms + self._size_ms, window_with_later.time_ms, window_with_later.data)
+            self._windows[start_ms] = window
+            self.changes.append((window, self._operator.decode_aggregate(window), None))

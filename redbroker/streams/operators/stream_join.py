@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle, islice, repeat
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.functions import CONSTANT
+from redbroker.streams.functions import IMMUTABLE_TYPES
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.late import count_late
 from redbroker.streams.records import Records
 from redbroker.streams.stores import parts
-from redbroker.streams.stores.parts import ENTRY, FLAG_AT, TO_VALUES
+from redbroker.streams.stores.parts import ENTRY_HEADER, FLAG_OFFSET, TO_VALUES
 from redbroker.streams.stores.store import TIME
 
 if TYPE_CHECKING:
@@ -36,62 +36,66 @@ if TYPE_CHECKING:
 
 DUE_MAX = 1_000
 """Records without a partner that come out before the event loop can do something else."""
-MEMBER = struct.Struct(">Q?")
+TIMER_PREFIX = struct.Struct(">Q?")
 """A timer has this before its key: a time, and whether it is of the left side. So timers are in Kafka's order."""
-Place = tuple[int, int]
-"""The time of a stored record, and where it is."""
+TimeAndPosition = tuple[int, int]
+"""The time of a stored record, and the position of its entry in the field."""
 
 
 class KeyRecords:
     """The records of one key in one window, or a part of them: a field in Redis, which a batch reads and writes once.
 
-    data         the field: an `ENTRY` for each record, whose flag says that it has had no partner yet
+    data         the field: an `ENTRY_HEADER` for each record, whose flag says that it has had no partner yet
     is_changed   whether the batch must store it
     """
 
-    __slots__ = ("_places", "data", "is_changed")
+    __slots__ = ("_positions", "data", "is_changed")
 
     def __init__(self, stored: bytes) -> None:
         self.data: bytes | bytearray = stored
         self.is_changed = False
-        self._places: list[Place] | None = None  # in the order of time
+        self._positions: list[TimeAndPosition] | None = None  # in the order of time
 
     def add(self, entry: bytes, time_ms: int) -> None:
-        """Add a record."""
-        if self._places is not None:
-            insort(self._places, (time_ms, len(self.data)))
-        self._change().extend(entry)
+        """Append an encoded record with this time."""
+        if self._positions is not None:
+            insort(self._positions, (time_ms, len(self.data)))
+        self._get_writable().extend(entry)
 
-    def between(self, first_ms: int, last_ms: int) -> list[Place]:
-        """The records between two times, earliest first."""
-        places = self._places
-        if places is None:
+    def find_between(self, first_ms: int, last_ms: int) -> list[TimeAndPosition]:
+        """Return (time, position) of the records from `first_ms` to `last_ms`, both inclusive, earliest first."""
+        positions = self._positions
+        if positions is None:  # the first search in this batch
+            positions = []
             data = self.data
-            at = 0
-            places = self._places = []
-            while at < len(data):
-                time_ms, _, size = ENTRY.unpack_from(data, at)
-                places.append((time_ms, at))
-                at += ENTRY.size + size
-            places.sort()
-        if places and first_ms <= places[0][0] and places[-1][0] <= last_ms:
-            return places
-        return places[bisect_left(places, (first_ms,)) : bisect_left(places, (last_ms + 1,))]
+            position = 0
+            while position < len(data):
+                time_ms, _, size = ENTRY_HEADER.unpack_from(data, position)
+                positions.append((time_ms, position))
+                position += ENTRY_HEADER.size + size
+            positions.sort()
+            self._positions = positions
+        if positions and first_ms <= positions[0][0] and positions[-1][0] <= last_ms:
+            return positions
+        start = bisect_left(positions, (first_ms,))
+        end = bisect_left(positions, (last_ms + 1,))
+        return positions[start:end]
 
-    def value(self, at: int) -> bytes:
-        """The value of a record."""
-        _, _, size = ENTRY.unpack_from(self.data, at)
-        at += ENTRY.size
-        return bytes(self.data[at : at + size])
+    def get_value(self, position: int) -> bytes:
+        """Return the encoded value of the record at this position."""
+        _, _, size = ENTRY_HEADER.unpack_from(self.data, position)
+        start = position + ENTRY_HEADER.size
+        return bytes(self.data[start : start + size])
 
-    def take_alone(self, at: int) -> bool:
-        """Whether a record has had no partner yet. From now on, it counts as one that had."""
-        if not self.data[at + FLAG_AT]:
+    def clear_unmatched_flag(self, position: int) -> bool:
+        """Clear the flag that the record at this position has had no partner yet. Return whether it was set."""
+        if not self.data[position + FLAG_OFFSET]:
             return False
-        self._change()[at + FLAG_AT] = False
+        self._get_writable()[position + FLAG_OFFSET] = False
         return True
 
-    def _change(self) -> bytearray:
+    def _get_writable(self) -> bytearray:
+        """Return `data` as a bytearray that can be changed, and note that the batch must store it."""
         if not self.is_changed:
             self.data = bytearray(self.data)
             self.is_changed = True
@@ -107,7 +111,7 @@ class Side:
     join                  `join(key, own value, value of the other side)`
     latest_ms             the largest time of its records, but not after the stream time
     last_start            the start of the window that the batch has added to last
-    divided               the starts of the windows in which a key has parts
+    split_starts          the starts of the windows in which a key has parts
     """
 
     def __init__(
@@ -130,11 +134,14 @@ class Side:
         self.field = b"left" if is_left else b"right"
         self.latest_ms = -1
         self.last_start = -1
-        self.divided: set[int] = set()
+        self.split_starts: set[int] = set()
 
 
 class StreamJoin(Operator):
-    """Its methods `left` and `right` get the records of the two streams. `joiner` gets key, left and right value."""
+    """Joins two streams within a window.
+
+    Its methods `left` and `right` get their records. `joiner` gets the key, the left and the right value.
+    """
 
     def __init__(
         self,
@@ -152,27 +159,36 @@ class StreamJoin(Operator):
         self._name = name
         self._key = key
         self._window = window
-        self._size_ms = window.stored_ms
+        self._size_ms = window.storage_window_ms
         self._kept_ms = window.kept_ms
+        # How long after its end a stored window can still be needed.
         self._needed_ms = max(self._kept_ms, max(window.before_ms, window.after_ms) + window.grace_ms + 1)
+        # The distances from a record's time at which it can use stored windows, on either side.
         self._reach_ms = {0, window.before_ms, window.after_ms, -window.before_ms, -window.after_ms}
-        self._latest = task.store(name)
-        self._alone = task.timers(name)
+        self._latest_times = task.state.get_store(name)
+        self._unmatched_timers = task.state.get_timers(name)
         self._left = Side(
-            task.windows(f"{name}-left"), left, window.before_ms, window.after_ms, how != "inner", True, joiner
+            task.state.get_windows(f"{name}-left"),
+            left,
+            before_ms=window.before_ms,
+            after_ms=window.after_ms,
+            is_outer=how != "inner",
+            is_left=True,
+            join=joiner,
         )
         self._right = Side(
-            task.windows(f"{name}-right"),
+            task.state.get_windows(f"{name}-right"),
             right,
-            window.after_ms,
-            window.before_ms,
-            how == "outer",
-            False,
-            lambda key, own, other: joiner(key, other, own),
+            before_ms=window.after_ms,
+            after_ms=window.before_ms,
+            is_outer=how == "outer",
+            is_left=False,
+            join=lambda key, right_value, left_value: joiner(key, left_value, right_value),
         )
         self.delay_ms = 0 if how == "inner" else max(window.before_ms, window.after_ms) + window.grace_ms
-        self._open: dict[tuple[Window, bytes], KeyRecords] = {}  # what the batch has used
-        self._grown: dict[tuple[Side, int, bytes], tuple[bytes, int]] = {}  # by window and part: its key, and a time
+        self._used_records: dict[tuple[Window, bytes], KeyRecords] = {}  # what the batch has used
+        # By side, window and part that may be too large now: its key, and a time in it.
+        self._grown_parts: dict[tuple[Side, int, bytes], tuple[bytes, int]] = {}
 
     async def left(self, records: Records) -> None:
         """Process records of the left stream."""
@@ -184,224 +200,276 @@ class StreamJoin(Operator):
 
     async def both(self, records: Records) -> None:
         """Process records of a stream that joins itself: each is first a left, then a right one."""
-        columns: Any = records[:-1]
-        twice = ([each for each in column for _ in range(2)] for column in columns)
-        await self._process(cycle((self._left, self._right)), Records(*twice))
+        indexes = [index // 2 for index in range(2 * len(records.keys))]  # 0, 0, 1, 1, …
+        doubled = records.select_at(indexes)
+        await self._process(cycle((self._left, self._right)), doubled)
 
     async def process_mixed(self, ports: Iterable[str], records: Records) -> None:
         """Process records of both streams. `ports` has "left" or "right" for each of them."""
         await self._process([self._left if port == "left" else self._right for port in ports], records)
 
     async def _process(self, sides: Iterable[Side], records: Records) -> None:
+        """Join each record with those stored on the other side, store it for later partners, and forward the results.
+
+        `sides` has the side of each record. A record of an outer side without a partner comes out at once if no partner
+        can follow, and otherwise when its timer is due. The loop runs for each record, so it makes few calls.
+        """
         fields: list[Any] = list(map(self._key.encode, records.keys))
         sides = list(islice(sides, len(fields)))
         await self._load(sides, fields, records.times_ms)
         results = list["Row"]()
         late = list["Row"]()
-        skipped = 0
-        expect = self._task.batch.expect
-        pause = DUE_MAX
-        for this, field, key, value, time_ms, headers, now_ms in zip(
+        skipped_count = 0
+        expect_results = self._task.batch.expect_results
+        next_yield_count = DUE_MAX
+        for side, field, key, value, time_ms, headers, now_ms in zip(
             sides, fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=False
         ):
-            if self._alone.next_ms <= (due_ms := self._task.time.due_at(now_ms)):
-                while await self._close(due_ms, results):
+            due_ms = self._task.time.cap_due_time(now_ms)
+            if self._unmatched_timers.next_due_ms <= due_ms:
+                while await self._emit_unmatched(due_ms, results):
                     pass
-            if value is None or (key is None and not this.is_outer):
-                skipped += 1
+            if value is None or (key is None and not side.is_outer):
+                skipped_count += 1
                 continue
-            data = this.value.encode(value) or b""
-            is_constant = type(value) in CONSTANT
+            data = side.value.encode(value) or b""
+            is_immutable = type(value) in IMMUTABLE_TYPES
             if key is None:
-                results.append((None, this.join(None, value, None), time_ms, headers, now_ms))
+                results.append((None, side.join(None, value, None), time_ms, headers, now_ms))
                 continue
-            other = self._right if this.is_left else self._left
-            first_ms = time_ms - this.before_ms
-            last_ms = time_ms + this.after_ms
-            if first_ms < other.latest_ms - self._kept_ms or time_ms < this.latest_ms - self._kept_ms:
+            other = self._right if side.is_left else self._left
+            first_ms = time_ms - side.before_ms
+            last_ms = time_ms + side.after_ms
+            other_cutoff_ms = other.latest_ms - self._kept_ms  # its records up to here are forgotten
+            if first_ms < other_cutoff_ms or time_ms < side.latest_ms - self._kept_ms:
                 late.append((key, value, time_ms, headers, now_ms))  # partners are forgotten, or will not find it
-            found = self._partners(other, field, max(first_ms, other.latest_ms - self._kept_ms + 1), last_ms)
-            if found:
-                expect(self._name, len(found))
-                if len(results) > pause:
-                    pause = len(results) + DUE_MAX
+            partners = self._match_partners(other, field, max(first_ms, other_cutoff_ms + 1), last_ms)
+            if partners:
+                expect_results(self._name, len(partners))
+                if len(results) > next_yield_count:
+                    next_yield_count = len(results) + DUE_MAX
                     await asyncio.sleep(0)
-            for other_ms, partner in found:
-                own = value if is_constant else this.value.decode(data)  # the joiner may change it
-                joined = this.join(key, own, other.value.decode(partner))
+            for other_ms, partner in partners:
+                own_value = value if is_immutable else side.value.decode(data)  # the joiner may change it
+                joined = side.join(key, own_value, other.value.decode(partner))
                 results.append((key, joined, max(time_ms, other_ms), headers, now_ms))
-            is_alone = this.is_outer and not found
-            if is_alone and last_ms < now_ms:
-                own = value if is_constant else this.value.decode(data)
-                results.append((key, this.join(key, own, None), time_ms, headers, now_ms))
-                is_alone = False
-            if time_ms > this.latest_ms:
-                this.latest_ms = time_ms if time_ms <= now_ms else max(this.latest_ms, now_ms)
-            if is_alone or time_ms > this.latest_ms - self._kept_ms:
-                self._add(this, field, time_ms, is_alone, data)
-        self._store_open()
-        for (side, start, _), (field, time_ms) in self._grown.items():
-            if parts.divide(side.windows.window(start), field, time_ms):
-                side.divided.add(start)
+            is_unmatched = side.is_outer and not partners
+            if is_unmatched and last_ms < now_ms:
+                own_value = value if is_immutable else side.value.decode(data)
+                results.append((key, side.join(key, own_value, None), time_ms, headers, now_ms))
+                is_unmatched = False
+            if time_ms > side.latest_ms:
+                side.latest_ms = time_ms if time_ms <= now_ms else max(side.latest_ms, now_ms)
+            if is_unmatched or time_ms > side.latest_ms - self._kept_ms:
+                self._store_record(side, field, time_ms, is_unmatched, data)
+        self._finish_batch()
+        if skipped_count:
+            self._task.counts.add(self._name, "skipped", skipped_count)
+        if late:
+            count_late(self._task, self._name, Records.from_rows(late), [True] * len(late))
+        await self.forward(Records.from_rows(results))
+
+    def _finish_batch(self) -> None:
+        """Write what the batch has changed to the stores, and split the keys that have become too large."""
+        self._write_used_records()
+        for (side, start, _), (field, time_ms) in self._grown_parts.items():
+            if parts.split_if_large(side.windows.get_window(start), field, time_ms):
+                side.split_starts.add(start)
         for side in self._left, self._right:
             self._store_latest(side)
-        if skipped:
-            self._task.counts.add(self._name, "skipped", skipped)
-        if late:
-            count_late(self._task, self._name, Records.of(late), [True] * len(late))
-        await self.forward(Records.of(results))
 
     # --- stored records ------------------------------------------------------------------------------------------
 
-    def _start(self, time_ms: int) -> int:
-        """The start of the window in which records of this time are stored."""
+    def _compute_window_start(self, time_ms: int) -> int:
+        """Return the start of the window in which records of this time are stored."""
         return time_ms - time_ms % self._size_ms if time_ms > 0 else 0
 
     async def _load(self, sides: Sequence[Side], fields: Sequence[Any], times_ms: Sequence[int]) -> None:
-        """Read what the records of a batch need. Windows that this process has created need no request."""
-        self._open.clear()  # a batch may have failed
-        self._grown.clear()
+        """Read the stored records of both sides that a batch can meet or change.
+
+        Windows that this process has created need no request.
+        """
+        self._used_records.clear()  # a batch may have failed
+        self._grown_parts.clear()
         await self._load_latest()
-        known = [field for field in fields if field is not None] if None in fields else fields
+        key_fields = [field for field in fields if field is not None] if None in fields else fields
         size_ms = self._size_ms
-        places = {(time_ms + distance_ms) // size_ms for distance_ms in self._reach_ms for time_ms in times_ms}
-        for place in places:
+        window_numbers: set[int] = set()
+        for distance_ms in self._reach_ms:
+            window_numbers.update([(time_ms + distance_ms) // size_ms for time_ms in times_ms])
+        for window_number in window_numbers:
+            start = max(0, window_number * size_ms)
             for side in self._left, self._right:
-                window = await side.windows.load(start := max(0, place * size_ms), known)
-                if start in side.divided:
-                    oldest_ms = side.latest_ms - self._kept_ms + 1
-                    await parts.load(
-                        window,
-                        [
-                            (field, time_ms + 1, time_ms)
-                            if this is side
-                            else (field, max(time_ms - this.before_ms, oldest_ms), time_ms + this.after_ms)
-                            for this, field, time_ms in zip(sides, fields, times_ms, strict=True)
-                            if field is not None and parts.is_index(window.get(field))
-                        ],
-                    )
+                window = await side.windows.load(start, key_fields)
+                if start in side.split_starts:
+                    await self._load_parts(side, window, zip(sides, fields, times_ms, strict=True))
+
+    async def _load_parts(self, side: Side, window: Window, batch: Iterable[tuple[Side, Any, int]]) -> None:
+        """Read the parts of split keys in one window of `side` that each (side, field, time) of a batch needs.
+
+        A record of this side needs the part that it is added to. One of the other side needs those with its partners.
+        """
+        oldest_ms = side.latest_ms - self._kept_ms + 1
+        ranges = []
+        for record_side, field, time_ms in batch:
+            if field is None or not parts.is_index(window.get(field)):
+                continue
+            if record_side is side:
+                ranges.append((field, time_ms + 1, time_ms))
+            else:
+                first_ms = max(time_ms - record_side.before_ms, oldest_ms)
+                ranges.append((field, first_ms, time_ms + record_side.after_ms))
+        await parts.load_parts(window, ranges)
 
     async def _load_latest(self) -> None:
-        """Read the largest time of each side. It hides older records, as in Kafka Streams."""
-        await self._latest.load((b"left", b"right"))
+        """Set `latest_ms` and `split_starts` of both sides from the store.
+
+        The largest time of a side hides its older records, as in Kafka Streams.
+        """
+        await self._latest_times.load((b"left", b"right"))
         for side in self._left, self._right:
-            latest_ms, *starts = (each for (each,) in TIME.iter_unpack(self._latest.get(side.field) or TIME.pack(-1)))
+            stored = self._latest_times.get(side.field) or TIME.pack(-1)
+            latest_ms, *starts = (time_ms for (time_ms,) in TIME.iter_unpack(stored))
             side.latest_ms = latest_ms
-            side.divided = set(starts)
+            side.split_starts = set(starts)
             side.last_start = -1
 
     def _store_latest(self, side: Side) -> None:
-        """Version 0.7 expects only the time. So it stops before its first record while a key has parts."""
-        self._latest.put(side.field, b"".join(map(TIME.pack, (side.latest_ms, *side.divided))))
+        """Store the largest time of a side, followed by the starts of its windows with split keys.
 
-    def _partners(self, side: Side, field: bytes, first_ms: int, last_ms: int) -> list[tuple[int, bytes]]:
-        """The times and values of a key between two times, earliest first. They are not alone any more."""
-        found: list[tuple[int, bytes]] = []
+        Version 0.7 expects only the time. So it stops before its first record while a key has parts.
+        """
+        self._latest_times.put(side.field, b"".join(map(TIME.pack, (side.latest_ms, *side.split_starts))))
+
+    def _match_partners(self, side: Side, field: bytes, first_ms: int, last_ms: int) -> list[tuple[int, bytes]]:
+        """Return (time, encoded value) of a key's records on one side between two times, earliest first.
+
+        They count as matched from now on, so their timers for a result without a partner are removed.
+        """
+        partners: list[tuple[int, bytes]] = []
         if first_ms > last_ms:  # the other side is so far ahead that no partner is left
-            return found
-        first = self._start(first_ms)
-        last = self._start(last_ms)
-        for start in (first,) if first == last else (first, last):
-            window = side.windows.window(start)
+            return partners
+        first_start = self._compute_window_start(first_ms)
+        last_start = self._compute_window_start(last_ms)
+        starts = (first_start,) if first_start == last_start else (first_start, last_start)
+        for start in starts:
+            window = side.windows.get_window(start)
             stored = window.get(field)
             if stored is None:
                 continue
-            for part in (field,) if stored[FLAG_AT] < TO_VALUES else parts.find(window, field, first_ms, last_ms):
-                records = self._open.get((window, part)) or self._records(window, part)
-                for time_ms, at in records.between(first_ms, last_ms):
-                    found.append((time_ms, records.value(at)))
-                    if side.is_outer and records.take_alone(at):
-                        self._alone.put(MEMBER.pack(time_ms, side.is_left) + field, None)
-        return found
+            is_split = stored[FLAG_OFFSET] >= TO_VALUES  # `is_index`, without a call
+            part_fields = parts.find_parts(window, field, first_ms, last_ms) if is_split else (field,)
+            for part in part_fields:
+                records = self._used_records.get((window, part)) or self._open_records(window, part)
+                for time_ms, position in records.find_between(first_ms, last_ms):
+                    partners.append((time_ms, records.get_value(position)))
+                    if side.is_outer and records.clear_unmatched_flag(position):
+                        self._unmatched_timers.put(TIMER_PREFIX.pack(time_ms, side.is_left) + field, None)
+        return partners
 
-    def _add(self, side: Side, field: bytes, time_ms: int, is_alone: bool, data: bytes) -> None:
-        start = self._start(time_ms)
-        window = side.windows.window(start)
-        entry = ENTRY.pack(time_ms, is_alone, len(data)) + data
+    def _store_record(self, side: Side, field: bytes, time_ms: int, is_unmatched: bool, data: bytes) -> None:
+        """Store a record for later partners, and set when its window can be deleted.
+
+        If it `is_unmatched`, it also gets a timer for its result without a partner.
+        """
+        start = self._compute_window_start(time_ms)
+        window = side.windows.get_window(start)
+        entry = ENTRY_HEADER.pack(time_ms, is_unmatched, len(data)) + data
         stored = window.get(field)
         if stored is None:
             window.put(field, entry)
         else:
-            part = field if stored[FLAG_AT] < TO_VALUES else parts.find(window, field, time_ms + 1, time_ms)[0]
-            records = self._open.get((window, part)) or self._records(window, part)
+            part = field
+            if stored[FLAG_OFFSET] >= TO_VALUES:  # `is_index`, without a call
+                part = parts.find_parts(window, field, time_ms + 1, time_ms)[0]
+            records = self._used_records.get((window, part)) or self._open_records(window, part)
             records.add(entry, time_ms)
             if len(records.data) > parts.PART_BYTES:
-                self._grown[side, start, part] = field, time_ms
+                self._grown_parts[side, start, part] = field, time_ms
         if start != side.last_start:
             side.last_start = start
-            side.windows.set_end(start, start + self._size_ms + self._needed_ms)
-        if is_alone:
+            side.windows.set_due_time(start, start + self._size_ms + self._needed_ms)
+        if is_unmatched:
             due_ms = time_ms + side.after_ms + self._window.grace_ms + 1
-            self._alone.put(MEMBER.pack(time_ms, side.is_left) + field, due_ms)
+            self._unmatched_timers.put(TIMER_PREFIX.pack(time_ms, side.is_left) + field, due_ms)
 
-    def _records(self, window: Window, field: bytes) -> KeyRecords:
-        """The records in a field that the batch has not used yet."""
-        records = self._open[window, field] = KeyRecords(window.get(field) or b"")
+    def _open_records(self, window: Window, field: bytes) -> KeyRecords:
+        """Return the records in a field that the batch has not used yet, and keep them for `_write_used_records`."""
+        records = KeyRecords(window.get(field) or b"")
+        self._used_records[window, field] = records
         return records
 
-    def _store_open(self) -> None:
-        """Set the fields that the batch has changed."""
-        for (window, field), records in self._open.items():
+    def _write_used_records(self) -> None:
+        """Write the fields that the batch has changed to their windows, and forget all that it has used."""
+        for (window, field), records in self._used_records.items():
             if records.is_changed:
                 window.put(field, bytes(records.data))
-        self._open.clear()
+        self._used_records.clear()
 
     # --- what is due ---------------------------------------------------------------------------------------------
 
     @property
-    def next_ms(self) -> float:
-        """When the next window closes."""
-        return min(self._alone.next_ms, self._left.windows.next_ms, self._right.windows.next_ms)
+    def next_due_ms(self) -> float:
+        """The stream time at which the next result without a partner is due, or a stored window can be deleted."""
+        return min(self._unmatched_timers.next_due_ms, self._left.windows.next_due_ms, self._right.windows.next_due_ms)
 
     async def advance(self, now_ms: int) -> bool:
-        """Forward the records that have found no partner, and delete those that cannot find one any more."""
+        """Forward records that have found no partner in time, and return True if there were some.
+
+        Otherwise delete the windows whose records cannot find a partner any more.
+        """
         results: list[Row] = []
-        self._open.clear()
-        more = await self._close(now_ms, results)
-        self._store_open()
-        await self.forward(Records.of(results))
-        if more:
+        self._used_records.clear()
+        has_emitted = await self._emit_unmatched(now_ms, results)
+        self._write_used_records()
+        await self.forward(Records.from_rows(results))
+        if has_emitted:
             return True
         await self._load_latest()
         for side in self._left, self._right:
             behind_ms = now_ms - side.latest_ms
-            while (start := await side.windows.ended(now_ms)) is not None:
-                end = start + self._size_ms + self._needed_ms
-                if end + behind_ms <= now_ms:
+            while (start := await side.windows.pop_due_start(now_ms)) is not None:
+                expiry_ms = start + self._size_ms + self._needed_ms
+                if expiry_ms + behind_ms <= now_ms:
                     side.windows.drop(start)
-                    if start in side.divided:
-                        side.divided.remove(start)
+                    if start in side.split_starts:
+                        side.split_starts.remove(start)
                         self._store_latest(side)
                 else:  # its own side is behind, and late records of the other can still meet it
-                    side.windows.set_end(start, now_ms + self._needed_ms)
+                    side.windows.set_due_time(start, now_ms + self._needed_ms)
         return False
 
-    async def _close(self, now_ms: int, results: list[Row]) -> bool:
-        """Add results for records without a partner, earliest first. False if none was due."""
-        due = sorted(member for _, member in await self._alone.due(now_ms, DUE_MAX))
-        self._task.batch.expect(self._name, len(due))
-        places: list[tuple[int, Side, Window, bytes]] = []
+    async def _emit_unmatched(self, now_ms: int, results: list[Row]) -> bool:
+        """Add results for up to `DUE_MAX` records whose wait for a partner has ended, earliest first.
+
+        Return False if none was due.
+        """
+        due_members = sorted(member for _, member in await self._unmatched_timers.pop_due(now_ms, DUE_MAX))
+        self._task.batch.expect_results(self._name, len(due_members))
+        due_records: list[tuple[int, Side, Window, bytes]] = []
         missing: defaultdict[Window, list[bytes]] = defaultdict(list)
-        for member in due:
-            time_ms, is_left = MEMBER.unpack_from(member)
+        for member in due_members:
+            time_ms, is_left = TIMER_PREFIX.unpack_from(member)
             side = self._left if is_left else self._right
-            field = member[MEMBER.size :]
-            window = side.windows.window(self._start(time_ms))
+            field = member[TIMER_PREFIX.size :]
+            window = side.windows.get_window(self._compute_window_start(time_ms))
             if not window.is_loaded(field):
                 missing[window].append(field)
-            places.append((time_ms, side, window, field))
+            due_records.append((time_ms, side, window, field))
         for window, fields in missing.items():
             await window.load(fields)
-        for time_ms, side, window, field in places:
-            if is_divided := parts.is_index(window.get(field)):
-                await parts.load(window, [(field, time_ms, time_ms)])
-            for part in parts.find(window, field, time_ms, time_ms) if is_divided else (field,):
-                records = self._open.get((window, part)) or self._records(window, part)
-                for _, at in records.between(time_ms, time_ms):
-                    if records.take_alone(at):
+        for time_ms, side, window, field in due_records:
+            part_fields = [field]
+            if parts.is_index(window.get(field)):
+                await parts.load_parts(window, [(field, time_ms, time_ms)])
+                part_fields = parts.find_parts(window, field, time_ms, time_ms)
+            for part in part_fields:
+                records = self._used_records.get((window, part)) or self._open_records(window, part)
+                for _, position in records.find_between(time_ms, time_ms):
+                    if records.clear_unmatched_flag(position):
                         key = self._key.decode(field)
-                        value = side.join(key, side.value.decode(records.value(at)), None)
+                        value = side.join(key, side.value.decode(records.get_value(position)), None)
                         results.append((key, value, time_ms, (), time_ms))
-        if len(due) == DUE_MAX:
+        if len(due_members) == DUE_MAX:
             await asyncio.sleep(0)
-        return bool(due)
+        return bool(due_members)

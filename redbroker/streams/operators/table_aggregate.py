@@ -34,14 +34,14 @@ class Change(NamedTuple):
     old: Any
 
 
-def change_serde(value: Serde) -> Serde:
-    """Encodes changes: the size of the new value or -1, the new value, and the old one if there is one."""
+def make_change_serde(value: Serde) -> Serde:
+    """Return the serde of changes: the size of the new value or -1, the new value, and the old one if there is one."""
 
     def encode(change: Change) -> bytes:
         new = value.encode(change.new)
         old = value.encode(change.old)
-        head = SIZE.pack(-1 if new is None else len(new)) + (new or b"")
-        return head if old is None else head + b"\0" + old
+        new_part = SIZE.pack(-1 if new is None else len(new)) + (new or b"")
+        return new_part if old is None else new_part + b"\0" + old
 
     def decode(data: bytes | None) -> Change:
         assert data is not None
@@ -53,49 +53,56 @@ def change_serde(value: Serde) -> Serde:
     return Serde(encode, decode)
 
 
-def by_group(group: Callable[[Any, Any], Any], rows: Serde | None) -> Callable[[Records], Records]:
-    """A function that makes changes of groups from those of a table. Rows whose group is None are skipped.
+def make_regrouper(group: Callable[[Any, Any], Any], rows: Serde | None) -> Callable[[Records], Records]:
+    """Return a function that turns changes of a table into changes of groups, whose keys are `group(key, row)`.
 
-    rows   encodes the keys of the table, if each change must name its row
+    A row that moves gives two changes. Rows whose group is None are skipped.
+
+    rows   encodes the keys of the table, if each change must name its row in a header
     """
 
     def regroup(records: Records) -> Records:
         assert records.old is not None
         keys: list[Any] = []
         changes: list[Change] = []
-        places: list[int] = []
-        for place, (key, new, old) in enumerate(zip(records.keys, records.values, records.old, strict=True)):
-            before = None if old is None else group(key, old)
-            after = None if new is None else group(key, new)
-            if before is not None and before == after:
-                keys.append(after)
+        indexes: list[int] = []
+        for index, (key, new, old) in enumerate(zip(records.keys, records.values, records.old, strict=True)):
+            old_group = None if old is None else group(key, old)
+            new_group = None if new is None else group(key, new)
+            if old_group is not None and old_group == new_group:
+                keys.append(new_group)
                 changes.append(Change(new, old))
-                places.append(place)
+                indexes.append(index)
                 continue
-            if before is not None:
-                keys.append(before)
+            if old_group is not None:
+                keys.append(old_group)
                 changes.append(Change(None, old))
-                places.append(place)
-            if after is not None:
-                keys.append(after)
+                indexes.append(index)
+            if new_group is not None:
+                keys.append(new_group)
                 changes.append(Change(new, None))
-                places.append(place)
+                indexes.append(index)
         headers = records.headers
         if rows is not None:
-            headers = [(*own, (ROW, rows.encode(key))) for own, key in zip(headers, records.keys, strict=True)]
+            headers = [
+                (*row_headers, (ROW, rows.encode(key))) for row_headers, key in zip(headers, records.keys, strict=True)
+            ]
         return Records(
             keys,
             changes,
-            [records.times_ms[place] for place in places],
-            [headers[place] for place in places],
-            [records.now_ms[place] for place in places],
+            [records.times_ms[index] for index in indexes],
+            [headers[index] for index in indexes],
+            [records.now_ms[index] for index in indexes],
         )
 
     return regroup
 
 
 class TableAggregate(Operator):
-    """`add` and `subtract` get key, value and aggregate, and return the new aggregate; None deletes it."""
+    """Keeps one aggregate per group of rows.
+
+    `add` and `subtract` get key, row and aggregate, and return the new aggregate; None deletes it.
+    """
 
     def __init__(
         self,
@@ -108,7 +115,7 @@ class TableAggregate(Operator):
         subtract: Callable[[Any, Any, Any], Any],
     ) -> None:
         super().__init__()
-        self._store = task.store(store)
+        self._store = task.state.get_store(store)
         self._key = key
         self._value = value
         self._initial = initial
@@ -116,29 +123,30 @@ class TableAggregate(Operator):
         self._subtract = subtract
 
     async def process(self, records: Records) -> None:
+        """Subtract the old row of each change from its group's aggregate, add the new row, and forward the changes."""
         store = self._store
         encode = self._value.encode
         decode = self._value.decode
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await store.load(fields)
-        old: list[Any] = []
-        new: list[Any] = []
+        old_values: list[Any] = []
+        new_values: list[Any] = []
         times_ms: list[int] = []
         for field, key, change, time_ms in zip(fields, records.keys, records.values, records.times_ms, strict=True):
             stored = store.get(field)
-            before = None
-            after = None
+            old_aggregate = None
+            aggregate = None
             if stored is not None:
-                before = decode(stored[TIME.size :])
-                after = decode(stored[TIME.size :])
+                old_aggregate = decode(stored[TIME.size :])
+                aggregate = decode(stored[TIME.size :])  # a second copy, which the functions may change
                 time_ms = max(time_ms, TIME.unpack_from(stored)[0])
-            if change.old is not None and after is not None:
-                after = self._subtract(key, change.old, after)
+            if change.old is not None and aggregate is not None:
+                aggregate = self._subtract(key, change.old, aggregate)
             if change.new is not None:
-                after = self._add(key, change.new, self._initial() if after is None else after)
-            data = encode(after)
+                aggregate = self._add(key, change.new, self._initial() if aggregate is None else aggregate)
+            data = encode(aggregate)
             store.put(field, None if data is None else TIME.pack(time_ms) + data)
-            old.append(before)
-            new.append(after)
+            old_values.append(old_aggregate)
+            new_values.append(aggregate)
             times_ms.append(time_ms)
-        await self.forward(Records(records.keys, new, times_ms, records.headers, records.now_ms, old))
+        await self.forward(Records(records.keys, new_values, times_ms, records.headers, records.now_ms, old=old_values))

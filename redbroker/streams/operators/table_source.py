@@ -25,12 +25,13 @@ class TableSource(Operator):
         self._with_old = with_old
         self._counts = task.counts
         self._name = store
-        self._store = task.store(store)
+        self._store = task.state.get_store(store)
         self._key = key
         self._value = value
 
     async def process(self, records: Records) -> None:
-        records = self._counts.usable(self._name, records)
+        """Store each record as the row of its key, and forward it, with the previous value if that is needed."""
+        records = self._counts.skip_incomplete(self._name, records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         values = map(self._value.encode, records.values)
         rows = [
@@ -39,19 +40,19 @@ class TableSource(Operator):
         ]
         put = self._store.put
         if records.old is None and self._with_old:
-            old = await self._replace(fields, rows)
-            records = records._replace(old=[each and self._value.decode(each[TIME.size :]) for each in old])
+            old_rows = await self._swap_rows(fields, rows)
+            records = records._replace(old=[row and self._value.decode(row[TIME.size :]) for row in old_rows])
         else:
             for field, row in zip(fields, rows, strict=True):
                 put(field, row)
         await self.forward(records)
 
-    async def _replace(self, fields: list[bytes], rows: list[bytes | None]) -> list[bytes | None]:
-        """Store rows, and return those before."""
+    async def _swap_rows(self, fields: list[bytes], rows: list[bytes | None]) -> list[bytes | None]:
+        """Store encoded rows in order, and return the row that each of them has replaced."""
         store = self._store
         await store.load(fields)
-        old = []
+        old_rows = []
         for field, row in zip(fields, rows, strict=True):
-            old.append(store.get(field))
+            old_rows.append(store.get(field))
             store.put(field, row)
-        return old
+        return old_rows

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.window_store import Window
     from redbroker.streams.windows import TimeWindows
 
-Opened = dict[int, tuple["Window", list[int]]]
+OpenedWindows = dict[int, tuple["Window", list[int]]]
 
 
 RESULTS_MAX = 4_000
@@ -30,109 +30,121 @@ DELETED_MAX = 1_000
 class TimeWindowAggregate(Operator):
     """What both ways to emit results have in common."""
 
-    def __init__(self, task: TaskContext, of: Aggregation, windows: TimeWindows) -> None:
+    def __init__(self, task: TaskContext, aggregation: Aggregation, windows: TimeWindows) -> None:
         super().__init__()
         self.windows = windows
-        self._store = task.windows(of.store)
-        self._late = LateRecords(task, of)
+        self._store = task.state.get_windows(aggregation.store)
+        self._late = LateRecords(task, aggregation)
         self._counts = task.counts
         self._batch = task.batch
-        self._name = of.store
-        self._key = of.key
-        self._value = of.result
-        self._initial = of.initial
-        self._update = of.update
-        self._retention_ms = of.retention_ms
-        self.delay_ms = windows.open_ms if of.final else 0
+        self._name = aggregation.store
+        self._key = aggregation.key
+        self._value = aggregation.result
+        self._initial = aggregation.initial
+        self._update = aggregation.update
+        self._retention_ms = aggregation.retention_ms
+        self.delay_ms = windows.open_ms if aggregation.is_final else 0
 
     @property
-    def next_ms(self) -> float:
+    def next_due_ms(self) -> float:
         """The stream time at which the first window is due."""
-        return self._store.next_ms
+        return self._store.next_due_ms
 
     async def process(self, records: Records) -> None:
-        records = self._counts.usable(self._name, records)
+        """Add each record to its open windows, and report it as late if one of its windows has closed."""
+        records = self._counts.skip_incomplete(self._name, records)
         if not records.keys:
             return
-        self._batch.expect(self._name, len(records.keys) * self.windows.size_ms // self.windows.advance_ms)
-        starts, places = self.windows.starts(records.times_ms)
-        closed_ms = self.windows.closed(records.now_ms)
-        on_time = [start > closed_ms[place] for start, place in zip(starts, places, strict=True)]
+        self._batch.expect_results(self._name, len(records.keys) * self.windows.size_ms // self.windows.advance_ms)
+        starts, indexes = self.windows.starts(records.times_ms)
+        last_closed_starts = self.windows.closed(records.now_ms)
+        on_time = [start > last_closed_starts[index] for start, index in zip(starts, indexes, strict=True)]
         if not all(on_time):
-            missed = {place for place, is_on_time in zip(places, on_time, strict=True) if not is_on_time}
-            await self._late.add(records, [place in missed for place in range(len(records.keys))])
+            late_indexes = {index for index, is_on_time in zip(indexes, on_time, strict=True) if not is_on_time}
+            await self._late.report(records, [index in late_indexes for index in range(len(records.keys))])
             starts = list(compress(starts, on_time))
-            places = list(compress(places, on_time))
+            indexes = list(compress(indexes, on_time))
         if starts:
-            await self._aggregate(records, starts, places)
+            await self._aggregate(records, starts, indexes)
 
-    async def _aggregate(self, records: Records, starts: Sequence[int], places: Sequence[int]) -> None:
-        """Add records to windows: `starts` has windows, and `places` which record each of them gets."""
+    async def _aggregate(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> None:
+        """Add the record `indexes[i]` to the window that begins at `starts[i]`, for each i."""
         raise NotImplementedError
 
-    async def _open(self, fields: Sequence[bytes], starts: Sequence[int], places: Sequence[int]) -> Opened:
-        """For each start: the window, with the values that its records need, and the places of these records."""
-        by_start: dict[int, list[int]] = {start: [] for start in starts}
-        for start, place in zip(starts, places, strict=True):
-            by_start[start].append(place)
+    async def _load_windows(
+        self, fields: Sequence[bytes], starts: Sequence[int], indexes: Sequence[int]
+    ) -> OpenedWindows:
+        """Load the values that the records need in each window, and set when the window is due.
+
+        The record `indexes[i]` belongs to the window `starts[i]`. Return, by start, the window and its records'
+        indexes.
+        """
+        indexes_by_start: dict[int, list[int]] = {start: [] for start in starts}
+        for start, index in zip(starts, indexes, strict=True):
+            indexes_by_start[start].append(index)
         opened = {}
-        for start, own in by_start.items():
-            opened[start] = await self._store.load(start, [fields[place] for place in own]), own
-            self._set_end(start)
+        for start, window_indexes in indexes_by_start.items():
+            window = await self._store.load(start, [fields[index] for index in window_indexes])
+            opened[start] = window, window_indexes
+            self._schedule_window(start)
         return opened
 
-    def _set_end(self, start: int) -> None:
+    def _schedule_window(self, start: int) -> None:
         """Set when a window is due: when it closes, or later if queries need it."""
-        windows = self.windows
-        self._store.set_end(start, max(windows.end_ms(start) + windows.grace_ms, start + self._retention_ms))
+        close_ms = self.windows.end_ms(start) + self.windows.grace_ms
+        self._store.set_due_time(start, max(close_ms, start + self._retention_ms))
 
 
 class TimeWindowUpdates(TimeWindowAggregate):
     """Each record changes the table."""
 
-    async def _aggregate(self, records: Records, starts: Sequence[int], places: Sequence[int]) -> None:
+    async def _aggregate(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> None:
+        """Add the record `indexes[i]` to the window `starts[i]`, and forward each change with the previous value."""
         encode, decode = self._value
         keys = records.keys
         values = records.values
         times_ms = records.times_ms
         fields: list[Any] = list(map(self._key.encode, keys))
-        windows = await self._open(fields, starts, places)
+        windows = await self._load_windows(fields, starts, indexes)
         ends = {start: self.windows.end_ms(start) for start in windows}
         new_keys = []
-        old = []
-        new = []
+        old_values = []
+        new_values = []
         new_times_ms = []
-        for start, place in zip(starts, places, strict=True):
+        for start, index in zip(starts, indexes, strict=True):
             window = windows[start][0]
-            field = fields[place]
-            time_ms = times_ms[place]
+            field = fields[index]
+            time_ms = times_ms[index]
             stored = window.get(field)
             if stored is None:
-                before = None
-                after = self._initial()
+                old_aggregate = None
+                aggregate = self._initial()
             else:
-                before = decode(stored[TIME.size :])
-                after = decode(stored[TIME.size :])
+                old_aggregate = decode(stored[TIME.size :])
+                aggregate = decode(stored[TIME.size :])  # a second copy, which `update` may change
                 time_ms = max(time_ms, TIME.unpack_from(stored)[0])
-            after = self._update(keys[place], values[place], after)
-            data = encode(after)
+            aggregate = self._update(keys[index], values[index], aggregate)
+            data = encode(aggregate)
             window.put(field, None if data is None else TIME.pack(time_ms) + data)
-            new_keys.append(WindowedKey(keys[place], start, ends[start]))
-            old.append(before)
-            new.append(after)
+            new_keys.append(WindowedKey(keys[index], start, ends[start]))
+            old_values.append(old_aggregate)
+            new_values.append(aggregate)
             new_times_ms.append(time_ms)
-        headers = [records.headers[place] for place in places]
-        now_ms = [records.now_ms[place] for place in places]
-        await self.forward(Records(new_keys, new, new_times_ms, headers, now_ms, old))
+        headers = [records.headers[index] for index in indexes]
+        now_ms = [records.now_ms[index] for index in indexes]
+        await self.forward(Records(new_keys, new_values, new_times_ms, headers, now_ms, old=old_values))
 
     async def advance(self, now_ms: int) -> bool:
-        """Delete windows."""
+        """Delete up to `DELETED_MAX` windows that have closed, and whose retention is over.
+
+        Return True if more may be due.
+        """
         for _ in range(DELETED_MAX):
-            start = await self._store.ended(now_ms)
+            start = await self._store.pop_due_start(now_ms)
             if start is None:
                 return False
-            if start + self._retention_ms > now_ms:  # it was shorter when the window was stored
-                self._set_end(start)
+            if start + self._retention_ms > now_ms:  # the retention was shorter when the window was stored
+                self._schedule_window(start)
             else:
                 self._store.drop(start)
         return True
@@ -144,8 +156,11 @@ class FinalTimeWindows(TimeWindowAggregate):
     Results can be as old as the oldest open window. So the stream time of later operators is that much behind.
     """
 
-    async def _aggregate(self, records: Records, starts: Sequence[int], places: Sequence[int]) -> None:
-        """Each value is decoded and encoded once, however many records it gets."""
+    async def _aggregate(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> None:
+        """Add the record `indexes[i]` to the window `starts[i]`, and forward nothing.
+
+        Each aggregate is decoded and encoded once, however many records it gets.
+        """
         encode, decode = self._value
         keys = records.keys
         values = records.values
@@ -153,41 +168,48 @@ class FinalTimeWindows(TimeWindowAggregate):
         initial = self._initial
         update = self._update
         fields: list[Any] = list(map(self._key.encode, keys))
-        for window, own in (await self._open(fields, starts, places)).values():
+        for window, window_indexes in (await self._load_windows(fields, starts, indexes)).values():
             aggregates: dict[bytes, Any] = {}
-            latest: dict[bytes, int] = {}
-            for field in {fields[place] for place in own}:
+            latest_ms: dict[bytes, int] = {}
+            for field in {fields[index] for index in window_indexes}:
                 stored = window.get(field)
                 aggregates[field] = None if stored is None else decode(stored[TIME.size :])
-                latest[field] = 0 if stored is None else TIME.unpack_from(stored)[0]
-            for place in own:
-                field = fields[place]
-                time_ms = times_ms[place]
+                latest_ms[field] = 0 if stored is None else TIME.unpack_from(stored)[0]
+            for index in window_indexes:
+                field = fields[index]
+                time_ms = times_ms[index]
                 aggregate = aggregates[field]
                 if aggregate is None:
                     aggregate = initial()
-                    latest[field] = time_ms
-                elif time_ms > latest[field]:
-                    latest[field] = time_ms
-                aggregates[field] = update(keys[place], values[place], aggregate)
+                    latest_ms[field] = time_ms
+                elif time_ms > latest_ms[field]:
+                    latest_ms[field] = time_ms
+                aggregates[field] = update(keys[index], values[index], aggregate)
             for field, data in zip(aggregates, map(encode, aggregates.values()), strict=True):
-                window.put(field, None if data is None else TIME.pack(latest[field]) + data)
+                window.put(field, None if data is None else TIME.pack(latest_ms[field]) + data)
 
     async def advance(self, now_ms: int) -> bool:
-        """Forward the results of closed windows: in the order of time, then key."""
+        """Forward the results of closed windows in the order of time, then key, and delete them.
+
+        Return True if it has stopped after `RESULTS_MAX` results, so that more may be due.
+        """
         keys: list[Any] = []
         values: list[Any] = []
         times_ms: list[int] = []
-        while (most := RESULTS_MAX - len(keys)) and (start := await self._store.ended(now_ms)) is not None:
-            found = await self._store.window(start).take(most)
+        while len(keys) < RESULTS_MAX:
+            start = await self._store.pop_due_start(now_ms)
+            if start is None:
+                break
+            max_count = RESULTS_MAX - len(keys)
+            entries = await self._store.get_window(start).take(max_count)
             end = self.windows.end_ms(start)
-            for field, stored in found:
+            for field, stored in entries:
                 keys.append(WindowedKey(self._key.decode(field), start, end))
                 values.append(self._value.decode(stored[TIME.size :]))
                 times_ms.append(TIME.unpack_from(stored)[0])
-            if len(found) < most:
+            if len(entries) < max_count:
                 self._store.drop(start)
             else:
-                self._set_end(start)
-        await self.forward(Records(keys, values, times_ms, [()] * len(keys), times_ms))
-        return not most
+                self._schedule_window(start)  # it may have more
+        await self.forward(Records(keys, values, times_ms, headers=[()] * len(keys), now_ms=times_ms))
+        return len(keys) == RESULTS_MAX

@@ -31,74 +31,83 @@ class VersionedTable(Operator):
         self._counts = task.counts
         self._name = store
         self._kept_ms = kept_ms
-        self._store = task.store(store)
-        self._deleted = task.timers(store)
+        self._store = task.state.get_store(store)
+        self._deletion_timers = task.state.get_timers(store)
         self._key = key
         self._value = value
-        self._history = task.history(store, kept_ms)
+        self._history = task.state.get_history(store, kept_ms)
 
     async def process(self, records: Records) -> None:
-        records = self._counts.usable(self._name, records)
+        """Add each record to the history of its row. Store and forward it only if it is the latest version.
+
+        Records that are too old for the history are counted as late.
+        """
+        records = self._counts.skip_incomplete(self._name, records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
         await self._history.load(fields, records.times_ms)
-        wanted = []
-        old = []
+        outcomes = []  # True: the latest version. False: an earlier one. None: too old
+        old_values = []
         had_parts = self._history.has_parts
         for field, value, time_ms, now_ms in zip(fields, records.values, records.times_ms, records.now_ms, strict=True):
             data = self._value.encode(value)
             is_latest = self._history.add(field, time_ms, data, now_ms)
-            wanted.append(is_latest)
+            outcomes.append(is_latest)
             if not is_latest:
                 continue
-            before = self._store.get(field)
-            old.append(before and self._value.decode(before[TIME.size :]))
+            old_row = self._store.get(field)
+            old_values.append(old_row and self._value.decode(old_row[TIME.size :]))
             self._store.put(field, None if data is None else TIME.pack(time_ms) + data)
-            self._deleted.put(field, time_ms + self._kept_ms if data is None else None)
-        await self._save(had_parts)
-        count_late(self._task, self._name, records, [each is None for each in wanted])
-        await self.forward(records.where(wanted)._replace(old=old))
+            self._deletion_timers.put(field, time_ms + self._kept_ms if data is None else None)
+        await self._save_history(had_parts)
+        count_late(self._task, self._name, records, [is_latest is None for is_latest in outcomes])
+        await self.forward(records.select_where(outcomes)._replace(old=old_values))
 
     @property
-    def next_ms(self) -> float:
-        """When the history of the next deleted row can go."""
-        return self._deleted.next_ms
+    def next_due_ms(self) -> float:
+        """The stream time at which the history of the next deleted row can be removed."""
+        return self._deletion_timers.next_due_ms
 
     async def advance(self, now_ms: int) -> bool:
-        """Forget rows that are deleted for so long that no record can ask for them."""
-        due = [field for _, field in await self._deleted.due(now_ms, DUE_MAX)]
-        await self._history.load(due, [now_ms] * len(due))
-        had_parts = self._history.has_parts
-        for field in due:
-            await self._history.forget_deleted(field)
-        await self._save(had_parts)
-        return bool(due)
+        """Remove the history of rows that were deleted so long ago that no record can ask for them.
 
-    async def _save(self, had_parts: bool) -> None:
+        Return whether any were due.
+        """
+        due_fields = [field for _, field in await self._deletion_timers.pop_due(now_ms, DUE_MAX)]
+        await self._history.load(due_fields, [now_ms] * len(due_fields))
+        had_parts = self._history.has_parts
+        for field in due_fields:
+            await self._history.forget_deleted(field)
+        await self._save_history(had_parts)
+        return bool(due_fields)
+
+    async def _save_history(self, had_parts: bool) -> None:
+        """Store the history, and keep version 0.7 from running for as long as a row has parts: it cannot read them."""
         await self._history.save()
         if self._history.has_parts != had_parts:
-            self._deleted.bar(not had_parts)
+            self._deletion_timers.set_old_version_barrier(is_set=self._history.has_parts)
 
 
 class VersionedView(StoredView):
     """Reads a versioned table."""
 
     def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, kept_ms: int) -> None:
-        super().__init__(task.store(store), key, value)
-        self._history = task.history(store, kept_ms)
+        super().__init__(task.state.get_store(store), key, value)
+        self._history = task.state.get_history(store, kept_ms)
 
-    async def get_many(self, records: Records) -> list[Any]:
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the row for each record as it was at the record's time; None if there was none."""
         fields = list(map(self._encode, records.keys))
         await self._store.load([field for field in fields if field is not None])
         await self._history.load(fields, records.times_ms)
         return [
-            None if field is None else self._decode(self._at(field, time_ms))
+            None if field is None else self._decode(self._get_value_at(field, time_ms))
             for field, time_ms in zip(fields, records.times_ms, strict=True)
         ]
 
-    def _at(self, field: bytes, time_ms: int) -> bytes | None:
-        """The value at a time. Most records need the latest one, which is quicker to find."""
+    def _get_value_at(self, field: bytes, time_ms: int) -> bytes | None:
+        """Return the encoded value of a row at a time. Most records need the latest one, which is quicker to find."""
         latest = self._store.get(field)
         if latest is not None and TIME.unpack_from(latest)[0] <= time_ms:
             return latest[TIME.size :]
-        return self._history.at(field, time_ms)
+        return self._history.get_value_at(field, time_ms)

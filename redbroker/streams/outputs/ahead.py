@@ -16,42 +16,42 @@ AHEAD_RECORDS = 120_000
 """How many records all tasks together can be ahead. Each KiB of their values counts as another one."""
 
 
-def size_of(values: Iterable[bytes | None]) -> int:
-    """How many bytes some values have."""
+def count_bytes(values: Iterable[bytes | None]) -> int:
+    """Return the total size of these values. None has no bytes."""
     return sum(map(len, filter(None, values)))
 
 
-class Ahead:
-    """The records that one task has sent to these internal topics."""
+class SentAhead:
+    """Counts the records that one task has sent to internal `topics`, and that are ahead of the slowest sender."""
 
-    def __init__(self, topics: Set[str], tasks: int) -> None:
-        """`tasks`: how many send to them."""
+    def __init__(self, topics: Set[str], sender_count: int) -> None:
+        """Give this task an equal share of `AHEAD_RECORDS` among the `sender_count` tasks that send to the topics."""
         self.topics = topics
-        self._most = AHEAD_RECORDS // tasks
+        self._max_records = AHEAD_RECORDS // sender_count
         self._sent: deque[tuple[int, int]] = deque()  # stream time after a commit, and its records
-        self._records = 0
+        self._record_count = 0
 
-    def add(self, time_ms: int, records: int, nbytes: int = 0) -> None:
-        """A commit sends some records, whose values have `nbytes`.
+    def add(self, time_ms: int, record_count: int, value_bytes: int = 0) -> None:
+        """Count the records of a commit as ahead. Each KiB of their values counts as another record.
 
-        `time_ms`: up to which all are sent now, as the others report it.
+        `time_ms` is the stream time up to which all records are sent now, as the other tasks report it.
         """
-        records += nbytes >> 10
-        if records and self.topics:
-            self._sent.append((time_ms, records))
-            self._records += records
+        weight = record_count + value_bytes // 1024
+        if weight and self.topics:
+            self._sent.append((time_ms, weight))
+            self._record_count += weight
 
-    def reached(self, slowest_ms: float) -> None:
-        """The slowest of the other tasks has reached this time; infinite if all have processed everything."""
+    def release_until(self, slowest_ms: float) -> None:
+        """Stop counting the commits up to the time of the slowest other task, which is infinite if all are done."""
         while self._sent and self._sent[0][0] <= slowest_ms:
-            self._records -= self._sent.popleft()[1]
+            self._record_count -= self._sent.popleft()[1]
 
     @property
     def is_large(self) -> bool:
         """Whether the task should find out how far the others are."""
-        return self._records > self._most // 2
+        return self._record_count > self._max_records // 2
 
     @property
     def is_too_large(self) -> bool:
         """Whether the task must wait in a replay."""
-        return self._records > self._most
+        return self._record_count > self._max_records

@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name(__name__))
 
-SEQUENCES = 1 << 31
+SEQUENCE_MODULUS = 1 << 31
 """Sequences have 31 bits, and 0 follows the greatest."""
 RETRY_S = 0.1
 EXPLAIN_AFTER = 50
 """From so many attempts on, the log explains why outputs wait."""
-REPEATABLE = frozenset({ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID})
+SEQUENCE_ERRORS = frozenset({ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID})
 
 
 class TopicMissing(StateError):
@@ -57,23 +57,26 @@ class Delivery:
         """Why the next ones are sent again now."""
 
     async def begin(self, outbox: list[bytes]) -> None:
-        """Deliver what the owner before has left.
+        """Begin to deliver what the task's previous owner has left in the outbox, after creating its missing topics.
 
-        The app has created its topics again if they were deleted. So those that are still missing were chosen by a
-        function.
+        The app has created its declared topics again if they were deleted. So those that are still missing were chosen
+        by a function.
         """
         for topic in {entry.split(b" ", 1)[0].decode() for entry in outbox}:
             await self._engine.topics.ensure(topic)
         self.send(outbox)
 
     def send(self, entries: list[bytes]) -> None:
-        """Deliver entries after the ones before. Call it when the outbox has them."""
+        """Deliver entries in the background, after the earlier ones. Call it when Redis has them in the outbox."""
         self._waiting += entries
         if self._waiting and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._deliver(self._task))
 
     async def catch_up(self) -> None:
-        """Wait if the outputs of two commits are not delivered yet."""
+        """Wait until everything is delivered, but only if entries are waiting behind those that are being sent.
+
+        So the outputs of at most one commit stay undelivered.
+        """
         if self._waiting:
             await self.finish()
 
@@ -87,52 +90,63 @@ class Delivery:
         if self._task is not None:
             self._task.cancel()
 
-    async def _deliver(self, before: asyncio.Task[None] | None) -> None:
-        if before is not None:
-            await before  # if it has failed, later outputs must not pass those that it has left
+    async def _deliver(self, previous_task: asyncio.Task[None] | None) -> None:
+        """Append the waiting entries to their partitions until none is left, with retries where that fails.
+
+        Raises errors that only a person can solve, also that of `previous_task`.
+        """
+        if previous_task is not None:
+            await previous_task  # if it has failed, later outputs must not pass those that it has left
         while self._waiting:
             entries = self._waiting
             self._waiting = []
             batches: defaultdict[TopicPartition, list[bytes]] = defaultdict(list)
             for entry in entries:
-                name, number, batch = entry.split(b" ", 2)
-                batches[TopicPartition(name.decode(), int(number))].append(batch)
+                topic_name, partition_number, batch = entry.split(b" ", 2)
+                batches[TopicPartition(topic_name.decode(), int(partition_number))].append(batch)
             failed = await self._append(batches)
             if failed:
-                await asyncio.gather(*(self._repeat(partition, batches[partition]) for partition in failed))
-            self.delivered = self.delivered + len(entries)
+                await asyncio.gather(*(self._retry(partition, batches[partition]) for partition in failed))
+            self.delivered += len(entries)
             self.error = None
 
     async def _append(self, batches: dict[TopicPartition, list[bytes]]) -> dict[TopicPartition, KafkaError]:
-        """Append batches. Returns the first error of each partition. Raises errors that only a person can solve."""
+        """Append batches once, and return the first error of each partition that can be retried.
+
+        Raises other errors.
+        """
         appends = []
         partitions = []
-        failed = dict[TopicPartition, KafkaError]()
-        for partition, some in batches.items():
+        errors = dict[TopicPartition, KafkaError]()
+        for partition, partition_batches in batches.items():
             topic = self._engine.topics.get(partition.topic)
             if topic is None or partition.partition >= topic.partitions:
-                failed[partition] = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+                errors[partition] = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
                 continue
-            appends += [Append.of(topic, partition.partition, each) for each in some]
-            partitions += [partition] * len(some)
+            appends += [Append.of(topic, partition.partition, batch) for batch in partition_batches]
+            partitions += [partition] * len(partition_batches)
         timeout_ms = self._engine.settings.storage_timeout_ms
-        results = await self._engine.log.append(appends, acks=-1, timeout_ms=timeout_ms)
+        results = await self._engine.log.append(appends, acks=-1, timeout_ms=timeout_ms)  # -1: all in-sync copies
         for partition, result in zip(partitions, results, strict=True):
             if isinstance(result, KafkaError):
-                if not result.retriable and result.code not in REPEATABLE:
+                if not result.retriable and result.code not in SEQUENCE_ERRORS:
                     raise result
-                failed.setdefault(partition, result)
-        return failed
+                errors.setdefault(partition, result)
+        return errors
 
-    async def _repeat(self, partition: TopicPartition, batches: list[bytes]) -> None:
-        """Send the batches that a partition does not have, until it has all."""
+    async def _retry(self, partition: TopicPartition, batches: list[bytes]) -> None:
+        """Send the batches that a partition does not have again and again, until it has all.
+
+        They are dropped if the topic has no such partition any more. Raises TopicMissing, and errors that cannot be
+        retried.
+        """
         attempts = 0
         while batches:
             try:
-                topic = await self._topic(partition)
+                topic = await self._find_topic(partition)
                 if topic is None:
                     return
-                batches = await self._missing(topic, partition, batches)
+                batches = await self._select_missing(topic, partition, batches)
                 error = (await self._append({partition: batches})).get(partition)
             except KafkaError as failure:
                 if not failure.retriable or isinstance(failure, TopicMissing):
@@ -140,14 +154,17 @@ class Delivery:
                 error = failure
             if error is None:
                 return
-            attempts = attempts + 1
+            attempts += 1
             self.error = error
             if attempts % EXPLAIN_AFTER == 0:
                 log.warning("The outputs of a stream task to %s wait: %s", partition, error)
             await asyncio.sleep(RETRY_S)
 
-    async def _topic(self, partition: TopicPartition) -> Topic | None:
-        """The topic of a partition. None if it does not have this partition. Raises TopicMissing."""
+    async def _find_topic(self, partition: TopicPartition) -> Topic | None:
+        """Return the topic of a partition. Raises TopicMissing if it was deleted.
+
+        Logs an error and returns None if it was created again without this partition.
+        """
         topic = await self._engine.topics.find(partition.topic)
         if topic is None:
             raise TopicMissing(partition.topic)
@@ -160,52 +177,55 @@ class Delivery:
         )
         return None
 
-    async def _missing(self, topic: Topic, partition: TopicPartition, batches: list[bytes]) -> list[bytes]:
-        """The batches that a partition does not have, after the newest one that it has.
+    async def _select_missing(self, topic: Topic, partition: TopicPartition, batches: list[bytes]) -> list[bytes]:
+        """Return the batches to send again: those after the newest one that the partition has of this producer.
 
-        The newest one is sent again, because too few copies may have it.
+        The newest one is included, because too few copies may have it. If the partition has lost earlier records, that
+        is logged, and it is made to accept the gap.
         """
         headers = list(map(read_header, batches))
         producer_id = headers[0].producer_id
-        newest = await self._engine.log.last_sequences(topic, partition.partition, producer_id)
-        if newest is None:
+        newest_range = await self._engine.log.last_sequences(topic, partition.partition, producer_id)
+        if newest_range is None:
             return batches
-        for place, header in enumerate(headers):
-            first, last = sequences_of(header)
-            if (first, last) == newest:
-                return batches[place:]
-            ahead = distance(newest[1] + 1, first)
-            if ahead > 0:
+        _, last_appended = newest_range
+        for index, header in enumerate(headers):
+            first, last = get_sequence_range(header)
+            if (first, last) == newest_range:
+                return batches[index:]
+            gap = measure_distance(last_appended + 1, first)
+            if gap > 0:
                 log.error(
                     "%s has lost up to %d records of a stream task in a failover. Fix: see durability in the"
                     " documentation, min.insync.replicas is too low.",
                     partition,
-                    ahead,
+                    gap,
                 )
                 await self._engine.log.expect_sequence(topic, partition.partition, producer_id, first)
-            if ahead >= 0:
-                return batches[place:]
-            if distance(newest[1], last) > 0:  # a task that lost commits has made the same records again
-                return [without(batches[place], -ahead), *batches[place + 1 :]]
+            if gap >= 0:
+                return batches[index:]
+            if measure_distance(last_appended, last) > 0:
+                # The partition has a part of this batch: a task that lost commits has made the same records again.
+                return [drop_first_records(batches[index], count=-gap), *batches[index + 1 :]]
         return []
 
 
-def sequences_of(header: BatchHeader) -> tuple[int, int]:
-    """The first and last sequence of a batch."""
-    return header.base_sequence, (header.base_sequence + header.last_offset_delta) % SEQUENCES
+def get_sequence_range(header: BatchHeader) -> tuple[int, int]:
+    """Return the first and the last sequence number of a batch."""
+    return header.base_sequence, (header.base_sequence + header.last_offset_delta) % SEQUENCE_MODULUS
 
 
-def distance(start: int, end: int) -> int:
-    """How far `end` is after `start`; negative if it is before."""
-    return (end - start + SEQUENCES // 2) % SEQUENCES - SEQUENCES // 2
+def measure_distance(start: int, end: int) -> int:
+    """Return how far the sequence number `end` is after `start`; negative if it is before. The numbers wrap around."""
+    return (end - start + SEQUENCE_MODULUS // 2) % SEQUENCE_MODULUS - SEQUENCE_MODULUS // 2
 
 
-def without(batch: bytes, count: int) -> bytes:
-    """A batch of the same producer without its first records."""
+def drop_first_records(batch: bytes, count: int) -> bytes:
+    """Build a batch of the same producer without the first `count` records. The others keep their sequence numbers."""
     header = read_header(batch)
     return build_batch(
-        [each._replace(offset=each.offset - count) for each in iter_records(batch) if each.offset >= count],
+        [record._replace(offset=record.offset - count) for record in iter_records(batch) if record.offset >= count],
         producer_id=header.producer_id,
         producer_epoch=header.producer_epoch,
-        base_sequence=(header.base_sequence + count) % SEQUENCES,
+        base_sequence=(header.base_sequence + count) % SEQUENCE_MODULUS,
     )

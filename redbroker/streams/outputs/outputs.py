@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.compression import AutoCompression, compressed_batch
-from redbroker.streams.outputs.ahead import size_of
-from redbroker.streams.outputs.delivery import SEQUENCES, TopicMissing
-from redbroker.streams.values.own_types import partition_key
+from redbroker.streams.outputs.ahead import count_bytes
+from redbroker.streams.outputs.delivery import SEQUENCE_MODULUS, TopicMissing
+from redbroker.streams.values.own_types import get_partitioning_bytes
 from redbroker.wire.partitioner import partition_of
 from redbroker.wire.record_set import join_columns
 from redbroker.wire.records import batch_of_payload
@@ -35,7 +35,7 @@ RECORD_BYTES = 64
 """More than the header fields of a record."""
 MESSAGE_BYTES = 1 << 20
 """Largest batch of several records, even if the topic accepts more."""
-PARTITIONS_KNOWN = 100_000
+CACHED_KEYS_MAX = 100_000
 Columns = tuple[Sequence[Any], ...]
 """Keys, values, times in ms, and headers."""
 
@@ -44,69 +44,75 @@ class Outputs:
     """Collects the outputs of a task until its next commit."""
 
     def __init__(self, engine: Engine, keys: TaskKeys, partition: int, fields: Mapping[str, bytes]) -> None:
-        """`fields`: of the stored task, see keys.py."""
+        """Continue with the producer id, sequences and sort times in the `fields` of the stored task (keys.py)."""
         self._topics = engine.topics
         self._keys = keys
         self._partition = partition
         self.entries: list[bytes] = []
         """What the last commit adds to the outbox."""
-        self.count = 0
-        self.nbytes = 0
+        self.record_count = 0
+        self.value_bytes = 0
         """How many records that are, and the size of their values."""
         self._producer_id = int(fields["producer"])
         self._sequences: dict[TopicPartition, int] = {}
         self._latest_ms: dict[str, int] = {}  # by internal topic
         for name, value in fields.items():
             if name.startswith("out "):
-                _, topic, number = name.split(" ")
-                self._sequences[TopicPartition(topic, int(number))] = int(value)
+                _, topic, partition_number = name.split(" ")
+                self._sequences[TopicPartition(topic, int(partition_number))] = int(value)
             elif name.startswith("latest "):
                 self._latest_ms[name.removeprefix("latest ")] = int(value)
         self._accepted_ms = dict(self._latest_ms)
         self._records: defaultdict[TopicPartition, list[tuple[Any, ...]]] = defaultdict(list)
-        self._accepted: dict[TopicPartition, int] = {}
+        self._accepted_counts: dict[TopicPartition, int] = {}
         self._compression: defaultdict[TopicPartition, AutoCompression] = defaultdict(AutoCompression)
         self._partitioners: dict[str, tuple[int, Callable[[bytes | None], TopicPartition]]] = {}  # with their size
 
     @property
     def topics(self) -> set[str]:
         """The topics to which the task has sent records, also in earlier processes."""
-        return {each.topic for each in self._sequences}
+        return {partition.topic for partition in self._sequences}
 
-    def partitioner(self, topic: str, *, internal: bool = False) -> Callable[[bytes | None], TopicPartition]:
-        """A function that returns the partition of a key. Call this for each batch: the topic may get more partitions.
+    def get_partitioner(self, topic: str, *, internal: bool = False) -> Callable[[bytes | None], TopicPartition]:
+        """Return a function that chooses a partition of a topic by a key. Raises TopicMissing if the topic was deleted.
 
-        Raises TopicMissing.
+        Call this for each batch: the topic may get more partitions. Records without a key go to the partition with the
+        task's number, modulo the number of partitions.
         """
-        found = self._topics.get(topic)
-        before = self._partitioners.get(topic)
-        if found is None:
+        metadata = self._topics.get(topic)
+        if metadata is None:
             raise TopicMissing(topic)
-        if before is not None and found.partitions == before[0]:
-            return before[1]
-        size = found.partitions
-        default = TopicPartition(topic, self._partition % size)
-        known: dict[bytes | None, TopicPartition] = {None: default}
+        partition_count = metadata.partitions
+        if topic in self._partitioners:
+            cached_count, cached_partitioner = self._partitioners[topic]
+            if cached_count == partition_count:
+                return cached_partitioner
+        default = TopicPartition(topic, self._partition % partition_count)
+        partition_by_key: dict[bytes | None, TopicPartition] = {None: default}
 
-        def choose(key: bytes | None) -> TopicPartition:
-            partition = known.get(key)
+        def choose_partition(key: bytes | None) -> TopicPartition:
+            partition = partition_by_key.get(key)
             if partition is None:
-                if len(known) > PARTITIONS_KNOWN:
-                    known.clear()
-                    known[None] = default
+                if len(partition_by_key) > CACHED_KEYS_MAX:
+                    partition_by_key.clear()
+                    partition_by_key[None] = default
                 assert key is not None
-                decides = partition_key(key) if internal else key
-                partition = known[key] = TopicPartition(topic, partition_of(decides, size))
+                deciding_bytes = get_partitioning_bytes(key) if internal else key
+                partition = TopicPartition(topic, partition_of(deciding_bytes, partition_count))
+                partition_by_key[key] = partition
             return partition
 
-        self._partitioners[topic] = size, choose
-        return choose
+        self._partitioners[topic] = partition_count, choose_partition
+        return choose_partition
 
-    def in_order(self, topic: str, now_ms: Sequence[int]) -> list[int]:
-        """The stream times of the next records for an internal topic, raised so that they never go back."""
-        places_ms = list(accumulate(now_ms, max, initial=self._latest_ms.get(topic, -1)))
-        self._latest_ms[topic] = places_ms[-1]
-        return places_ms[1:]
+    def assign_sort_times(self, topic: str, now_ms: Sequence[int]) -> list[int]:
+        """Return the times by which the reader of an internal topic sorts the next records, and remember the last one.
+
+        These are their stream times `now_ms`, raised so that they never go back, also not behind earlier batches.
+        """
+        sort_times_ms = list(accumulate(now_ms, max, initial=self._latest_ms.get(topic, -1)))
+        self._latest_ms[topic] = sort_times_ms[-1]
+        return sort_times_ms[1:]
 
     def add(
         self,
@@ -117,50 +123,57 @@ class Outputs:
         times_ms: Sequence[int],
         headers: Sequence[Headers],
     ) -> None:
-        """Add records. Raises MESSAGE_TOO_LARGE if the topic does not accept one of them."""
-        limit = self._message_bytes(topic)
-        if _size(keys, values, headers) > limit:
-            for nbytes in map(_size, zip(keys), zip(values), zip(headers)):
+        """Add encoded records to the next commit. Raises MESSAGE_TOO_LARGE if the topic does not accept one of them."""
+        limit = self._get_max_message_bytes(topic)
+        if _estimate_max_size(keys, values, headers) > limit:
+            for key, value, record_headers in zip(keys, values, headers, strict=False):
+                nbytes = _estimate_max_size((key,), (value,), (record_headers,))
                 if nbytes > limit + RECORD_BYTES:
-                    raise KafkaError(
-                        ErrorCode.MESSAGE_TOO_LARGE,
-                        too_large("A record", nbytes, limit, topic),
-                    )
+                    raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, limit, topic))
         records = self._records
         for partition, record in zip(partitions, zip(keys, values, times_ms, headers, strict=True), strict=True):
             records[partition].append(record)
 
-    def _message_bytes(self, topic: str) -> int:
-        found = self._topics.get(topic)
-        return MESSAGE_BYTES if found is None else found.max_message_bytes
+    def _get_max_message_bytes(self, topic: str) -> int:
+        """Return the `max.message.bytes` of a topic, or `MESSAGE_BYTES` if the topic is missing."""
+        metadata = self._topics.get(topic)
+        return MESSAGE_BYTES if metadata is None else metadata.max_message_bytes
 
     # --- batches and commits: see `State` ------------------------------------------------------------------------
 
     def accept(self) -> None:
-        self._accepted = {partition: len(records) for partition, records in self._records.items()}
+        """Keep the records of a successful batch for the next commit."""
+        self._accepted_counts = {partition: len(records) for partition, records in self._records.items()}
         self._accepted_ms = dict(self._latest_ms)
 
     def roll_back(self) -> None:
+        """Drop the records of a batch that has failed, and restore the sort times."""
         self._latest_ms = dict(self._accepted_ms)
         for partition, records in self._records.items():
-            del records[self._accepted.get(partition, 0) :]
+            del records[self._accepted_counts.get(partition, 0) :]
 
     def save(self, changes: Changes) -> None:
+        """Encode the collected records as batches, and add these to a commit: for the outbox, with the new sequences.
+
+        Sets `entries`, `record_count` and `value_bytes`.
+        """
         entries: list[bytes] = []
         fields: list[Any] = []
-        self.count = 0
-        self.nbytes = 0
+        self.record_count = 0
+        self.value_bytes = 0
         for partition, records in self._records.items():
             if not records:
                 continue
             sequence = self._sequences.get(partition, 0)
-            for part in _batches(
-                tuple(zip(*records, strict=True)), min(MESSAGE_BYTES, self._message_bytes(partition.topic))
-            ):
-                batch = self._encode(partition, part, sequence)
+            max_bytes = min(MESSAGE_BYTES, self._get_max_message_bytes(partition.topic))
+            columns = tuple(zip(*records, strict=True))
+            for chunk in _split_to_fit(columns, max_bytes):
+                keys, values, _, _ = chunk
+                batch = self._encode_batch(partition, chunk, sequence)
                 entries.append(f"{partition.topic} {partition.partition} ".encode() + batch)
-                sequence = (sequence + len(part[0])) % SEQUENCES
-                self.count, self.nbytes = self.count + len(part[0]), self.nbytes + size_of(part[1])
+                sequence = (sequence + len(keys)) % SEQUENCE_MODULUS
+                self.record_count += len(keys)
+                self.value_bytes += count_bytes(values)
             self._sequences[partition] = sequence
             fields += f"out {partition.topic} {partition.partition}", sequence
         if entries:
@@ -170,39 +183,44 @@ class Outputs:
             changes.add("RPUSH", self._keys.outbox, entries)
         self.entries = entries
         self._records.clear()
-        self._accepted = {}
+        self._accepted_counts = {}
 
-    def _encode(self, partition: TopicPartition, columns: Columns, sequence: int) -> bytes:
+    def _encode_batch(self, partition: TopicPartition, columns: Columns, sequence: int) -> bytes:
+        """Encode records as one batch of the task's producer, from `sequence` on, compressed as the topic says."""
         keys, values, times_ms, headers = columns
-        named = {place: each for place, each in enumerate(headers) if each}
-        payload = join_columns(values, keys, named, range(len(keys)), times_ms)
+        headers_by_index = {index: record_headers for index, record_headers in enumerate(headers) if record_headers}
+        payload = join_columns(values, keys, headers_by_index, range(len(keys)), times_ms)
         count = len(keys)
         max_ms = max(times_ms)
-        fields: dict[str, Any] = {"producer_id": self._producer_id, "producer_epoch": 0, "base_sequence": sequence}
+        producer_fields: dict[str, Any] = {
+            "producer_id": self._producer_id,
+            "producer_epoch": 0,
+            "base_sequence": sequence,
+        }
         topic = self._topics.get(partition.topic)
         if topic is None:  # deleted: `Delivery` creates it again
-            return batch_of_payload(payload, count, count - 1, times_ms[0], max_ms, **fields)
+            return batch_of_payload(payload, count, count - 1, times_ms[0], max_ms, **producer_fields)
         compression = self._compression[partition]
-        return compressed_batch(payload, count, times_ms[0], max_ms, topic, compression, **fields)
+        return compressed_batch(payload, count, times_ms[0], max_ms, topic, compression, **producer_fields)
 
     def saved(self) -> None:
-        """`Delivery` has the entries now."""
+        """Do nothing: `Commits` passes the entries to `Delivery`."""
 
 
-def _size(keys: Sequence[bytes | None], values: Sequence[bytes | None], headers: Sequence[Headers]) -> int:
-    """The largest size that records can have."""
+def _estimate_max_size(keys: Sequence[bytes | None], values: Sequence[bytes | None], headers: Sequence[Headers]) -> int:
+    """Return an upper bound for the size of these records in a batch, in bytes."""
     nbytes = RECORD_BYTES * len(keys) + sum(map(len, filter(None, chain(keys, values))))
     for name, data in chain.from_iterable(headers):
         nbytes += 8 + 4 * len(name) + len(data or b"")
     return nbytes
 
 
-def _batches(columns: Columns, limit: int) -> Iterator[Columns]:
-    """Split records in halves until each batch is small enough for the topic."""
+def _split_to_fit(columns: Columns, max_bytes: int) -> Iterator[Columns]:
+    """Yield the records in chunks of at most `max_bytes`, by halving them. A single record may be larger."""
     keys, values, _, headers = columns
     half = len(keys) // 2
-    if half and _size(keys, values, headers) > limit:
-        for part in slice(half), slice(half, None):
-            yield from _batches(tuple(each[part] for each in columns), limit)
+    if half and _estimate_max_size(keys, values, headers) > max_bytes:
+        for half_slice in slice(half), slice(half, None):
+            yield from _split_to_fit(tuple(column[half_slice] for column in columns), max_bytes)
     else:
         yield columns

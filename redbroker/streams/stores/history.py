@@ -12,14 +12,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.streams.stores import parts
-from redbroker.streams.stores.parts import ENTRY, FLAG_AT
+from redbroker.streams.stores.parts import ENTRY_HEADER, FLAG_OFFSET
 from redbroker.streams.stores.store import TIME, Store
 
 if TYPE_CHECKING:
     from redbroker.streams.stream_time import StreamTime
 
 
-LATEST = b"latest"
+LATEST_FIELD = b"latest"
 DECODED_BYTES = 8 << 20
 """From so much memory on, only the rows of the current batch stay decoded."""
 ROW_BYTES = 400
@@ -27,9 +27,12 @@ VERSION_BYTES = 80
 """What Python needs for a decoded row, and for each version, besides its bytes."""
 
 
-def pack(time_ms: int, data: bytes | None) -> bytes:
-    """A version, as it is in Redis. Its flag says whether the row exists then."""
-    return ENTRY.pack(time_ms, data is not None, len(data or b"")) + (data or b"")
+def pack_version(time_ms: int, data: bytes | None) -> bytes:
+    """Encode one version of a row for Redis.
+
+    Its flag says whether the row exists then: `data` is None if it is deleted.
+    """
+    return ENTRY_HEADER.pack(time_ms, data is not None, len(data or b"")) + (data or b"")
 
 
 class Versions:
@@ -45,52 +48,57 @@ class Versions:
         self.stored = stored
         self.times_ms: list[int] = []
         self._packed: list[bytes] = []
-        at = 0
+        position = 0
         data = stored or b""
-        while at < len(data):
-            time_ms, _, size = ENTRY.unpack_from(data, at)
-            end = at + ENTRY.size + size
+        while position < len(data):
+            time_ms, _, size = ENTRY_HEADER.unpack_from(data, position)
+            end = position + ENTRY_HEADER.size + size
             self.times_ms.append(time_ms)
-            self._packed.append(data[at:end])
-            at = end
+            self._packed.append(data[position:end])
+            position = end
 
     @property
     def nbytes(self) -> int:
         """About how much memory this needs."""
         return ROW_BYTES + VERSION_BYTES * len(self.times_ms) + len(self.stored or b"")
 
-    def value(self, place: int) -> bytes | None:
-        """The value of a version. None: the row is deleted."""
-        packed = self._packed[place]
-        return packed[ENTRY.size :] if packed[FLAG_AT] else None
+    def get_value(self, index: int) -> bytes | None:
+        """Return the value of the version at this index, or None if the row was deleted then."""
+        packed = self._packed[index]
+        return packed[ENTRY_HEADER.size :] if packed[FLAG_OFFSET] else None
 
     def set(self, time_ms: int, data: bytes | None) -> bool:
-        """Add a version, or replace the one of this time. Returns whether it is the latest one."""
-        packed = pack(time_ms, data)
+        """Add a version, or replace the one of this time. Return whether it is the latest one."""
+        packed = pack_version(time_ms, data)
         if not self.times_ms or time_ms > self.times_ms[-1]:
             self.times_ms.append(time_ms)
             self._packed.append(packed)
             return True
-        place = bisect_left(self.times_ms, time_ms)
-        end = place + (self.times_ms[place] == time_ms)
-        self.times_ms[place:end] = [time_ms]
-        self._packed[place:end] = [packed]
-        return place == len(self.times_ms) - 1
+        index = bisect_left(self.times_ms, time_ms)
+        is_replaced = self.times_ms[index] == time_ms
+        end = index + 1 if is_replaced else index
+        self.times_ms[index:end] = [time_ms]
+        self._packed[index:end] = [packed]
+        return index == len(self.times_ms) - 1
 
-    def forget(self, count: int) -> None:
-        """Delete the first versions."""
+    def delete_oldest(self, count: int) -> None:
+        """Delete the `count` oldest versions."""
         del self.times_ms[:count], self._packed[:count]
 
-    def join(self) -> bytes | None:
-        """The field with the versions of now."""
+    def encode(self) -> bytes | None:
+        """Encode the current versions as the value of their field, keep it in `stored`, and return it.
+
+        None if empty.
+        """
         self.stored = b"".join(self._packed) or None
         return self.stored
 
 
 class History:
-    """The versions of all rows, for `kept_ms`. `latest_ms` is the largest time that the table has seen.
+    """The versions of all rows of a table, which are kept for `kept_ms`.
 
-    If tasks upstream are behind, their records may ask for earlier rows. The stream time shows how far they are.
+    `latest_ms` is the largest time that the table has seen. If tasks upstream are behind, their records may ask for
+    earlier rows. The stream time shows how far they are.
     """
 
     def __init__(self, store: Store, kept_ms: int, time: StreamTime) -> None:
@@ -98,101 +106,141 @@ class History:
         self._kept_ms = kept_ms
         self._time = time
         self.latest_ms = -1
-        self._divided = 0
-        self._rows: dict[bytes, Versions] = {}  # by field
-        self._nbytes = 0  # that they need at most
+        self._split_row_count = 0
+        self._decoded: dict[bytes, Versions] = {}  # by field
+        self._decoded_bytes = 0  # that they need at most
         self._changed: dict[bytes, tuple[bytes, int]] = {}  # by field: its row, and one of its times
 
     @property
-    def _since_ms(self) -> int:
+    def _cutoff_ms(self) -> int:
         """Versions that another one has replaced before this time are deleted."""
-        behind = self._time.limit_ms < math.inf
-        return (min(self.latest_ms, self._time.now_ms) if behind else self.latest_ms) - self._kept_ms
+        has_tasks_upstream = self._time.limit_ms < math.inf
+        reached_ms = min(self.latest_ms, self._time.now_ms) if has_tasks_upstream else self.latest_ms
+        return reached_ms - self._kept_ms
 
     async def load(self, fields: Sequence[bytes | None], times_ms: Sequence[int]) -> None:
-        """Read some rows, each for a time. Call it before the other methods, and `save` after them."""
-        rows = {b"=" + field for field in set(fields) if field is not None}
+        """Read from Redis what is needed to use each row of `fields` at the time with the same index in `times_ms`.
+
+        Call it before the other methods, and `save` after them. It drops what a failed batch has changed, and shrinks
+        the cache of decoded rows if that is too large.
+        """
+        row_fields = {b"=" + field for field in set(fields) if field is not None}
         for field in self._changed:  # by a batch that has failed
-            del self._rows[field]
+            del self._decoded[field]
         self._changed.clear()
-        if self._nbytes > DECODED_BYTES:
-            self._rows = {field: self._rows[field] for field in self._rows.keys() & rows}
-            self._nbytes = sum(versions.nbytes for versions in self._rows.values())
-        await self._store.load([LATEST, *rows])
-        stored = self._store.get(LATEST) or TIME.pack(-1)
-        self.latest_ms, self._divided = TIME.unpack_from(stored)[0], int(stored[TIME.size :] or 0)
-        if self._divided and (busy := {row[1:]: row for row in rows if parts.is_index(self._store.get(row))}):
-            wanted = [(busy[field], ms + 1, ms) for field, ms in zip(fields, times_ms, strict=True) if field in busy]
-            await parts.load(self._store, [*wanted, *((row, math.inf, math.inf) for row in busy.values())])
+        if self._decoded_bytes > DECODED_BYTES:
+            self._decoded = {field: self._decoded[field] for field in self._decoded.keys() & row_fields}
+            self._decoded_bytes = sum(versions.nbytes for versions in self._decoded.values())
+        await self._store.load([LATEST_FIELD, *row_fields])
+        stored = self._store.get(LATEST_FIELD) or TIME.pack(-1)
+        [self.latest_ms] = TIME.unpack_from(stored)
+        self._split_row_count = int(stored[TIME.size :] or 0)
+        if not self._split_row_count:
+            return
+        split_rows = {
+            row[1:]: row for row in row_fields if parts.is_index(self._store.get(row))
+        }  # by field without "="
+        if not split_rows:
+            return
+        ranges: list[tuple[bytes, float, float]] = []
+        for row_key, time_ms in zip(fields, times_ms, strict=True):
+            if row_key in split_rows:
+                ranges.append((split_rows[row_key], time_ms + 1, time_ms))  # the one part for this time
+        ranges += [(row, math.inf, math.inf) for row in split_rows.values()]  # and the latest part
+        await parts.load_parts(self._store, ranges)
 
     @property
     def has_parts(self) -> bool:
         """Whether a row has so many versions that they are divided: see parts.py."""
-        return self._divided > 0
+        return self._split_row_count > 0
 
-    def _part(self, row: bytes, time_ms: float = math.inf) -> bytes:
-        """The field with the version of a row at a time, or with its latest one."""
-        return parts.find(self._store, row, time_ms + 1, time_ms)[0]
+    def _find_part(self, row: bytes, time_ms: float = math.inf) -> bytes:
+        """Return the field with the version of a row at a time; by default, with its latest version."""
+        return parts.find_parts(self._store, row, time_ms + 1, time_ms)[0]
 
-    def _of(self, field: bytes) -> Versions:
+    def _get_versions(self, field: bytes) -> Versions:
+        """Return the decoded versions in a loaded field. They are cached until the stored value changes."""
         stored = self._store.get(field)
-        versions = self._rows.get(field)
+        versions = self._decoded.get(field)
         if versions is None or versions.stored is not stored:
-            versions = self._rows[field] = Versions(stored)
-            self._nbytes += versions.nbytes
+            versions = Versions(stored)
+            self._decoded[field] = versions
+            self._decoded_bytes += versions.nbytes
         return versions
 
-    def at(self, field: bytes, time_ms: int) -> bytes | None:
-        """The value at a time. None if the row did not exist, or if this is too long ago. The latest one is kept."""
+    def get_value_at(self, field: bytes, time_ms: int) -> bytes | None:
+        """Return the value of a row at a time. None if it did not exist then, or if that is too long ago.
+
+        The latest version is returned however old it is.
+        """
         row = b"=" + field
-        is_old = time_ms < self._since_ms
-        versions = self._of(self._part(row, math.inf if is_old else time_ms) if self._divided else row)
-        place = bisect_right(versions.times_ms, time_ms) - 1
-        if place < 0 or (is_old and place < len(versions.times_ms) - 1):
+        is_too_old = time_ms < self._cutoff_ms
+        part = row
+        if self._split_row_count:
+            part = self._find_part(row, math.inf if is_too_old else time_ms)
+        versions = self._get_versions(part)
+        index = bisect_right(versions.times_ms, time_ms) - 1
+        is_latest = index == len(versions.times_ms) - 1
+        if index < 0 or (is_too_old and not is_latest):
             return None
-        return versions.value(place)
+        return versions.get_value(index)
 
     def add(self, field: bytes, time_ms: int, data: bytes | None, now_ms: int) -> bool | None:
-        """Add a version at the stream time `now_ms`. Returns whether it is the latest one, or None if it is too old."""
-        if time_ms < self._since_ms:
+        """Add a version of a row at the stream time `now_ms`, and delete its versions that are too old.
+
+        Return whether it is the latest version; or None, without adding it, if it is too old itself.
+        """
+        if time_ms < self._cutoff_ms:
             return None
-        if time_ms > self.latest_ms < now_ms:  # a record from the future must not make the others too old
-            self.latest_ms = min(time_ms, now_ms)
+        if time_ms > self.latest_ms and now_ms > self.latest_ms:
+            self.latest_ms = min(time_ms, now_ms)  # a record from the future must not make the others too old
         row = b"=" + field
-        if row not in self._rows and self._store.get(row) is None:
-            self._store.put(row, pack(time_ms, data))
+        if row not in self._decoded and self._store.get(row) is None:
+            self._store.put(row, pack_version(time_ms, data))
             return True
-        versions = self._of(part := self._part(row, time_ms) if self._divided else row)
-        is_latest = versions.set(time_ms, data) and (part is row or part == self._part(row))
-        versions.forget(max(0, bisect_right(versions.times_ms, self._since_ms) - 1))
-        self._nbytes += VERSION_BYTES + len(data or b"")
+        part = self._find_part(row, time_ms) if self._split_row_count else row
+        versions = self._get_versions(part)
+        is_latest_in_part = versions.set(time_ms, data)
+        is_latest = is_latest_in_part and (part is row or part == self._find_part(row))
+        index_at_cutoff = bisect_right(versions.times_ms, self._cutoff_ms) - 1  # this version is still needed
+        versions.delete_oldest(max(0, index_at_cutoff))
+        self._decoded_bytes += VERSION_BYTES + len(data or b"")
         self._changed[part] = row, time_ms
         return is_latest
 
     async def forget_deleted(self, field: bytes) -> None:
-        """Forget a row if it is deleted."""
-        versions = self._of(self._part(row := b"=" + field))
-        if versions.times_ms and versions.value(-1) is None:
-            await self._forget(row, math.inf)
+        """Remove all versions of a row if its latest version is a deletion."""
+        row = b"=" + field
+        versions = self._get_versions(self._find_part(row))
+        if versions.times_ms and versions.get_value(-1) is None:
+            await self._delete_parts_before(row, math.inf)
             self._store.put(row, None)
 
-    async def _forget(self, row: bytes, time_ms: float) -> None:
-        """Delete the parts of a row before that of a time."""
+    async def _delete_parts_before(self, row: bytes, time_ms: float) -> None:
+        """Delete the parts of a split row before the one that has `time_ms`."""
         if parts.is_index(self._store.get(row)):
-            await parts.forget(self._store, row, time_ms)
-            self._divided -= not parts.is_index(self._store.get(row))
+            await parts.delete_parts_before(self._store, row, time_ms)
+            if not parts.is_index(self._store.get(row)):
+                self._split_row_count -= 1
 
     async def save(self) -> None:
-        """Store the rows that have changed."""
-        busy = set()
+        """Write the changed rows to the store, split those that are too large, and delete their outdated parts."""
+        large_rows = set()
         for part, (row, time_ms) in self._changed.items():
-            self._store.put(part, stored := self._rows[part].join())
-            if stored and (len(stored) > parts.WHOLE_BYTES or part != row):
-                self._divided += parts.divide(self._store, row, time_ms) and part == row
-                busy.add(row)
+            encoded = self._decoded[part].encode()
+            self._store.put(part, encoded)
+            was_split = part != row
+            if encoded and (len(encoded) > parts.WHOLE_BYTES or was_split):
+                is_split = parts.split_if_large(self._store, row, time_ms)
+                if is_split and not was_split:
+                    self._split_row_count += 1
+                large_rows.add(row)
         self._changed.clear()
-        for row in busy:
-            await self._forget(row, self._since_ms)
-        stored = TIME.pack(self.latest_ms) + (b"%d" % self._divided if self._divided else b"")
-        if stored != (self._store.get(LATEST) or TIME.pack(-1)):
-            self._store.put(LATEST, stored)
+        for row in large_rows:
+            await self._delete_parts_before(row, self._cutoff_ms)
+        summary = TIME.pack(self.latest_ms)
+        if self._split_row_count:
+            summary += b"%d" % self._split_row_count
+        stored_summary = self._store.get(LATEST_FIELD) or TIME.pack(-1)
+        if summary != stored_summary:
+            self._store.put(LATEST_FIELD, summary)

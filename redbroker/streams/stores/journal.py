@@ -7,52 +7,58 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.stores.store import MISSING
-from redbroker.streams.stores.view import Valued, View
+from redbroker.streams.stores.view import TimedValue, View
 
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import StateReads
     from redbroker.streams.records import Records
 
 
-class Placed(list[tuple[str, bytes | None]]):
-    """The headers of a record, which operators pass on to its results, with its place in the batch."""
+class PositionedHeaders(list[tuple[str, bytes | None]]):
+    """The headers of a record, with its position in the batch. Operators pass headers on, so results have it, too."""
 
-    __slots__ = ("place",)
-    place: int
-
-
-def placed(records: Records, places: Iterable[int]) -> Records:
-    """The same records at these places."""
-    headers = list(map(Placed, records.headers))
-    for each, place in zip(headers, places, strict=True):
-        each.place = place
-    return records._replace(headers=headers)
+    __slots__ = ("position",)
+    position: int
 
 
-def places_of(records: Records) -> list[int]:
-    """The places that `placed` has set."""
-    return list(map(attrgetter("place"), records.headers))
+def assign_positions(records: Records, positions: Iterable[int]) -> Records:
+    """Return the records with headers that carry these positions in the batch."""
+    header_column = list(map(PositionedHeaders, records.headers))
+    for headers, position in zip(header_column, positions, strict=True):
+        headers.position = position
+    return records._replace(headers=header_column)
+
+
+def get_positions(records: Records) -> list[int]:
+    """Return the position in the batch of each record, as `assign_positions` has set it."""
+    return list(map(attrgetter("position"), records.headers))
 
 
 class Journal:
-    """The changes of all tables: `written` as in `StateReads`, and the place of each."""
+    """The changes that one batch has made to all tables.
+
+    written     four items per change: the values of its store, the key, and its value before and after
+    positions   for each change, the position in the batch of the record that has made it
+    """
 
     def __init__(self, reads: StateReads) -> None:
         self._reads = reads
-        self.places: list[int] = []
+        self.positions: list[int] = []
         self.written: list[Any] = []
 
-    def results(self, records: Records) -> None:
-        """An operator has these results. If it is a table, it has written one value for each."""
-        if (written := self._reads.written) is not None:
-            assert len(written) == 4 * len(records.keys)
-            self.places += places_of(records)
-            self.written += written
-            self._reads.written = None
+    def record_writes(self, records: Records) -> None:
+        """Take over the writes that have led to these results of an operator, if it is a table: one for each result."""
+        written = self._reads.written
+        if written is None:
+            return
+        assert len(written) == 4 * len(records.keys)
+        self.positions += get_positions(records)
+        self.written += written
+        self._reads.written = None
 
 
 class JournalView(View):
-    """A table. For records, it undoes the changes of the batch, and repeats them between the reads."""
+    """Reads a table as it was at the position of each record, although the whole batch has changed it already."""
 
     def __init__(self, view: View, journal: Journal) -> None:
         self._view = view
@@ -61,32 +67,46 @@ class JournalView(View):
     async def load(self, keys: Iterable[Any]) -> None:
         await self._view.load(keys)
 
-    def get(self, key: Any) -> Valued | None:
+    def get(self, key: Any) -> TimedValue | None:
         return self._view.get(key)
 
-    async def get_many(self, records: Records) -> list[Any]:
-        return await View.get_many(self, records) if self._journal.places else await self._view.get_many(records)
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the value of the row for each record, as it was at the record's position in the batch."""
+        if self._journal.positions:
+            return await View.look_up(self, records)  # it calls `look_up_with_times`
+        return await self._view.look_up(records)
 
-    async def rows(self, records: Records) -> list[Valued | None]:
-        if not (places := self._journal.places):
-            return await self._view.rows(records)
-        values, fields, before, after = (self._journal.written[each::4] for each in range(4))
-        undone = sorted(range(len(places)), key=places.__getitem__)[::-1]
-        get = self._view.get
-        found = []
-        for at in undone:
-            if before[at] is MISSING:
-                del values[at][fields[at]]
+    async def look_up_with_times(self, records: Records) -> list[TimedValue | None]:
+        """Return the value and time of the row for each record, as they were at the record's position in the batch.
+
+        All changes of the batch are undone, and then made again between the reads. At the end, the stores are as
+        before.
+        """
+        change_positions = self._journal.positions
+        if not change_positions:
+            return await self._view.look_up_with_times(records)
+        written = self._journal.written
+        store_values = written[0::4]
+        fields = written[1::4]
+        old_values = written[2::4]
+        new_values = written[3::4]
+        undone = sorted(range(len(change_positions)), key=change_positions.__getitem__)
+        undone.reverse()  # the indexes of the changes, latest first
+        for change in undone:
+            if old_values[change] is MISSING:
+                del store_values[change][fields[change]]
             else:
-                values[at][fields[at]] = before[at]
+                store_values[change][fields[change]] = old_values[change]
+        get_row = self._view.get
+        rows = []
         try:
             await self._view.load([key for key in records.keys if key is not None])
-            for key, place in zip(records.keys, places_of(records), strict=True):
-                while undone and places[undone[-1]] <= place:
-                    at = undone.pop()
-                    values[at][fields[at]] = after[at]
-                found.append(None if key is None else get(key))
+            for key, position in zip(records.keys, get_positions(records), strict=True):
+                while undone and change_positions[undone[-1]] <= position:
+                    change = undone.pop()
+                    store_values[change][fields[change]] = new_values[change]
+                rows.append(None if key is None else get_row(key))
         finally:
-            for at in reversed(undone):
-                values[at][fields[at]] = after[at]
-        return found
+            for change in reversed(undone):
+                store_values[change][fields[change]] = new_values[change]
+        return rows

@@ -10,21 +10,22 @@ import struct
 from collections.abc import Iterable
 from operator import attrgetter
 
-NEXT = struct.Struct(">q")
-WINDOW = struct.Struct(">qqq?I")
+NEXT_DUE = struct.Struct(">q")
+WINDOW_HEADER = struct.Struct(">qqq?I")
 """Start, end, time, whether its final result is out, and the size of the aggregate, which follows."""
 
-START = attrgetter("start_ms")
-END = attrgetter("end_ms")
+get_start_ms = attrgetter("start_ms")
+get_end_ms = attrgetter("end_ms")
 
 
 class KeyWindow:
-    """One window of a key. `data` is its encoded aggregate, and `time_ms` that of its latest record.
+    """One window of a key. `data` is its encoded aggregate, and `time_ms` the time of its latest record.
 
-    packed   the window as it is in Redis, if that is known
+    is_emitted   its final result was forwarded
+    packed       the window as it is in Redis, if that is known
     """
 
-    __slots__ = ("data", "end_ms", "is_out", "packed", "start_ms", "time_ms")
+    __slots__ = ("data", "end_ms", "is_emitted", "packed", "start_ms", "time_ms")
 
     def __init__(
         self,
@@ -32,35 +33,37 @@ class KeyWindow:
         end_ms: int,
         time_ms: int,
         data: bytes | None,
-        is_out: bool = False,
+        is_emitted: bool = False,
         packed: bytes | None = None,
     ) -> None:
         self.start_ms = start_ms
         self.end_ms = end_ms
         self.time_ms = time_ms
         self.data = data
-        self.is_out = is_out
+        self.is_emitted = is_emitted
         self.packed = packed
 
     def pack(self) -> bytes:
-        """The window as it is in Redis. It must not change any more."""
+        """Encode the window for Redis, and keep the result in `packed`. So the window must not change any more."""
         assert self.data is not None
-        head = WINDOW.pack(self.start_ms, self.end_ms, self.time_ms, self.is_out, len(self.data))
-        self.packed = head + self.data
+        header = WINDOW_HEADER.pack(self.start_ms, self.end_ms, self.time_ms, self.is_emitted, len(self.data))
+        self.packed = header + self.data
         return self.packed
 
 
-def read_windows(stored: bytes | None) -> list[KeyWindow]:
-    """All windows of a key, as they are in Redis, in the order of their start."""
-    found: list[KeyWindow] = []
-    at = NEXT.size
-    while stored is not None and at < len(stored):
-        start_ms, end_ms, time_ms, is_out, size = WINDOW.unpack_from(stored, at)
-        first = at
-        at = at + WINDOW.size + size
-        found.append(KeyWindow(start_ms, end_ms, time_ms, stored[at - size : at], is_out, stored[first:at]))
-    return found
+def decode_windows(stored: bytes | None) -> list[KeyWindow]:
+    """Decode all windows of a key from their value in Redis, in the order of their start. None has no windows."""
+    windows: list[KeyWindow] = []
+    position = NEXT_DUE.size
+    while stored is not None and position < len(stored):
+        start_ms, end_ms, time_ms, is_emitted, data_size = WINDOW_HEADER.unpack_from(stored, position)
+        end = position + WINDOW_HEADER.size + data_size
+        data = stored[end - data_size : end]
+        windows.append(KeyWindow(start_ms, end_ms, time_ms, data, is_emitted, packed=stored[position:end]))
+        position = end
+    return windows
 
 
-def write_windows(next_ms: int, windows: Iterable[KeyWindow]) -> bytes:
-    return NEXT.pack(next_ms) + b"".join([each.packed or each.pack() for each in windows])
+def encode_windows(next_due_ms: int, windows: Iterable[KeyWindow]) -> bytes:
+    """Encode all windows of a key as one value, after the time before which none of them is due."""
+    return NEXT_DUE.pack(next_due_ms) + b"".join([window.packed or window.pack() for window in windows])

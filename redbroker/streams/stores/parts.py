@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from redbroker.streams.stores.store import Store
 
 
-ENTRY = struct.Struct(">qBI")
+ENTRY_HEADER = struct.Struct(">qBI")
 """Before each value: its time, a flag, and its size. The flag is 0 or 1, except in an index."""
-FLAG_AT = 8
+FLAG_OFFSET = 8
 TO_VALUES = 2
 TO_INDEX = 3
 FIELD_BYTES = 16
@@ -34,95 +34,129 @@ POINTER = struct.Struct(f">qBI{FIELD_BYTES}s")
 """An entry of an index."""
 WHOLE_BYTES = 32 << 10
 PART_BYTES = 4 << 10
-FEW = 16
-"""A key, or a part of it, is divided if it has more bytes, and more than `FEW` entries."""
+UNDIVIDED_ENTRIES_MAX = 16
+"""A key, or a part of it, is divided if it has more bytes, and more than `UNDIVIDED_ENTRIES_MAX` entries."""
 
 
 def is_index(data: bytes | None) -> bool:
-    """Whether a field names parts."""
-    return data is not None and data[FLAG_AT] >= TO_VALUES
+    """Return whether the value of a field is an index, which points to parts, and not a list of entries."""
+    return data is not None and data[FLAG_OFFSET] >= TO_VALUES
 
 
 @lru_cache(maxsize=256)
-def _read(index: bytes) -> tuple[Sequence[int], Sequence[int], Sequence[bytes]]:
-    """The times, flags and fields of an index."""
+def _decode_index(index: bytes) -> tuple[Sequence[int], Sequence[int], Sequence[bytes]]:
+    """Decode an index into three columns: the first time, the flag and the field of each part."""
     times_ms, flags, _, fields = zip(*POINTER.iter_unpack(index[:-1]), strict=True)
     return times_ms, flags, fields
 
 
-def find(store: Store, field: bytes, first_ms: float, last_ms: float) -> list[bytes]:
-    """The fields with the entries of a key between two times, earliest first. Call `load` before.
+def find_parts(store: Store, field: bytes, first_ms: float, last_ms: float) -> list[bytes]:
+    """Return the fields that have the entries of a key between two times, earliest first. Call `load_parts` before.
 
-    From `time_ms + 1` to `time_ms`, there is one: that in which a new entry of this time belongs.
+    For a key without parts, that is its own `field`. An index that is not loaded is returned in place of its parts.
+    From `time_ms + 1` to `time_ms`, there is exactly one field: that in which a new entry of this time belongs.
     """
     data = store.get(field) if store.is_loaded(field) else None
     if data is None or not is_index(data):
         return [field]
-    times_ms, _, fields = _read(data)
-    some = fields[bisect_left(times_ms, first_ms, 1) - 1 : bisect_right(times_ms, last_ms, 1)]
-    return [part for each in some for part in find(store, each, first_ms, last_ms)]
+    times_ms, _, fields = _decode_index(data)
+    start = bisect_left(times_ms, first_ms, lo=1) - 1
+    end = bisect_right(times_ms, last_ms, lo=1)
+    part_fields = []
+    for child in fields[start:end]:
+        part_fields += find_parts(store, child, first_ms, last_ms)
+    return part_fields
 
 
-async def load(store: Store, wanted: Sequence[tuple[bytes, float, float]]) -> None:
-    """Read what `find` returns for each of these arguments, with one request for each level."""
-    while missing := {part for each in wanted for part in find(store, *each) if not store.is_loaded(part)}:
+async def load_parts(store: Store, ranges: Sequence[tuple[bytes, float, float]]) -> None:
+    """Read the parts for each (field, first time, last time) from Redis, with one request per level of indexes."""
+    while True:
+        missing: set[bytes] = set()
+        for field, first_ms, last_ms in ranges:
+            part_fields = find_parts(store, field, first_ms, last_ms)
+            missing.update(part for part in part_fields if not store.is_loaded(part))
+        if not missing:
+            return
         await store.load(missing)
 
 
-def divide(store: Store, field: bytes, time_ms: int) -> bool:
-    """Divide what is too large, after a key has got an entry of this time. Returns whether the key has parts."""
-    most = PART_BYTES if is_index(store.get(field)) else WHOLE_BYTES
-    while pointers := _divided(store, field, time_ms, most, os.urandom(FIELD_BYTES)):
+def split_if_large(store: Store, field: bytes, time_ms: int) -> bool:
+    """Split what has become too large after a key has got an entry of this time. Return whether the key has parts.
+
+    If the key's own field is split, it becomes an index of its parts.
+    """
+    max_bytes = PART_BYTES if is_index(store.get(field)) else WHOLE_BYTES
+    while pointers := _split_field(store, field, time_ms, max_bytes, os.urandom(FIELD_BYTES)):
         store.put(field, pointers + b"\0")
-        most = PART_BYTES
+        max_bytes = PART_BYTES
     return is_index(store.get(field))
 
 
-def _divided(store: Store, field: bytes, time_ms: int, most: int, name: bytes) -> bytes:
-    """Store a field in parts if it is too large, the first one as `name`. Returns the pointers to them, if any."""
+def _split_field(store: Store, field: bytes, time_ms: int, max_bytes: int, first_part_field: bytes) -> bytes:
+    """Store the entries of a field in several parts if it is too large, and return the pointers to these, or b"".
+
+    The first part is stored in `first_part_field`, the others in random fields. If the field is an index, its part for
+    `time_ms` is split first, which can make the index itself too large.
+    """
     data = store.get(field) or b""
     flag = TO_VALUES
-    end = b""
+    suffix = b""
     if is_index(data):
-        times_ms, _, fields = _read(data)
         flag = TO_INDEX
-        end = b"\0"
-        place = bisect_right(times_ms, time_ms, 1) - 1
-        if new := _divided(store, fields[place], time_ms, PART_BYTES, fields[place]):
-            data = data[: place * POINTER.size] + new + data[(place + 1) * POINTER.size :]
+        suffix = b"\0"
+        times_ms, _, children = _decode_index(data)
+        slot = bisect_right(times_ms, time_ms, lo=1) - 1
+        child = children[slot]
+        if child_pointers := _split_field(store, child, time_ms, PART_BYTES, first_part_field=child):
+            data = data[: slot * POINTER.size] + child_pointers + data[(slot + 1) * POINTER.size :]
             store.put(field, data)
-    entries = []
-    pointers = []
-    at = 0
-    while len(data) > most and at < len(data) - len(end):
-        first = at
-        at = at + ENTRY.size + ENTRY.unpack_from(data, at)[2]
-        entries.append(data[first:at])
-    if len(entries) <= FEW:
+    if len(data) <= max_bytes:
+        return b""
+    entries = _split_into_entries(data, end=len(data) - len(suffix))
+    if len(entries) <= UNDIVIDED_ENTRIES_MAX:
         return b""
     entries.sort(key=TIME.unpack_from)  # those of one time stay in their order
-    for some in split_into_chunks(entries, max(FEW, len(entries) * PART_BYTES // len(data)) // 2 + 1):
-        store.put(name, b"".join(some) + end)
-        pointers.append(POINTER.pack(*TIME.unpack_from(some[0]), flag, FIELD_BYTES, name))
-        name = os.urandom(FIELD_BYTES)
+    entries_per_full_part = max(UNDIVIDED_ENTRIES_MAX, len(entries) * PART_BYTES // len(data))
+    pointers = []
+    part_field = first_part_field
+    for chunk in split_into_chunks(entries, entries_per_full_part // 2 + 1):  # half full, so that parts can grow
+        store.put(part_field, b"".join(chunk) + suffix)
+        [first_ms] = TIME.unpack_from(chunk[0])
+        pointers.append(POINTER.pack(first_ms, flag, FIELD_BYTES, part_field))
+        part_field = os.urandom(FIELD_BYTES)
     return b"".join(pointers)
 
 
-async def forget(store: Store, field: bytes, time_ms: float) -> None:
-    """Delete the parts before that of a time. If only one is left, the field gets its entries."""
+def _split_into_entries(data: bytes, end: int) -> list[bytes]:
+    """Return the entries in `data[:end]`, each with its header."""
+    entries = []
+    position = 0
+    while position < end:
+        _, _, value_size = ENTRY_HEADER.unpack_from(data, position)
+        entry_end = position + ENTRY_HEADER.size + value_size
+        entries.append(data[position:entry_end])
+        position = entry_end
+    return entries
+
+
+async def delete_parts_before(store: Store, field: bytes, time_ms: float) -> None:
+    """Delete the parts of a key before the one that has `time_ms`.
+
+    If only one part is left, the key's own field gets its entries, and is no index any more.
+    """
     await store.load([field])
     data = store.get(field)
     if data is None or not is_index(data):
         return
-    times_ms, flags, fields = _read(data)
-    place = bisect_right(times_ms, time_ms, 1) - 1
-    for flag, part in zip(flags[:place], fields, strict=False):
+    times_ms, flags, fields = _decode_index(data)
+    slot = bisect_right(times_ms, time_ms, 1) - 1
+    for flag, part in zip(flags[:slot], fields, strict=False):
         if flag == TO_INDEX:
-            await forget(store, part, time_ms)
+            await delete_parts_before(store, part, time_ms)
         store.put(part, None)
-    await forget(store, fields[place], time_ms)
-    if place == len(fields) - 1:
-        store.put(field, store.get(fields[place]))
-        store.put(fields[place], None)
-    elif place:
-        store.put(field, data[place * POINTER.size :])
+    await delete_parts_before(store, fields[slot], time_ms)
+    if slot == len(fields) - 1:
+        store.put(field, store.get(fields[slot]))
+        store.put(fields[slot], None)
+    elif slot:
+        store.put(field, data[slot * POINTER.size :])

@@ -18,85 +18,93 @@ if TYPE_CHECKING:
 
 Reference = tuple[int, bytes]
 """The hash of a row, and what identifies it. Rows are read in this order."""
-EQUAL = 16
+HASH_COLLISIONS_MAX = 16
 """More rows of one foreign key than can have equal hashes."""
 MISSING: Any = object()
 
 
 class References:
-    """The references of a store. `key_of` returns the Redis key for a foreign key.
+    """The references of a store. `get_redis_key` returns the Redis key for a foreign key.
 
     Only changes are in memory, until Redis has them. They are added to what is read.
     """
 
-    __slots__ = ("_changed", "_key_of", "_new", "_sent", "_storage", "_undo")
+    __slots__ = ("_changed", "_get_redis_key", "_pending", "_reads", "_sent", "_undo")
 
-    def __init__(self, storage: StateReads, key_of: Callable[[bytes], bytes]) -> None:
-        self._storage = storage
-        self._key_of = key_of
-        self._new: defaultdict[bytes, dict[bytes, int | None]] = defaultdict(dict)  # by foreign key and row
+    def __init__(self, reads: StateReads, get_redis_key: Callable[[bytes], bytes]) -> None:
+        self._reads = reads
+        self._get_redis_key = get_redis_key
+        self._pending: defaultdict[bytes, dict[bytes, int | None]] = defaultdict(dict)  # by foreign key and row
         self._undo: dict[tuple[bytes, bytes], Any] = {}
         self._changed: set[tuple[bytes, bytes]] = set()
         self._sent: set[tuple[bytes, bytes]] = set()
 
     def put(self, foreign_key: bytes, row: bytes, digest: int | None) -> None:
-        """A row refers to a foreign key. With None, it does not any more."""
-        new = self._new[foreign_key]
+        """Note that a row with the hash `digest` refers to a foreign key; with None, that it does not any more."""
+        pending_rows = self._pending[foreign_key]
         if (foreign_key, row) not in self._undo:
-            self._undo[foreign_key, row] = new.get(row, MISSING)
-        new[row] = digest
+            self._undo[foreign_key, row] = pending_rows.get(row, MISSING)
+        pending_rows[row] = digest
 
-    async def read(self, foreign_key: bytes, after: Reference, most: int) -> list[Reference]:
-        """Read the next references to a foreign key, at most `most`. The first ones come after `(-1, b"")`."""
-        new = dict(self._new.get(foreign_key, {}))  # Redis may not have these when it runs the command
-        count = most + len(new) + EQUAL
-        key = self._key_of(foreign_key)
-        words = await self._storage.call(key, "ZRANGEBYSCORE", key, after[0], "+inf", "WITHSCORES", "LIMIT", 0, count)
-        stored = [(int(float(score)), row) for row, score in zip(words[::2], words[1::2], strict=True)]
-        found = [each for each in stored if each[1] not in new]
-        found += [(digest, row) for row, digest in new.items() if digest is not None]
-        if len(stored) == count:  # there may be more
-            found = [each for each in found if each <= stored[-1]]
-        return sorted(each for each in found if each > after)[:most]
+    async def read(self, foreign_key: bytes, after: Reference, max_count: int) -> list[Reference]:
+        """Return the next references to a foreign key, sorted, from Redis and from the changes that are not stored yet.
+
+        For the first ones, pass `after=(-1, b"")`.
+        """
+        pending = dict(self._pending.get(foreign_key, {}))  # Redis may not have these when it runs the command
+        limit = max_count + len(pending) + HASH_COLLISIONS_MAX
+        key = self._get_redis_key(foreign_key)
+        after_digest, _ = after
+        reply = await self._reads.call(key, "ZRANGEBYSCORE", key, after_digest, "+inf", "WITHSCORES", "LIMIT", 0, limit)
+        stored = [(int(float(score)), row) for row, score in zip(reply[::2], reply[1::2], strict=True)]
+        references = [(digest, row) for digest, row in stored if row not in pending]
+        references += [(digest, row) for row, digest in pending.items() if digest is not None]
+        if len(stored) == limit:  # Redis may have more, which come before the later pending ones
+            references = [reference for reference in references if reference <= stored[-1]]
+        return sorted(reference for reference in references if reference > after)[:max_count]
 
     # --- batches and commits: see `State` ------------------------------------------------------------------------
 
     def accept(self) -> None:
+        """Keep the changes of a successful batch for the next commit."""
         self._changed.update(self._undo)
         self._undo.clear()
 
     def roll_back(self) -> None:
+        """Undo the changes of a batch that has failed."""
         for (foreign_key, row), digest in self._undo.items():
             if digest is MISSING:
-                self._forget(foreign_key, row)
+                self._drop_pending(foreign_key, row)
             else:
-                self._new[foreign_key][row] = digest
+                self._pending[foreign_key][row] = digest
         self._undo.clear()
 
     def save(self, changes: Changes) -> None:
+        """Add the accepted changes to a commit: a ZADD and a ZREM for each foreign key that needs them."""
         added: defaultdict[bytes, list[Any]] = defaultdict(list)
         removed: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for foreign_key, row in self._changed:
-            digest = self._new[foreign_key][row]
+            digest = self._pending[foreign_key][row]
             if digest is None:
                 removed[foreign_key].append(row)
             else:
                 added[foreign_key] += digest, row
-        for foreign_key, words in added.items():
-            changes.add("ZADD", self._key_of(foreign_key), words, step=2)
+        for foreign_key, scores_and_rows in added.items():
+            changes.add("ZADD", self._get_redis_key(foreign_key), scores_and_rows, step=2)
         for foreign_key, rows in removed.items():
-            changes.add("ZREM", self._key_of(foreign_key), rows)
+            changes.add("ZREM", self._get_redis_key(foreign_key), rows)
         self._sent = self._changed
         self._changed = set()
 
     def saved(self) -> None:
-        """Forget what Redis has."""
+        """Drop the changes from memory that Redis has stored, unless they were changed again since."""
         for foreign_key, row in self._sent - self._changed - self._undo.keys():
-            self._forget(foreign_key, row)
+            self._drop_pending(foreign_key, row)
         self._sent = set()
 
-    def _forget(self, foreign_key: bytes, row: bytes) -> None:
-        rows = self._new[foreign_key]
+    def _drop_pending(self, foreign_key: bytes, row: bytes) -> None:
+        """Remove the pending change of one reference from memory. Redis is not changed."""
+        rows = self._pending[foreign_key]
         del rows[row]
         if not rows:
-            del self._new[foreign_key]
+            del self._pending[foreign_key]

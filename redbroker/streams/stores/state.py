@@ -9,20 +9,20 @@ if TYPE_CHECKING:
 
 
 class State(Protocol):
-    """Stores, timers and outputs.
+    """Something that a task changes in memory and stores with its commits: stores, timers and outputs.
 
     change ──► accept: the batch has succeeded ──► save: a commit is sent ──► saved: Redis has it
        └─────► roll_back: it has failed
     """
 
     def accept(self) -> None:
-        """The batch has succeeded: the next commit stores its changes."""
+        """Keep the changes of a batch that has succeeded, so that the next commit stores them."""
 
     def roll_back(self) -> None:
-        """The batch has failed: undo its changes."""
+        """Undo the changes of a batch that has failed."""
 
     def save(self, changes: Changes) -> None:
-        """Add all accepted changes to a commit. The one before is stored."""
+        """Add all accepted changes to a commit. Redis has stored the commit before it."""
 
     def saved(self) -> None:
-        """Redis has stored the last commit."""
+        """Note that Redis has stored the last commit."""

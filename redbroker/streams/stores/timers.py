@@ -16,27 +16,27 @@ if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes, StateReads
 
 
-KNOWN_MAX = 100_000
-FIRST = 1_000
+CACHED_TIMERS_MAX = 100_000
+FIRST_READ_COUNT = 1_000
 """How many timers the first read returns. So a process that takes over a task is not delayed."""
 MISSING: Any = object()
-BAR = b"\xff needs a version after 0.7"
-NEVER: Any = math.inf
+OLD_VERSION_BARRIER = b"\xff needs a version after 0.7"
+BARRIER_TIME: Any = math.inf
 
 
 class Timers:
-    """One time, in ms, per member. Members are bytes.
+    """A Redis sorted set with one time, in ms, per member. Members are bytes.
 
-    `is_new`: the sorted set does not exist in Redis.
+    All timers up to the horizon are in memory. `is_new` says that the sorted set does not exist in Redis.
     """
 
-    __slots__ = ("_ahead", "_changed", "_heap", "_horizon", "_key", "_sent", "_storage", "_times", "_undo")
+    __slots__ = ("_changed", "_heap", "_horizon", "_key", "_read_count", "_reads", "_sent", "_times", "_undo")
 
-    def __init__(self, storage: StateReads, key: bytes, *, is_new: bool = False) -> None:
-        self._storage = storage
+    def __init__(self, reads: StateReads, key: bytes, *, is_new: bool = False) -> None:
+        self._reads = reads
         self._key = key
         self._horizon: tuple[float, bytes] = (math.inf if is_new else -math.inf, b"")
-        self._ahead = FIRST
+        self._read_count = FIRST_READ_COUNT
         self._times: dict[bytes, int | None] = {}  # None: deleted, and Redis may not know it yet
         self._heap: list[tuple[int, bytes]] = []  # may contain old times
         self._undo: dict[bytes, Any] = {}
@@ -53,64 +53,74 @@ class Timers:
         if time_ms is not None:
             heapq.heappush(self._heap, (time_ms, member))
 
-    def bar(self, is_barred: bool) -> None:
-        """Make version 0.7 stop before its first record, or not any more: it cannot read the score -inf of `BAR`."""
-        self.put(BAR, NEVER if is_barred else None)
+    def set_old_version_barrier(self, is_set: bool) -> None:
+        """Add or remove a member that stops version 0.7 before its first record, because it cannot read the score -inf.
+
+        The member is never due: in memory, its time is infinite.
+        """
+        self.put(OLD_VERSION_BARRIER, BARRIER_TIME if is_set else None)
 
     @property
-    def next_ms(self) -> float:
-        """No timer is due before this time."""
-        return min(self._heap[0][0] if self._heap else math.inf, self._horizon[0])
+    def next_due_ms(self) -> float:
+        """The stream time before which no timer is due. It can be earlier than the first timer."""
+        first_cached_ms = self._heap[0][0] if self._heap else math.inf
+        horizon_ms, _ = self._horizon
+        return min(first_cached_ms, horizon_ms)
 
-    async def latest(self) -> list[bytes]:
-        """The member with the latest time in Redis. Empty if there is none."""
-        found: list[bytes] = await self._storage.call(self._key, "ZRANGE", self._key, -1, -1)
-        return found
+    async def load_latest_member(self) -> list[bytes]:
+        """Return a list with the member that has the latest time in Redis, or an empty list."""
+        members: list[bytes] = await self._reads.call(self._key, "ZRANGE", self._key, -1, -1)
+        return members
 
-    async def due(self, now_ms: int, most: int) -> list[tuple[int, bytes]]:
-        """Remove and return the timers up to `now_ms`, earliest first, at most `most`."""
-        found: list[tuple[int, bytes]] = []
-        while len(found) < most:
+    async def pop_due(self, now_ms: int, max_count: int) -> list[tuple[int, bytes]]:
+        """Remove and return up to `max_count` timers that are due at `now_ms`, as (time, member), earliest first.
+
+        Reads more timers from Redis if the horizon, up to which all are in memory, is not after `now_ms`.
+        """
+        due_timers: list[tuple[int, bytes]] = []
+        while len(due_timers) < max_count:
             heap = self._heap
             if heap and heap[0][0] <= now_ms and heap[0] <= self._horizon:
                 time_ms, member = heapq.heappop(heap)
-                if self._times.get(member) == time_ms:
+                if self._times.get(member) == time_ms:  # otherwise the timer was moved or deleted since
                     self.put(member, None)
-                    found.append((time_ms, member))
+                    due_timers.append((time_ms, member))
             elif self._horizon[0] <= now_ms:
-                await self._load()
+                await self._load_more()
             else:
                 break
-        return found
+        return due_timers
 
-    async def _load(self) -> None:
-        """Read the next timers from Redis, up to a new horizon.
+    async def _load_more(self) -> None:
+        """Read the next timers from Redis into memory, and move the horizon to the last of them.
 
         Redis may still have some that were due before. These are in `_times`, and do not count.
         """
-        most = self._ahead + len(self._changed) + len(self._sent) + len(self._undo)
-        first = str(max(self._horizon[0], -(1 << 64)))  # after `BAR`
-        words = await self._storage.call(
-            self._key, "ZRANGEBYSCORE", self._key, first, "+inf", "WITHSCORES", "LIMIT", 0, most
+        limit = self._read_count + len(self._changed) + len(self._sent) + len(self._undo)
+        min_score = str(max(self._horizon[0], -(1 << 64)))  # after `OLD_VERSION_BARRIER`
+        reply = await self._reads.call(
+            self._key, "ZRANGEBYSCORE", self._key, min_score, "+inf", "WITHSCORES", "LIMIT", 0, limit
         )
-        pairs = [(int(score), member) for member, score in zip(words[::2], words[1::2], strict=True)]
-        for time_ms, member in pairs:
+        timers = [(int(score), member) for member, score in zip(reply[::2], reply[1::2], strict=True)]
+        for time_ms, member in timers:
             if member not in self._times:
                 self._times[member] = time_ms
                 heapq.heappush(self._heap, (time_ms, member))
-        before = self._horizon
-        self._horizon = pairs[-1] if len(pairs) == most else (math.inf, b"")
-        if self._ahead < KNOWN_MAX or self._horizon == before:  # many timers can have the same time
-            self._ahead *= 4
+        old_horizon = self._horizon
+        self._horizon = timers[-1] if len(timers) == limit else (math.inf, b"")
+        if self._read_count < CACHED_TIMERS_MAX or self._horizon == old_horizon:  # many timers can have the same time
+            self._read_count *= 4
 
     # --- batches and commits: see `State` ------------------------------------------------------------------------
 
     def accept(self) -> None:
+        """Keep the changes of a successful batch for the next commit."""
         if self._undo:
             self._changed.update(self._undo)
             self._undo.clear()
 
     def roll_back(self) -> None:
+        """Restore the timers from before the batch that has failed."""
         for member, time_ms in self._undo.items():
             if time_ms is MISSING:
                 del self._times[member]
@@ -121,31 +131,45 @@ class Timers:
         self._undo.clear()
 
     def save(self, changes: Changes) -> None:
-        times = [(b"-inf" if (ms := self._times[member]) is NEVER else ms, member) for member in self._changed]
-        if kept := [word for pair in times if pair[0] is not None for word in pair]:
-            changes.add("ZADD", self._key, kept, step=2)  # type: ignore[arg-type]
-        if deleted := [member for time_ms, member in times if time_ms is None]:
+        """Add the accepted changes to a commit."""
+        scores_and_members: list[Any] = []
+        deleted: list[bytes] = []
+        for member in self._changed:
+            time_ms = self._times[member]
+            if time_ms is None:
+                deleted.append(member)
+            else:
+                score = b"-inf" if time_ms is BARRIER_TIME else time_ms
+                scores_and_members += score, member
+        if scores_and_members:
+            changes.add("ZADD", self._key, scores_and_members, step=2)
+        if deleted:
             changes.add("ZREM", self._key, deleted)
         self._sent = self._changed
         self._changed = set()
 
     def saved(self) -> None:
-        """Forget what only Redis must know: deleted timers, and the latest ones if there are too many."""
-        busy = self._changed | self._undo.keys()
-        for member in self._sent - busy:
+        """Drop the deletions from memory that Redis has stored now, and the latest timers if there are too many."""
+        unsaved = self._changed | self._undo.keys()
+        for member in self._sent - unsaved:
             if self._times[member] is None:
                 del self._times[member]
         self._sent = set()
-        if len(self._times) > 2 * KNOWN_MAX:
-            self._forget(busy)
+        if len(self._times) > 2 * CACHED_TIMERS_MAX:
+            self._shrink_cache(unsaved)
 
-    def _forget(self, busy: set[bytes]) -> None:
-        known = sorted((time_ms, member) for member, time_ms in self._times.items() if time_ms is not None)
-        self._horizon = min(self._horizon, known[KNOWN_MAX - 1]) if len(known) >= KNOWN_MAX else self._horizon
+    def _shrink_cache(self, unsaved: set[bytes]) -> None:
+        """Move the horizon back to the first `CACHED_TIMERS_MAX` timers, and drop later ones from memory.
+
+        Deletions and the `unsaved` members stay, because Redis may not have them.
+        """
+        timers = sorted((time_ms, member) for member, time_ms in self._times.items() if time_ms is not None)
+        if len(timers) >= CACHED_TIMERS_MAX:
+            self._horizon = min(self._horizon, timers[CACHED_TIMERS_MAX - 1])
         self._times = {
             member: time_ms
             for member, time_ms in self._times.items()
-            if member in busy or time_ms is None or (time_ms, member) <= self._horizon
+            if member in unsaved or time_ms is None or (time_ms, member) <= self._horizon
         }
         self._heap = [(time_ms, member) for member, time_ms in self._times.items() if time_ms is not None]
         heapq.heapify(self._heap)

@@ -15,46 +15,51 @@ if TYPE_CHECKING:
     from redbroker.streams.values.serdes import Serde
 
 
-class Valued(NamedTuple):
+class TimedValue(NamedTuple):
     """A value, and its time in ms."""
 
     value: Any
     time_ms: int
 
 
-class Rows(Protocol):
-    """What streams join."""
+class RowLookup(Protocol):
+    """A table in which a stream looks up the rows for its records."""
 
-    async def get_many(self, records: Records) -> list[Any]:
-        """The row of each record; None if there is none. Versioned tables return it as it was at the record's time."""
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the row for each record; None if there is none.
+
+        A versioned table returns the row of the record's time.
+        """
 
 
-class View(Rows, Protocol):
+class View(RowLookup, Protocol):
     """Reads a table. Call `load` once for the keys of a batch, then `get` for each of them."""
 
     async def load(self, keys: Iterable[Any]) -> None:
-        """Read the values of some keys."""
+        """Read the values of these keys from Redis, so that `get` can return them."""
 
-    def get(self, key: Any) -> Valued | None:
-        """The value of a key; None if the table does not have it."""
+    def get(self, key: Any) -> TimedValue | None:
+        """Return the value and time of a loaded key; None if the table does not have it."""
 
-    def data(self, key: Any) -> bytes | None:
-        """The bytes from which the value of a key is made, if one store has them."""
+    def get_source_bytes(self, key: Any) -> bytes | None:
+        """Return the stored bytes from which the value of a loaded key is made; None unless one store has them."""
         return None
 
-    async def rows(self, records: Records) -> list[Valued | None]:
-        """`load` and `get` for the key of each record."""
+    async def look_up_with_times(self, records: Records) -> list[TimedValue | None]:
+        """Load the keys of these records, and return the value and time of the row for each; None if there is none."""
         await self.load([key for key in records.keys if key is not None])
         return [None if key is None else self.get(key) for key in records.keys]
 
-    async def get_many(self, records: Records) -> list[Any]:
-        return [None if each is None else each.value for each in await self.rows(records)]
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the value of the row for each record; None if there is none."""
+        rows = await self.look_up_with_times(records)
+        return [None if row is None else row.value for row in rows]
 
 
 class StoredView(View):
-    """A table with a store.
+    """Reads a table that has a store.
 
-    ttl_ms   `get_many` hides rows that have expired. They are deleted only after a batch
+    ttl_ms   `look_up` hides rows that have expired, because they are deleted only after a batch
     """
 
     def __init__(self, store: Store, key: Serde, value: Serde, ttl_ms: int | None = None) -> None:
@@ -66,16 +71,22 @@ class StoredView(View):
     async def load(self, keys: Iterable[Any]) -> None:
         await self._store.load([field for field in map(self._encode, keys) if field is not None])
 
-    def get(self, key: Any) -> Valued | None:
+    def get(self, key: Any) -> TimedValue | None:
+        """Return the decoded value and the time of a loaded key; None if the table does not have it."""
         field = self._encode(key)
         stored = None if field is None else self._store.get(field)
-        return None if stored is None else Valued(self._decode(stored[TIME.size :]), *TIME.unpack_from(stored))
+        if stored is None:
+            return None
+        [time_ms] = TIME.unpack_from(stored)
+        return TimedValue(self._decode(stored[TIME.size :]), time_ms)
 
-    def data(self, key: Any) -> bytes | None:
+    def get_source_bytes(self, key: Any) -> bytes | None:
+        """Return the encoded value of a loaded key, without its time; None if the table does not have it."""
         stored = self._store.get(self._encode(key) or b"")
         return stored and stored[TIME.size :]
 
-    async def get_many(self, records: Records) -> list[Any]:
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the decoded row for each record; None if it is missing, or has expired by the record's stream time."""
         fields = list(map(self._encode, records.keys))
         await self._store.load([field for field in fields if field is not None])
         get = self._store.get
@@ -90,7 +101,7 @@ class StoredView(View):
         return [None if row is None else decode(row[TIME.size :]) for row in rows]
 
 
-class ChangedView(View):
+class MappedView(View):
     """A table whose values are computed from another one. `change` gets key and value; None means no value."""
 
     def __init__(self, view: View, change: Callable[[Any, Any], Any]) -> None:
@@ -100,14 +111,18 @@ class ChangedView(View):
     async def load(self, keys: Iterable[Any]) -> None:
         await self._view.load(keys)
 
-    def get(self, key: Any) -> Valued | None:
-        found = self._view.get(key)
-        value = None if found is None else self._change(key, found.value)
-        return None if found is None or value is None else Valued(value, found.time_ms)
+    def get(self, key: Any) -> TimedValue | None:
+        """Return the mapped value and the time of a loaded key; None if it has no row, or if that is mapped to None."""
+        row = self._view.get(key)
+        if row is None:
+            return None
+        value = self._change(key, row.value)
+        return None if value is None else TimedValue(value, row.time_ms)
 
-    def data(self, key: Any) -> bytes | None:
-        return self._view.data(key)
+    def get_source_bytes(self, key: Any) -> bytes | None:
+        return self._view.get_source_bytes(key)
 
-    async def get_many(self, records: Records) -> list[Any]:
-        found = zip(records.keys, await self._view.get_many(records), strict=True)
-        return [None if value is None else self._change(key, value) for key, value in found]
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the mapped row for each record; None if there is none."""
+        rows = await self._view.look_up(records)
+        return [None if row is None else self._change(key, row) for key, row in zip(records.keys, rows, strict=True)]

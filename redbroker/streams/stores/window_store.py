@@ -16,7 +16,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.stores.store import TIME, Store
-from redbroker.streams.stores.view import Valued, View
+from redbroker.streams.stores.view import TimedValue, View
 
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes, StateReads
@@ -36,129 +36,149 @@ Entry = tuple[bytes, bytes]
 class Window(Store):
     """The values of one window by key. When it has closed, `take` removes them in parts."""
 
-    __slots__ = ("_left", "is_stored", "key")
+    __slots__ = ("_remaining_keys", "is_stored", "key")
 
-    def __init__(self, storage: StateReads, key: bytes, *, is_new: bool) -> None:
-        super().__init__(storage, key, is_new=is_new)
+    def __init__(self, reads: StateReads, key: bytes, *, is_new: bool) -> None:
+        super().__init__(reads, key, is_new=is_new)
         self.key = key
         self.is_stored = not is_new
-        self._left: list[bytes] | None = None  # the next keys of `take`, last one first
+        self._remaining_keys: list[bytes] | None = None  # the next keys of `take`, last one first
 
-    async def take(self, most: int) -> list[Entry]:
-        """Remove and return the next values, at most `most`, in the order of their keys. Fewer: these are the last.
+    async def take(self, max_count: int) -> list[Entry]:
+        """Remove and return up to `max_count` keys and values, in the order of the keys. Fewer means that none is left.
 
         If another process has collected more than `SORTED_MAX` keys, only those of each call are sorted.
         """
-        if self._left is None:
-            if not self._complete and await self._storage.call(self._key, "HLEN", self._key) <= SORTED_MAX:
-                words = await self._storage.call(self._key, "HGETALL", self._key)
-                self._add(words)
-                self._complete = True
-            self._left = sorted((key for key, value in self.values.items() if value is not None), reverse=True)
+        if self._remaining_keys is None:
+            if not self._is_complete and await self._reads.call(self._key, "HLEN", self._key) <= SORTED_MAX:
+                reply = await self._reads.call(self._key, "HGETALL", self._key)
+                self._cache_reply(reply)
+                self._is_complete = True
+            existing_keys = [key for key, value in self.values.items() if value is not None]
+            self._remaining_keys = sorted(existing_keys, reverse=True)
         taken: list[Entry] = []
-        while len(taken) < most and (self._left or await self._read_more(most)):
-            key = self._left.pop()
+        while len(taken) < max_count and (self._remaining_keys or await self._read_more(max_count)):
+            key = self._remaining_keys.pop()
             value = self.values[key]
             assert value is not None
             taken.append((key, value))
             self.put(key, None)
         return taken
 
-    async def _read_more(self, most: int) -> bool:
-        """Read some values that only Redis has. False if there are none.
+    async def _read_more(self, count: int) -> bool:
+        """Read about `count` values that only Redis has, as the next ones for `take`.
 
-        Redis may still have those that the last commit deletes.
+        Return False if there are none.
         """
-        if self._complete:
+        if self._is_complete:
             return False
-        most += len(self._sent) + len(self._changed) + len(self._undo)
-        words = await self._storage.call(self._key, "HRANDFIELD", self._key, most, "WITHVALUES")
-        self._complete = len(words) < 2 * most
-        self._left = sorted(self._add(words), reverse=True)
-        return bool(self._left)
+        # Redis may still have those that were taken: their deletion is not stored yet.
+        count += len(self._sent) + len(self._changed) + len(self._undo)
+        reply = await self._reads.call(self._key, "HRANDFIELD", self._key, count, "WITHVALUES")
+        self._is_complete = len(reply) < 2 * count
+        self._remaining_keys = sorted(self._cache_reply(reply), reverse=True)
+        return bool(self._remaining_keys)
 
-    def _add(self, words: list[bytes]) -> list[bytes]:
-        """Add keys and values from Redis. Returns the keys that were not known."""
-        new = [(key, value) for key, value in zip(words[::2], words[1::2], strict=True) if key not in self.values]
-        self.values.update(new)
-        return [key for key, _ in new]
+    def _cache_reply(self, reply: list[bytes]) -> list[bytes]:
+        """Keep the keys and values of a Redis reply in memory, unless a key is there already. Return the new keys."""
+        new_entries = [
+            (key, value) for key, value in zip(reply[::2], reply[1::2], strict=True) if key not in self.values
+        ]
+        self.values.update(new_entries)
+        return [key for key, _ in new_entries]
 
     def roll_back(self) -> None:
+        """Undo the changes of a failed batch, and let `take` begin again."""
         super().roll_back()
-        self._left = None
+        self._remaining_keys = None
 
     def save(self, changes: Changes) -> None:
+        """Add the accepted changes to a commit. If values are dropped from memory meanwhile, `take` begins again."""
         self.is_stored |= bool(self._changed)
-        before = self.values
+        old_cache = self.values
         super().save(changes)
-        if self.values is not before:  # it has forgotten some
-            self._left = None
+        if self.values is not old_cache:  # it has forgotten some
+            self._remaining_keys = None
 
 
 class WindowStore:
-    """All windows of one operator, by their start. See `State`.
+    """All time windows of one operator, by their start. It is a `State`.
 
-    key_of   returns the Redis key of a window
-    now_ms   the stream time when this process took the task
+    get_redis_key   returns the Redis key of a window by its start
+    now_ms          the stream time when this process took the task
     """
 
-    def __init__(self, storage: StateReads, key_of: Callable[[int], bytes], timers: Timers, now_ms: int) -> None:
-        self._storage = storage
-        self._key_of = key_of
+    def __init__(self, reads: StateReads, get_redis_key: Callable[[int], bytes], timers: Timers, now_ms: int) -> None:
+        self._reads = reads
+        self._get_redis_key = get_redis_key
         self._timers = timers
-        self._now_ms = now_ms
-        self._newest: float = -1 if timers.next_ms == math.inf else math.inf  # Redis has no later windows
+        self._takeover_ms = now_ms
+        # Redis has no window with a later start. Infinite means that this is not known yet.
+        self._newest_stored_ms: float = -1 if timers.next_due_ms == math.inf else math.inf
         self._windows: dict[int, Window] = {}
-        self._used: set[int] = set()
-        self._changed: set[int] = set()
+        self._used: set[int] = set()  # by the batch
+        self._changed: set[int] = set()  # since the last commit
         self._sent: list[Window] = []
         self._dropped: dict[int, Window] = {}  # by the batch
         self._deleted: dict[int, Window] = {}  # by the next commit
         self._unlinked: set[int] = set()  # by the last commit, until Redis has it
 
     async def load(self, start_ms: int, keys: Iterable[bytes]) -> Window:
-        """Read values of a window. Call it before `window` if it may be new: then it needs no request."""
-        if self._newest == math.inf:  # functions can set times after the stream time
-            self._newest = max([self._now_ms, *map(int, await self._timers.latest())])
-        window = self.window(start_ms)
+        """Read the values of some keys in a window, and return the window.
+
+        Call it before `get_window` if the window may be new: it finds out that Redis cannot have it, which saves
+        requests.
+        """
+        if self._newest_stored_ms == math.inf:  # functions can set times after the stream time
+            latest_starts = map(int, await self._timers.load_latest_member())
+            self._newest_stored_ms = max([self._takeover_ms, *latest_starts])
+        window = self.get_window(start_ms)
         await window.load(keys)
         return window
 
-    def window(self, start_ms: int) -> Window:
-        """The window with this start."""
+    def get_window(self, start_ms: int) -> Window:
+        """Return the window with this start, and note that the batch uses it. If it is not in memory, it is created."""
         window = self._windows.get(start_ms)
         if window is None:
             is_deleted = start_ms in self._dropped or start_ms in self._deleted or start_ms in self._unlinked
-            window = Window(self._storage, self._key_of(start_ms), is_new=is_deleted or start_ms > self._newest)
+            is_new = is_deleted or start_ms > self._newest_stored_ms
+            window = Window(self._reads, self._get_redis_key(start_ms), is_new=is_new)
             self._windows[start_ms] = window
         self._used.add(start_ms)
         return window
 
-    def set_end(self, start_ms: int, due_ms: int) -> None:
-        """Set the stream time at which `ended` returns a window. Call it whenever the window changes."""
+    def set_due_time(self, start_ms: int, due_ms: int) -> None:
+        """Set the stream time at which `pop_due_start` returns a window. Call it whenever the window changes."""
         self._timers.put(b"%d" % start_ms, due_ms)
 
     @property
-    def next_ms(self) -> float:
-        """No window is due before this time."""
-        return self._timers.next_ms
+    def next_due_ms(self) -> float:
+        """The stream time before which no window is due."""
+        return self._timers.next_due_ms
 
-    async def ended(self, now_ms: int) -> int | None:
-        """The start of the first window that is due, if there is one. The caller drops it, or sets another end."""
-        if self._timers.next_ms > now_ms:
+    async def pop_due_start(self, now_ms: int) -> int | None:
+        """Remove the timer of the first window that is due at `now_ms`, and return its start; None if none is due.
+
+        The caller must drop the window, or set another due time.
+        """
+        if self._timers.next_due_ms > now_ms:
             return None
-        due = await self._timers.due(now_ms, 1)
-        return int(due[0][1]) if due else None
+        due_timers = await self._timers.pop_due(now_ms, max_count=1)
+        if not due_timers:
+            return None
+        [(_, member)] = due_timers
+        return int(member)
 
     def drop(self, start_ms: int) -> None:
         """Delete a window. A late record can begin it again."""
-        window = self.window(start_ms)
+        window = self.get_window(start_ms)
         del self._windows[start_ms]
         self._dropped.setdefault(start_ms, window)
 
     # --- batches and commits: see `State` ------------------------------------------------------------------------
 
     def accept(self) -> None:
+        """Keep what a successful batch has changed and dropped for the next commit."""
         used = self._used & self._windows.keys()
         for start_ms in used:
             self._windows[start_ms].accept()
@@ -168,6 +188,7 @@ class WindowStore:
         self._dropped = {}
 
     def roll_back(self) -> None:
+        """Bring back the windows that a failed batch has dropped, and undo its changes of values."""
         self._windows |= self._dropped
         for start_ms in self._used:
             self._windows[start_ms].roll_back()
@@ -175,28 +196,30 @@ class WindowStore:
         self._dropped = {}
 
     def save(self, changes: Changes) -> None:
+        """Add the deleted and changed windows to a commit. If the cache is too large, keep only the changed ones."""
         for window in self._deleted.values():
             if window.is_stored:
                 changes.add("UNLINK", window.key, ())
         self._sent = [self._windows[start_ms] for start_ms in self._changed]
         for window in self._sent:
             window.save(changes)
-        too_many = self._storage.has_too_many([each.values for each in self._windows.values()])
-        if too_many or len(self._windows) > WINDOWS_MAX:
-            self._newest = max(self._newest, *self._windows)
+        is_cache_full = self._reads.has_too_many([window.values for window in self._windows.values()])
+        if is_cache_full or len(self._windows) > WINDOWS_MAX:
+            self._newest_stored_ms = max(self._newest_stored_ms, *self._windows)
             self._windows = {start_ms: self._windows[start_ms] for start_ms in self._changed}
         self._changed = set()
         self._unlinked = set(self._deleted)
         self._deleted = {}
 
     def saved(self) -> None:
+        """Note that Redis has stored the last commit, with its deletions of windows."""
         self._unlinked = set()
         for window in self._sent:
             window.saved()
 
 
 class WindowView(View):
-    """Reads windows by `WindowedKey`, for other operators of the same task: see `View`."""
+    """Reads time windows by `WindowedKey`, for other operators of the same task."""
 
     def __init__(self, store: WindowStore, key: Serde, value: Serde) -> None:
         self._store = store
@@ -204,11 +227,17 @@ class WindowView(View):
         self._decode = value.decode
 
     async def load(self, keys: Iterable[WindowedKey[Any]]) -> None:
-        """Read the values of some keys."""
-        for start_ms, each in groupby(sorted(keys, key=itemgetter(1)), key=itemgetter(1)):
-            await self._store.load(start_ms, [self._encode(key) or b"" for key, _, _ in each])
+        """Read the values of these windowed keys from Redis, window by window."""
+        get_start = itemgetter(1)
+        for start_ms, window_keys in groupby(sorted(keys, key=get_start), key=get_start):
+            fields = [self._encode(key) or b"" for key, _, _ in window_keys]
+            await self._store.load(start_ms, fields)
 
-    def get(self, key: WindowedKey[Any]) -> Valued | None:
-        """The value of a key; None if the window does not have it."""
-        stored = self._store.window(key.start_ms).get(self._encode(key.key) or b"")
-        return None if stored is None else Valued(self._decode(stored[TIME.size :]), *TIME.unpack_from(stored))
+    def get(self, key: WindowedKey[Any]) -> TimedValue | None:
+        """Return the value and time of a loaded key; None if its window does not have it."""
+        window = self._store.get_window(key.start_ms)
+        stored = window.get(self._encode(key.key) or b"")
+        if stored is None:
+            return None
+        [time_ms] = TIME.unpack_from(stored)
+        return TimedValue(self._decode(stored[TIME.size :]), time_ms)

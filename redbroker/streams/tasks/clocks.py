@@ -15,7 +15,7 @@ from statistics import median_high
 from typing import TYPE_CHECKING
 
 from redbroker.base.types import record_name
-from redbroker.streams.timestamps import time_text
+from redbroker.streams.timestamps import format_time
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -26,15 +26,15 @@ if TYPE_CHECKING:
 
 AHEAD_MS = 600_000
 """A record that is further ahead of both the stream time and the moment when it was written has a wrong time."""
-NOTED_MS = 60_000
+WARN_AHEAD_MS = 60_000
 """A warning also names a record that moves the stream time further beyond the clock."""
 AFTER_MAX_MS = 3_600_000
 """The default of `timestamp_after_max_ms`. An app that allows more expects records from the future."""
-WITNESSES = 9
+LATER_RECORD_COUNT = 9
 """So many records behind one say when it was written."""
 
 
-class Clocks:
+class TimestampGuard:
     """Decides for one task how far the records of the application's topics move its stream time.
 
     is_shared   its time reaches several partitions, through an internal topic. Otherwise each record moves it, as in
@@ -47,73 +47,98 @@ class Clocks:
         self._counts = counts
         self._expects_future = after_max_ms > AFTER_MAX_MS
         self._is_shared = is_shared
-        self._only_wrong_ms: int | None = None  # all records that were written since then had a wrong time
+        self._all_wrong_since_ms: int | None = None  # all records that were written since then had a wrong time
 
     def check(self, times_ms: Sequence[int]) -> None:
-        """Raise ValueError if a record has no time, or one that is still far in the future."""
+        """Raise ValueError if one of these record times is negative, or more than `after_max_ms` ahead of the clock."""
         if min(times_ms) < 0:
             raise ValueError(
                 f"its timestamp is {min(times_ms)}. Fix: send records with a timestamp, or return it from the value:"
                 " stream(…, timestamp=…)"
             )
-        self._check(max(times_ms), self._now_ms())
+        self._check_not_in_future(max(times_ms), self._now_ms())
 
-    def moves(
+    def compute_effective_times(
         self, runs: Sequence[Run], records: Sequence[ConsumerRecord], times_ms: Sequence[int], seen_ms: int
     ) -> Sequence[int]:
-        """The time to which some records of `runs` move the stream time. Raises ValueError as `check` did live."""
-        jump_ms = min(AHEAD_MS, self._after_max_ms)
-        noted_ms = self._now_ms() + NOTED_MS
-        if max(times_ms) <= min(seen_ms + jump_ms, noted_ms):
-            self._only_wrong_ms = None
-            return times_ms
-        moves = list(times_ms)
-        for place, time_ms in enumerate(times_ms):
-            if time_ms > seen_ms:
-                if time_ms > seen_ms + jump_ms or time_ms > noted_ms:
-                    source = next(each for each, _ in runs if each.source.topic == records[place].topic)
-                    moves[place] = self._move(source, records[place], time_ms, seen_ms)
-                seen_ms = max(seen_ms, moves[place])
-            if moves[place] == time_ms:
-                self._only_wrong_ms = None
-        return moves
+        """Return the time to which each record moves the stream time: its own, unless that comes from a wrong clock.
 
-    def in_turn(self, time: StreamTime, source: Input, records: Iterable[ConsumerRecord]) -> Iterator[int]:
-        """The times by which records take turns with other topics. -1 for one that will not move the stream time.
-
-        Otherwise all behind it would wait until the other topics have reached its time, and then be late.
+        `seen_ms` is the stream time before the records, and `runs` has their inputs. Raises ValueError for a record
+        that was too far in the future when it was written, as `check` did in the live run.
         """
-        jump_ms = min(AHEAD_MS, self._after_max_ms)
-        ignores = self._is_shared and not self._expects_future
+        max_jump_ms = min(AHEAD_MS, self._after_max_ms)
+        warn_after_ms = self._now_ms() + WARN_AHEAD_MS
+        if max(times_ms) <= min(seen_ms + max_jump_ms, warn_after_ms):
+            self._all_wrong_since_ms = None
+            return times_ms
+        effective_ms = list(times_ms)
+        for index, time_ms in enumerate(times_ms):
+            if time_ms > seen_ms:
+                if time_ms > seen_ms + max_jump_ms or time_ms > warn_after_ms:
+                    record = records[index]
+                    task_input = next(run_input for run_input, _ in runs if run_input.source.topic == record.topic)
+                    effective_ms[index] = self._judge_jump(task_input, record, time_ms, seen_ms)
+                seen_ms = max(seen_ms, effective_ms[index])
+            if effective_ms[index] == time_ms:
+                self._all_wrong_since_ms = None
+        return effective_ms
+
+    def iter_turn_times(self, time: StreamTime, task_input: Input, records: Iterable[ConsumerRecord]) -> Iterator[int]:
+        """Yield the time by which each record takes turns with those of other topics.
+
+        That is its own time, or -1 (at once) if it will fail, or will not move the stream time. Otherwise all records
+        behind it would wait until the other topics have reached its time, and then be late.
+        """
+        max_jump_ms = min(AHEAD_MS, self._after_max_ms)
+        ignores_wrong_times = self._is_shared and not self._expects_future
         seen_ms = time.seen_ms
         for record in records:
-            if (time_ms := source.time_ms(record)) > seen_ms + jump_ms:
-                fails = time_ms > self._known_ms(source, record, seen_ms) + self._after_max_ms
-                if fails or (ignores and time_ms > max(self._written_ms(source, record), seen_ms) + AHEAD_MS):
+            time_ms = task_input.get_time_ms(record)
+            if time_ms > seen_ms + max_jump_ms:
+                will_fail = time_ms > self._get_reference_ms(task_input, record, seen_ms) + self._after_max_ms
+                if will_fail:
                     time_ms = -1
-            seen_ms = time_ms if time_ms > seen_ms else seen_ms
+                elif ignores_wrong_times:
+                    written_ms = self._estimate_written_ms(task_input, record)
+                    if time_ms > max(written_ms, seen_ms) + AHEAD_MS:
+                        time_ms = -1
+            if time_ms > seen_ms:
+                seen_ms = time_ms
             yield time_ms
 
-    def _known_ms(self, source: Input, record: ConsumerRecord, seen_ms: int) -> int:
-        """The time with which that of a record is compared, to decide whether it fails."""
-        is_known = source.source.timestamp is not None and record.timestamp_ms > 0
-        return min(self._now_ms(), max(record.timestamp_ms, seen_ms) if is_known else 1 << 62)
+    def _get_reference_ms(self, task_input: Input, record: ConsumerRecord, seen_ms: int) -> int:
+        """Return the time with which a record's time is compared, to decide whether it is too far in the future.
 
-    def _written_ms(self, source: Input, record: ConsumerRecord) -> int:
-        """By when a record was written."""
-        if source.source.timestamp is not None and record.timestamp_ms > 0:
-            return min(self._now_ms(), record.timestamp_ms)
-        if len(later := source.behind(record, WITNESSES)) == WITNESSES:
-            return min(self._now_ms(), median_high(each.timestamp_ms for each in later))
+        That is the clock. If the time comes from the value, it is at most the later of the record's timestamp and
+        `seen_ms`.
+        """
+        if task_input.source.timestamp is not None and record.timestamp_ms > 0:
+            return min(self._now_ms(), max(record.timestamp_ms, seen_ms))
         return self._now_ms()
 
-    def _move(self, source: Input, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
-        """The time to which a record moves the stream time, which is far before its own."""
-        self._check(time_ms, self._known_ms(source, record, seen_ms))
-        written_ms = self._written_ms(source, record)
+    def _estimate_written_ms(self, task_input: Input, record: ConsumerRecord) -> int:
+        """Estimate by when a record was written; never after the clock.
+
+        If its time comes from the value, its own timestamp says it. Otherwise the median of the next records does.
+        """
+        if task_input.source.timestamp is not None and record.timestamp_ms > 0:
+            return min(self._now_ms(), record.timestamp_ms)
+        later_records = task_input.get_records_after(record, LATER_RECORD_COUNT)
+        if len(later_records) == LATER_RECORD_COUNT:
+            return min(self._now_ms(), median_high(later.timestamp_ms for later in later_records))
+        return self._now_ms()
+
+    def _judge_jump(self, task_input: Input, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
+        """Return the time to which a record moves the stream time, if it is far ahead of that or of the clock.
+
+        Warns about a time that seems wrong, and ignores it if the stream time is shared. Raises ValueError if it is too
+        far in the future.
+        """
+        self._check_not_in_future(time_ms, self._get_reference_ms(task_input, record, seen_ms))
+        written_ms = self._estimate_written_ms(task_input, record)
         clock_ms = self._now_ms()
         is_wrong = time_ms > max(written_ms, seen_ms) + AHEAD_MS
-        if self._expects_future or not (is_wrong or time_ms > clock_ms + NOTED_MS):
+        if self._expects_future or not (is_wrong or time_ms > clock_ms + WARN_AHEAD_MS):
             return time_ms
         is_ignored = is_wrong and self._is_shared
         self._counts.warn(
@@ -121,19 +146,22 @@ class Clocks:
             "%s has the time %s, but was written by %s. %s Fix: correct the clock of its producer. In a test, call"
             " advance first.",
             record_name(record.topic, record.partition, record.offset),
-            time_text(time_ms),
-            time_text(written_ms),
+            format_time(time_ms),
+            format_time(written_ms),
             "It counts, but closes no windows." if is_ignored else "It can make the records after it late.",
         )
         if not is_ignored:
             return time_ms
-        self._only_wrong_ms = self._only_wrong_ms or written_ms
+        self._all_wrong_since_ms = self._all_wrong_since_ms or written_ms
         # Time goes on if all clocks are ahead. But one record does not move it: those around it can be old.
-        return written_ms - AHEAD_MS if written_ms - AHEAD_MS >= self._only_wrong_ms else max(0, seen_ms)
+        safe_ms = written_ms - AHEAD_MS
+        return safe_ms if safe_ms >= self._all_wrong_since_ms else max(0, seen_ms)
 
-    def _check(self, time_ms: int, written_ms: int) -> None:
+    def _check_not_in_future(self, time_ms: int, written_ms: int) -> None:
+        """Raise ValueError if a record's time is more than `after_max_ms` after the time when it was written."""
         if time_ms > written_ms + self._after_max_ms:
             raise ValueError(
-                f"its timestamp {time_ms} is too far in the future: it was written by {time_text(written_ms)}. It would"
-                " make all later records late. Fix: correct the clock of the producer, or raise timestamp_after_max_ms"
+                f"its timestamp {time_ms} is too far in the future: it was written by {format_time(written_ms)}."
+                " It would make all later records late. Fix: correct the clock of the producer, or raise"
+                " timestamp_after_max_ms"
             )

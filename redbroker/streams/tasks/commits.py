@@ -33,6 +33,14 @@ class Position(NamedTuple):
     leader_epoch: int
 
 
+class UndeliveredCommit(NamedTuple):
+    """A commit whose outputs may not be in their topics yet. `entry_count` counts all outbox entries up to it."""
+
+    entry_count: int
+    time_ms: int
+    number: int
+
+
 class Commits:
     """Stores what a task has done, and delivers its outputs.
 
@@ -49,15 +57,17 @@ class Commits:
         self._running: asyncio.Task[None] | None = None
         self.positions: Mapping[str, Position] = {}
         self.time_ms = -1
-        self._entries = 0  # that were in the outbox
-        self._trimmed = 0  # how many of them are deleted
-        self._undelivered: deque[tuple[int, int, int]] = deque()
-        """For each commit whose outputs may not be delivered yet: its last entry, stream time, and number."""
+        self._entry_count = 0  # that were in the outbox
+        self._trimmed_count = 0  # how many of them are deleted
+        self._undelivered: deque[UndeliveredCommit] = deque()
 
     async def take(self, owner: str, producer_id: int) -> Mapping[str, bytes]:
-        """Become the owner, and deliver what the one before has left. Returns the fields of the task, see keys.py."""
+        """Become the task's owner, and begin to deliver what the previous one has left.
+
+        Return the task's fields (keys.py).
+        """
         fields, outbox = await self._stored.take(owner, producer_id)
-        self._entries = len(outbox)
+        self._entry_count = len(outbox)
         await self._delivery.begin(outbox)
         return fields
 
@@ -69,7 +79,7 @@ class Commits:
     @property
     def undelivered(self) -> int:
         """How many batches of outputs are not in their topics yet."""
-        return self._entries - self._delivery.delivered
+        return self._entry_count - self._delivery.delivered
 
     @property
     def error(self) -> KafkaError | None:
@@ -79,7 +89,7 @@ class Commits:
     @property
     def can_trim(self) -> bool:
         """Whether the outbox has entries that are delivered."""
-        return self._delivery.delivered > self._trimmed
+        return self._delivery.delivered > self._trimmed_count
 
     async def store(
         self,
@@ -87,53 +97,52 @@ class Commits:
         orders: Mapping[str, str],
         time: StreamTime,
         outputs: Outputs,
-        sinks: Mapping[str, int],
-        next_ms: float,
+        sink_delays: Mapping[str, int],
+        next_due_ms: float,
     ) -> int:
-        """Begin a commit with everything that was accepted, as soon as the one before has ended. Returns its size.
+        """Begin a commit of everything that was accepted, as soon as the one before has ended.
 
-        `orders`: see `SortedInput`. `sinks`, `next_ms`: see `Pipeline`.
+        Return its size in bytes.
+
+        It runs in the background. Raises what has prevented an earlier commit or its delivery.
+
+        positions     where the next owner reads each topic
+        orders        for internal topics: which records after the position are done (`SortedInput.encode_order`)
+        sink_delays   how far the records for each internal topic can be behind the stream time
+        next_due_ms   the stream time at which the operators have work again
         """
-        await self.until_stored()
+        await self.wait_until_stored()
         await self._delivery.catch_up()
         changes = Changes()
         delivered = self._delivery.delivered
-        if delivered > self._trimmed:
-            changes.add("LTRIM", self._keys.outbox, [delivered - self._trimmed, -1])
+        if delivered > self._trimmed_count:
+            changes.add("LTRIM", self._keys.outbox, [delivered - self._trimmed_count, -1])
         for state in self._states.values():
             state.save(changes)
         self.time_ms = time.now_ms
-        fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
-        if cause := time.cause(time.seen_ms):
-            fields += "cause", f"{time.seen_ms} {cause}"
-        if any(sinks.values()):
-            fields += "due", int(next_ms) if math.isfinite(next_ms) else -1
-        for topic, (offset, epoch) in positions.items():
-            fields += f"in {topic}", offset, f"epoch {topic}", epoch
-        for topic, order in orders.items():
-            fields += f"order {topic}", order
-        self._entries += len(outputs.entries)
-        self._undelivered.append((self._entries, time.now_ms, self.number + 1))
-        sent_ms = -1
-        number = -1
-        while self._undelivered and self._undelivered[0][0] <= delivered:
-            _, sent_ms, number = self._undelivered.popleft()
-        if sent_ms >= 0 and sinks:
-            fields += "delivered", number
-            for topic, delay_ms in sinks.items():
-                fields += f"sent {topic}", sent_ms - delay_ms
+        fields = _build_progress_fields(positions, orders, time, next_due_ms if any(sink_delays.values()) else None)
+        self._entry_count += len(outputs.entries)
+        self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, self.number + 1))
+        last_delivered = None
+        while self._undelivered and self._undelivered[0].entry_count <= delivered:
+            last_delivered = self._undelivered.popleft()
+        if last_delivered is not None and last_delivered.time_ms >= 0 and sink_delays:
+            # The tasks that read the internal topics find here how far this one is.
+            fields += "delivered", last_delivered.number
+            for topic, delay_ms in sink_delays.items():
+                fields += f"sent {topic}", last_delivered.time_ms - delay_ms
         changes.add("HSET", self._keys.task, fields, step=2)
         self._running = asyncio.create_task(self._commit(changes, outputs.entries, delivered, positions))
         return changes.nbytes
 
-    async def until_stored(self) -> None:
+    async def wait_until_stored(self) -> None:
         """Wait until Redis has the last commit. Raises what prevents it."""
         if self._running is not None:
             await shielded(self._running)
 
     async def finish(self) -> None:
         """Wait until the last commit is stored, and its outputs are delivered. Raises what prevents it."""
-        await self.until_stored()
+        await self.wait_until_stored()
         await self._delivery.finish()
 
     async def cancel(self) -> None:
@@ -142,11 +151,31 @@ class Commits:
         await stop(self._running)
 
     async def _commit(
-        self, changes: Changes, entries: list[bytes], delivered: int, positions: Mapping[str, Position]
+        self, changes: Changes, entries: list[bytes], trimmed_count: int, positions: Mapping[str, Position]
     ) -> None:
+        """Send a commit to Redis. Once it is stored, notify all state, and begin to deliver its outbox `entries`."""
         await self._stored.commit(changes)
-        self._trimmed = delivered
+        self._trimmed_count = trimmed_count
         self.positions = positions
         for state in self._states.values():
             state.saved()
         self._delivery.send(entries)
+
+
+def _build_progress_fields(
+    positions: Mapping[str, Position], orders: Mapping[str, str], time: StreamTime, next_due_ms: float | None
+) -> list[Any]:
+    """Return the names and values of the fields that say how far a task is (see keys.py), for an HSET.
+
+    `next_due_ms` is None if no other task needs it.
+    """
+    fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
+    if cause := time.describe_cause(time.seen_ms):
+        fields += "cause", f"{time.seen_ms} {cause}"
+    if next_due_ms is not None:
+        fields += "due", int(next_due_ms) if math.isfinite(next_due_ms) else -1
+    for topic, (offset, epoch) in positions.items():
+        fields += f"in {topic}", offset, f"epoch {topic}", epoch
+    for topic, order in orders.items():
+        fields += f"order {topic}", order
+    return fields

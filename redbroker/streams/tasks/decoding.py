@@ -7,87 +7,105 @@ from collections.abc import Callable, Sequence
 from itertools import groupby, repeat
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.functions import call_each
+from redbroker.streams.functions import call_for_each_row
 from redbroker.streams.records import Headers, Records
-from redbroker.streams.stream_time import without_time
-from redbroker.streams.timestamps import in_ms_since_1970
+from redbroker.streams.stream_time import remove_internal_headers
+from redbroker.streams.timestamps import convert_to_epoch_ms
 from redbroker.streams.values.any_value import ANY, decode_value, without_ids
 from redbroker.streams.values.serdes import SchemaSerde
 from redbroker.wire.schema_ids import with_id
 
 if TYPE_CHECKING:
+    from redbroker.base.types import ConsumerRecord
     from redbroker.streams.stream_time import StreamTime
-    from redbroker.streams.tasks.clocks import Clocks
+    from redbroker.streams.tasks.clocks import TimestampGuard
     from redbroker.streams.tasks.inputs import Input, Run
+    from redbroker.streams.topology import Source
 
 
 async def load_schemas(runs: Sequence[Run]) -> None:
-    """Wait for the schemas that `decoded` needs for these records."""
-    for each, records in runs:
-        for serde in (each.source.key, each.source.value):
+    """Load the schemas that `decode_batch` needs for these records. It waits while the registry is unavailable."""
+    for task_input, records in runs:
+        for serde in (task_input.source.key, task_input.source.value):
             if isinstance(serde, SchemaSerde):
                 await serde.schema.load(records)
 
 
-def decoded(runs: Sequence[Run], time: StreamTime, clocks: Clocks, order: Sequence[Input] = ()) -> Records:
-    """The records of some topics. Raises if one of them is wrong.
+def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, order: Sequence[Input]) -> Records:
+    """Decode the records of some topics to one batch, and move the stream time over them.
 
-    order   the topic of each record, if there are several runs: see `Interleaved`
+    `order` has the input of each record in the order of time, which matters if there are several runs. Raises if a
+    record cannot be decoded, or has a wrong time.
     """
     keys: list[Any] = []
     values: list[Any] = []
     times_ms: list[int] = []
     headers: list[Headers] = []
-    for each, records in runs:
-        source = each.source
-        _, _, _, stored_ms, raw_keys, raw_values, some_headers, _ = zip(*records, strict=True)
-        if SchemaSerde in (type(source.key), type(source.value)) and any(some_headers):
-            raw_keys, raw_values = (
-                tuple(map(with_id, data, some_headers, repeat(part))) if type(serde) is SchemaSerde else data
-                for part, serde, data in (("key", source.key, raw_keys), ("value", source.value, raw_values))
-            )
-            some_headers = tuple(without_ids(each, source.key, source.value) for each in some_headers)
-        if source.value.decode is ANY.decode and any(some_headers):
-            some_values = list(map(decode_value, repeat(source.value), raw_values, some_headers))
-        else:
-            some_values = _decode("value", source.value.decode, raw_values)
-        times_ms += (
-            stored_ms if source.timestamp is None else in_ms_since_1970(call_each(source.timestamp, some_values))
-        )
-        keys += _decode("key", source.key.decode, raw_keys)
-        values += some_values
-        headers += some_headers
-    clocks.check(times_ms)
-    kinds = [(runs[0][0].source.internal, len(keys))]
-    read = runs[0][1]
+    for task_input, records in runs:
+        columns = _decode_run(task_input.source, records)
+        keys += columns.keys
+        values += columns.values
+        times_ms += columns.times_ms
+        headers += columns.headers
+    guard.check(times_ms)
+    first_input, raw_records = runs[0]
+    segments = [(first_input.source.internal, len(keys))]  # consecutive records: whether internal, and how many
     if len(runs) > 1:  # from here on, the columns are in the order of time, and not in that of `runs`
-        places = _places(runs, order)
-        columns: list[list[Any]] = [keys, values, times_ms, headers, [one for _, some in runs for one in some]]
-        keys, values, times_ms, headers, read = ([each[at] for at in places] for each in columns)
-        kinds = [(kind, len(list(some))) for kind, some in groupby(each.source.internal for each in order)]
+        indexes = _compute_time_order(runs, order)
+        all_records = [record for _, records in runs for record in records]
+        raw_records = [all_records[index] for index in indexes]
+        keys = [keys[index] for index in indexes]
+        values = [values[index] for index in indexes]
+        times_ms = [times_ms[index] for index in indexes]
+        headers = [headers[index] for index in indexes]
+        groups = groupby(task_input.source.internal for task_input in order)
+        segments = [(is_internal, len(list(group))) for is_internal, group in groups]
     now_ms: list[int] = []
-    for is_internal, count in kinds:
-        at = slice(len(now_ms), len(now_ms) + count)
+    for is_internal, count in segments:
+        span = slice(len(now_ms), len(now_ms) + count)
         if is_internal:
-            now_ms += time.of_internal_records(times_ms[at], headers[at])
+            now_ms += time.observe_internal_records(times_ms[span], headers[span])
         else:
-            now_ms += time.of_records(clocks.moves(runs, read[at], times_ms[at], time.seen_ms), read[at])
-    return Records(keys, values, times_ms, without_time(headers), now_ms)
+            effective_ms = guard.compute_effective_times(runs, raw_records[span], times_ms[span], time.seen_ms)
+            now_ms += time.observe_records(effective_ms, raw_records[span])
+    return Records(keys, values, times_ms, remove_internal_headers(headers), now_ms)
 
 
-def _places(runs: Sequence[Run], order: Sequence[Input]) -> list[int]:
-    """Where the first record is among those of all runs, the second, …"""
-    found: dict[Input, deque[int]] = {each: deque() for each, _ in runs}
-    first = 0
-    for each, records in runs:
-        found[each] += range(first, first := first + len(records))
-    return [found[each].popleft() for each in order]
+def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> Records:
+    """Decode the keys, values and times of one topic's records. The result has no stream times yet."""
+    _, _, _, times_ms, raw_keys, raw_values, headers, _ = zip(*records, strict=True)
+    if SchemaSerde in (type(source.key), type(source.value)) and any(headers):
+        # The id of a schema can be in a header. Decoders expect it in front of the data.
+        if type(source.key) is SchemaSerde:
+            raw_keys = tuple(map(with_id, raw_keys, headers, repeat("key")))
+        if type(source.value) is SchemaSerde:
+            raw_values = tuple(map(with_id, raw_values, headers, repeat("value")))
+        headers = tuple(without_ids(record_headers, source.key, source.value) for record_headers in headers)
+    if source.value.decode is ANY.decode and any(headers):
+        values = list(map(decode_value, repeat(source.value), raw_values, headers))
+    else:
+        values = _decode_column("value", source.value.decode, raw_values)
+    record_times_ms: Sequence[int] = times_ms
+    if source.timestamp is not None:
+        record_times_ms = convert_to_epoch_ms(call_for_each_row(source.timestamp, values))
+    keys = _decode_column("key", source.key.decode, raw_keys)
+    return Records(keys, values, record_times_ms, headers, now_ms=())
 
 
-def _decode(part: str, decode: Callable[[bytes | None], Any], data: Sequence[bytes | None]) -> list[Any]:
-    """Decode all keys or all values."""
+def _compute_time_order(runs: Sequence[Run], order: Sequence[Input]) -> list[int]:
+    """Return the index that each record of `order` has among the records of all runs, put one after another."""
+    indexes_by_input: dict[Input, deque[int]] = {task_input: deque() for task_input, _ in runs}
+    start = 0
+    for task_input, records in runs:
+        indexes_by_input[task_input] += range(start, start + len(records))
+        start += len(records)
+    return [indexes_by_input[task_input].popleft() for task_input in order]
+
+
+def _decode_column(part: str, decode: Callable[[bytes | None], Any], data: Sequence[bytes | None]) -> list[Any]:
+    """Decode all keys or all values; `part` says which. If one is not UTF-8, raises a ValueError that names the fix."""
     try:
-        return call_each(decode, data)
+        return call_for_each_row(decode, data)
     except UnicodeDecodeError as error:
         raise ValueError(
             f"its {part} is not text: {error}. Fix: correct the record, or declare {part}=bytes for the topic"

@@ -18,13 +18,14 @@ import math
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from heapq import merge
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import logger_name
-from redbroker.streams.timestamps import in_ms_since_1970
+from redbroker.streams.timestamps import convert_to_epoch_ms
 from redbroker.streams.values.any_value import decode_value
 
 if TYPE_CHECKING:
@@ -48,27 +49,34 @@ Run = tuple["Input", Sequence["ConsumerRecord"]]
 
 
 class Interleaved(list[Run]):
-    """The records of several topics, as one run for each. `order` has the topic of the first record, the second, …"""
+    """The records of several topics, as one run for each.
+
+    `encode_order` has the topic of the first record, the second, …
+    """
 
     order: Sequence[Input]
 
-    def in_order(self) -> list[Run]:
-        """The runs as they come one after another."""
-        left = {source: iter(records) for source, records in self}
-        return [(source, [next(left[source]) for _ in some]) for source, some in groupby(self.order)]
+    def split_in_time_order(self) -> list[Run]:
+        """Return the records in the order of time, as runs that end wherever the topic changes."""
+        remaining = {task_input: iter(records) for task_input, records in self}
+        runs: list[Run] = []
+        for task_input, turns in groupby(self.order):
+            runs.append((task_input, [next(remaining[task_input]) for _ in turns]))
+        return runs
 
 
 class Input:
-    """One source topic of a task, in the order of its log.
+    """One source topic of a task: the records that were read and not processed, in the order of its log.
 
-    offset     the next record to process; None if none was processed yet
-    operator   receives the records
-    one_by_one each record goes through all operators before the next one; see `Subtopology.is_one_by_one`
-    rank       decides which of two records with equal timestamps comes first: that of a table, then by topic
-    in_turn    returns the times by which some next records take turns with those of other topics; see `Clocks`
+    offset       the next record to process; None if none was processed yet
+    operator     receives the records
+    one_by_one   each record goes through all operators before the next one (`Subtopology.is_one_by_one`)
+    rank         decides which of two records with equal timestamps comes first: that of a table, then by topic
+    turn_times   returns the times by which some next records take turns with those of other topics. The task sets it to
+                 `TimestampGuard.iter_turn_times`
     """
 
-    __slots__ = ("_batch", "_records", "in_turn", "offset", "one_by_one", "operator", "rank", "source")
+    __slots__ = ("_in_progress", "_records", "offset", "one_by_one", "operator", "rank", "source", "turn_times")
 
     def __init__(self, source: Source, operator: Operator, offset: int | None, one_by_one: bool = False) -> None:
         self.source = source
@@ -76,8 +84,8 @@ class Input:
         self.offset = offset
         self.one_by_one = one_by_one
         self._records: deque[ConsumerRecord] = deque()
-        self._batch: Sequence[ConsumerRecord] = ()  # taken, and not done
-        self.in_turn: Callable[[Iterable[ConsumerRecord]], Iterator[int]] = lambda records: map(self.time_ms, records)
+        self._in_progress: Sequence[ConsumerRecord] = ()  # taken, and not done
+        self.turn_times: Callable[[Iterable[ConsumerRecord]], Iterator[int]] = partial(map, self.get_time_ms)
         self.rank = (not source.is_table, source.topic)
 
     def __len__(self) -> int:
@@ -89,22 +97,25 @@ class Input:
         return False
 
     @property
-    def repeats(self) -> bool:
-        """Whether the next records of the log can be done already, so that those that are here must wait."""
+    def is_catching_up(self) -> bool:
+        """Whether the topic is read again up to where the last commit was, so that the records that are here must wait.
+
+        Only a `SortedInput` does this.
+        """
         return False
 
     @property
     def held_ms(self) -> float:
-        """See `StreamTime`."""
+        """The earliest own time of the records that wait behind a later one. Only a `SortedInput` has such records."""
         return math.inf
 
-    def time_ms(self, record: ConsumerRecord) -> int:
-        """The time of a record. It is -1 if the record is wrong: then it comes next, and fails."""
+    def get_time_ms(self, record: ConsumerRecord) -> int:
+        """Return the time of a record. It is -1 if `timestamp=` fails for it: then it comes next, and fails there."""
         if self.source.timestamp is None:
             return record.timestamp_ms
         try:
             value = decode_value(self.source.value, record.value, record.headers)
-            return in_ms_since_1970([self.source.timestamp(value)])[0]
+            return convert_to_epoch_ms([self.source.timestamp(value)])[0]
         except Exception:
             return -1
 
@@ -112,91 +123,104 @@ class Input:
         """Add records that were read."""
         self._records.extend(records)
 
-    def behind(self, record: ConsumerRecord, most: int) -> list[ConsumerRecord]:
-        """The records after one that is not done yet."""
-        found: list[ConsumerRecord] = []
-        for records in self._batch, self._records:
+    def get_records_after(self, record: ConsumerRecord, max_count: int) -> list[ConsumerRecord]:
+        """Return up to `max_count` records that follow `record`, among those that are in progress or wait."""
+        later_records: list[ConsumerRecord] = []
+        for records in self._in_progress, self._records:
             first = bisect_right(records, record.offset, key=attrgetter("offset"))
-            found += (records[at] for at in range(first, min(len(records), first + most)))
-        return found[:most]
+            later_records += (records[index] for index in range(first, min(len(records), first + max_count)))
+        return later_records[:max_count]
 
-    def ends_at(self, log_end: int) -> None:
-        """The log has no records from this offset on, also none beyond its high watermark. A failover can lose some."""
+    def note_log_end(self, log_end: int) -> None:
+        """Note that the log has no records from this offset on, also none beyond its high watermark.
 
-    def first_ms(self) -> int:
-        """The time of the next record."""
-        return next(self.in_turn(self._records))
+        A failover can lose records. Only a `SortedInput` needs to know, because it may wait for them.
+        """
 
-    def times_ms(self) -> Iterator[int]:
-        """The times of the next records."""
-        return self.in_turn(self._records)
+    def get_first_ms(self) -> int:
+        """Return the time by which the next record takes its turn. There must be one."""
+        return next(self.turn_times(self._records))
 
-    def latest_ms(self) -> int:
-        """A time that no record before the last one has to wait for."""
-        return max(self.time_ms(self._records[0]), self.time_ms(self._records[-1]))
+    def iter_times_ms(self) -> Iterator[int]:
+        """Iterate over the times by which the waiting records take their turns."""
+        return self.turn_times(self._records)
 
-    def middle_ms(self) -> int:
-        """The time of the record in the middle."""
-        return self.time_ms(self._records[len(self._records) // 2])
+    def get_latest_ms(self) -> int:
+        """Estimate the latest time of the waiting records cheaply, from the first and the last one."""
+        return max(self.get_time_ms(self._records[0]), self.get_time_ms(self._records[-1]))
 
-    def count(self, limit_ms: float) -> int:
-        """How many records can be taken if those from `limit_ms` on must wait."""
+    def get_middle_ms(self) -> int:
+        """Return the time of the waiting record in the middle."""
+        return self.get_time_ms(self._records[len(self._records) // 2])
+
+    def count_ready(self, limit_ms: float) -> int:
+        """Return how many records can be taken if those from `limit_ms` on must wait.
+
+        In the order of the log, all can.
+        """
         return len(self._records)
 
-    def take(self, most: int, until_ms: float) -> Sequence[ConsumerRecord]:
-        """Remove and return the next records, at least one. None of the others is later than `until_ms`."""
-        records = self._records
-        count = min(most, len(records))
-        if until_ms < math.inf:
-            for place, record in enumerate(islice(records, 1, count), 1):
-                if self.time_ms(record) > until_ms:
-                    count = place
-                    break
-        self._batch = [records.popleft() for _ in range(count)]
-        return self._batch
+    def take(self, max_count: int, until_ms: float) -> Sequence[ConsumerRecord]:
+        """Remove and return the next records: at least one, at most `max_count`.
 
-    def done(self, records: Sequence[ConsumerRecord]) -> None:
-        """The next ones of the records that were taken are processed."""
+        Only the first can be after `until_ms`.
+        """
+        records = self._records
+        count = min(max_count, len(records))
+        if until_ms < math.inf:
+            for index, record in enumerate(islice(records, 1, count), 1):
+                if self.get_time_ms(record) > until_ms:
+                    count = index
+                    break
+        self._in_progress = [records.popleft() for _ in range(count)]
+        return self._in_progress
+
+    def mark_done(self, records: Sequence[ConsumerRecord]) -> None:
+        """Move the offset past `records`, the next ones of those that were taken, because they are processed."""
         self.offset = records[-1].offset + 1
-        if self._batch and self._batch[-1].offset < self.offset:
-            self._batch = ()
+        if self._in_progress and self._in_progress[-1].offset < self.offset:
+            self._in_progress = ()
 
     def skip_to(self, end: int) -> None:
-        """Nothing is left before this offset."""
+        """Move the offset to `end`, because the log has no records to process before it."""
         self.offset = end
 
-    def close(self) -> bool:
-        """Find the exact offset, because earlier versions know nothing else. Returns whether it has changed."""
+    def make_offset_exact(self) -> bool:
+        """Make `offset` exact, because earlier versions know nothing else. Return whether it has changed.
+
+        Here it is always exact. That of a `SortedInput` can lag behind.
+        """
         return False
 
-    def left_out(self) -> Sequence[ConsumerRecord]:
-        """Take what an earlier version would not find after the offset; see `SortedInput`."""
+    def take_overtaken(self) -> Sequence[ConsumerRecord]:
+        """Take the records that wait although later ones of the log are done. Only a `SortedInput` has such records."""
         return ()
 
-    def order(self) -> str:
-        """What a commit stores besides the offset; see `SortedInput`."""
+    def encode_order(self) -> str:
+        """Return what a commit must store besides the offset. In the order of the log, that is nothing: ""."""
         return ""
 
 
 class Inputs:
-    """All source topics of a task. `at_end` returns whether all records of a topic were read.
+    """All source topics of a task. It decides which records come next.
 
+    at_end          returns whether all records of a topic were read
     live_until_ms   until then, live records do not wait, because the tasks upstream had read what was there a moment
                     ago. `Upstream` sets it again and again. While it cannot, such as in a failover, they wait
-    mark            a moment, and the latest record that was here then. It stops waiting when the tasks upstream have
-                    sent the results of what was there at this moment
+    checkpoint      a moment, and the time of the latest record that was here then. This record stops waiting when the
+                    tasks upstream have sent the results of what was there at that moment
     """
 
     def __init__(
         self, inputs: Sequence[Input], at_end: Callable[[str], bool], time: StreamTime, clock: Callable[[], int]
     ) -> None:
-        self.by_topic = {each.source.topic: each for each in inputs}
+        self.by_topic = {task_input.source.topic: task_input for task_input in inputs}
         self._at_end = at_end
         self._time = time
         self._clock = clock
-        self._awaited = any(each.source.awaited for each in inputs)
+        self._has_awaited_topic = any(task_input.source.is_awaited for task_input in inputs)
         self.live_until_ms = -1
-        self.mark: tuple[float, int] = (-math.inf, -1)
+        self.checkpoint: tuple[float, int] = (-math.inf, -1)
 
     def __len__(self) -> int:
         return sum(map(len, self.by_topic.values()))
@@ -209,52 +233,69 @@ class Inputs:
     @property
     def first_ms(self) -> float:
         """The time of the next record; infinite if there is none."""
-        return min((each.first_ms() for each in self.by_topic.values() if len(each)), default=math.inf)
+        first_times_ms = [task_input.get_first_ms() for task_input in self._get_non_empty()]
+        return min(first_times_ms, default=math.inf)
 
     @property
     def held_ms(self) -> float:
-        """See `StreamTime`."""
-        return min(each.held_ms for each in self.by_topic.values()) if self._awaited else math.inf
+        """The earliest own time of the records that wait behind a later one; infinite if there is none."""
+        return min(task_input.held_ms for task_input in self.by_topic.values()) if self._has_awaited_topic else math.inf
 
     @property
     def latest_ms(self) -> int:
         """The latest time of a record that was read, as far as it matters; -1 if there is none."""
-        return max((each.latest_ms() for each in self.by_topic.values() if len(each)), default=-1)
+        return max((task_input.get_latest_ms() for task_input in self._get_non_empty()), default=-1)
 
-    def next(self, most: int) -> Run | None:
-        """The next records, at most `most`, all of one topic. None if the task must wait for records."""
-        if len(self.by_topic) == 1 and not self._awaited:
+    def _get_non_empty(self) -> list[Input]:
+        """Return the inputs that have waiting records."""
+        return [task_input for task_input in self.by_topic.values() if len(task_input)]
+
+    def take_run(self, max_count: int) -> Run | None:
+        """Take the next records in the order of time, at most `max_count`, all of one topic.
+
+        The run ends where another topic has an earlier record. Return None if the task must wait, for records or for
+        tasks upstream.
+        """
+        if len(self.by_topic) == 1 and not self._has_awaited_topic:
             [only] = self.by_topic.values()
-            return (only, only.take(most, math.inf)) if len(only) else None
+            return (only, only.take(max_count, until_ms=math.inf)) if len(only) else None
         if self._must_read or not len(self):
             return None
-        waiting = [(each.first_ms(), each.rank, each) for each in self.by_topic.values() if len(each)]
-        waiting.sort(key=itemgetter(0, 1))
-        (time_ms, rank, first), *others = waiting
-        until_ms = self._until_ms(time_ms) if self._awaited else math.inf
+        candidates = [(task_input.get_first_ms(), task_input.rank, task_input) for task_input in self._get_non_empty()]
+        candidates.sort(key=itemgetter(0, 1))
+        time_ms, rank, earliest = candidates[0]
+        until_ms = self._compute_until_ms(time_ms) if self._has_awaited_topic else math.inf
         if time_ms > until_ms:
             return None
-        if others:
-            other_ms, other, _ = others[0]
-            until_ms = min(until_ms, other_ms if rank < other else other_ms - 1)
-        return first, first.take(most, until_ms)
+        if len(candidates) > 1:
+            second_ms, second_rank, _ = candidates[1]
+            wins_ties = rank < second_rank
+            until_ms = min(until_ms, second_ms if wins_ties else second_ms - 1)
+        return earliest, earliest.take(max_count, until_ms)
 
-    def next_runs(self, most: int) -> list[Run]:
-        """The next records, at most `most`, of all topics."""
-        here = sorted(filter(len, self.by_topic.values()), key=lambda each: each.rank)
-        if len(here) < 2 or self._must_read:
-            found = self.next(most)
-            return [] if found is None else [found]
-        until_ms = self._until_ms(int(self.first_ms)) if self._awaited else math.inf
-        # After the last record of a topic that has more, nothing can follow: its next one could be earlier.
-        ends = [[] if self._at_end(each.source.topic) else [(-1, -1)] for each in here]
-        times = [chain(zip(each.times_ms(), repeat(number)), ends[number]) for number, each in enumerate(here)]
+    def take_interleaved(self, max_count: int) -> list[Run]:
+        """Take the next records of all topics in the order of time, at most `max_count`, as one run per topic.
+
+        The result is empty if the task must wait. With records of several topics, it is an `Interleaved`.
+        """
+        inputs = sorted(self._get_non_empty(), key=attrgetter("rank"))
+        if len(inputs) < 2 or self._must_read:
+            run = self.take_run(max_count)
+            return [] if run is None else [run]
+        until_ms = self._compute_until_ms(int(self.first_ms)) if self._has_awaited_topic else math.inf
+        turns_by_input = []  # for each record: its time, and the index of its input
+        for index, task_input in enumerate(inputs):
+            # After the last record of a topic that has more, nothing can follow: its next one could be earlier.
+            stop_marker = [] if self._at_end(task_input.source.topic) else [(-1, -1)]
+            turns_by_input.append(chain(zip(task_input.iter_times_ms(), repeat(index)), stop_marker))
         order = []
-        for time_ms, number in islice(merge(*times), most):
-            if number < 0 or time_ms > until_ms:
+        for time_ms, index in islice(merge(*turns_by_input), max_count):
+            if index < 0 or time_ms > until_ms:
                 break
-            order.append(here[number])
-        runs = Interleaved((each, each.take(count, math.inf)) for each, count in Counter(order).items())
+            order.append(inputs[index])
+        runs = Interleaved()
+        for task_input, count in Counter(order).items():
+            runs.append((task_input, task_input.take(count, until_ms=math.inf)))
         runs.order = order
         return runs
 
@@ -262,30 +303,37 @@ class Inputs:
     def _must_read(self) -> bool:
         """Whether the next record can be one that is not here yet."""
         # The high watermark can be lower than it was for the owner before, so `at_end` does not end the repetition.
-        return any(each.repeats or not (len(each) or self._at_end(topic)) for topic, each in self.by_topic.items())
+        return any(
+            task_input.is_catching_up or (not len(task_input) and not self._at_end(topic))
+            for topic, task_input in self.by_topic.items()
+        )
 
-    def ready(self, source: Input) -> int:
-        """How many records of a topic need not wait for tasks upstream."""
-        if source.repeats:
+    def count_ready(self, task_input: Input) -> int:
+        """Return how many records of a topic need not wait for tasks upstream."""
+        if task_input.is_catching_up:
             return 0
-        is_live = self.is_live and len(source) > 0 and source.first_ms() >= self._clock() - LIVE_MS
-        return len(source) if is_live else source.count(self._time.limit_ms)
+        is_live = self.is_live and len(task_input) > 0 and task_input.get_first_ms() >= self._clock() - LIVE_MS
+        return len(task_input) if is_live else task_input.count_ready(self._time.limit_ms)
 
-    def _until_ms(self, time_ms: int) -> float:
-        """Up to which time records need not wait for tasks upstream. `time_ms`: of the next one."""
+    def _compute_until_ms(self, next_record_ms: int) -> float:
+        """Return the time up to which records need not wait for tasks upstream; infinite if they are live.
+
+        If the next record would have to wait, this can raise the stream time's `limit_ms`: for live records, and, with
+        a warning, if too many records wait.
+        """
         time = self._time
-        if time_ms >= time.limit_ms:
+        if next_record_ms >= time.limit_ms:
             live_ms = self._clock() - LIVE_MS
-            if self.is_live and time_ms >= live_ms:
+            if self.is_live and next_record_ms >= live_ms:
                 time.limit_ms = max(time.limit_ms, live_ms)  # older ones would be late
                 return math.inf
-            for each in self.by_topic.values():
-                if each.is_full:
+            for task_input in self.by_topic.values():
+                if task_input.is_full:
                     log.warning(
                         "%s has %d records that wait for a slower task. They are processed now, so the results of later"
                         " ones can be different.",
-                        each.source.topic,
-                        len(each),
+                        task_input.source.topic,
+                        len(task_input),
                     )
-                    time.limit_ms = each.middle_ms() + 1
+                    time.limit_ms = task_input.get_middle_ms() + 1
         return time.limit_ms - 1

@@ -16,14 +16,14 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.engine.streams.stored_task import StateError
-from redbroker.streams.functions import cancelled_as_failure, own_copy
+from redbroker.streams.functions import copy_if_mutable, treat_cancel_as_failure
 
 if TYPE_CHECKING:
     from redbroker.streams.failures import Failures
     from redbroker.streams.joins import Joiner
     from redbroker.streams.operator import Operator
     from redbroker.streams.records import Records
-    from redbroker.streams.tasks.left_rows import LeftRows
+    from redbroker.streams.tasks.left_rows import LeftOutRows
     from redbroker.streams.topology import Node
 
 
@@ -35,8 +35,12 @@ class Pair(NamedTuple):
     error: Exception | None
 
 
-class Failed(NamedTuple):
-    """A result that is left out. `side`: of a pair, the place of the value that is wrong, unless that just came."""
+class FailedResult(NamedTuple):
+    """A result that is left out.
+
+    side   for a pair of a join: 0 or 1, the index of the value that is wrong. None if it is no pair, or if the record
+           that is being processed gets the blame
+    """
 
     node: Node
     key: Any
@@ -46,39 +50,47 @@ class Failed(NamedTuple):
 
 
 class LeftOut:
-    """The results of one task that are left out.
+    """Finds the results of one task that fail, so that the work can be repeated without them.
 
-    failed    by their numbers; None unless the work is repeated
-    source    of the record that is processed; None for what is due
+    failed        the failed results by their paths; None unless the work is repeated
+    source        the source of the record that is processed; None for what is due
+    results       those that this repetition has left out
+    is_complete   this repetition has found no further failure
+    is_removal    this repetition has passed on a row that leaves its group
+    path          the number of the current result, after the numbers of the results that have caused it
     """
 
-    def __init__(self, failures: Failures, rows: LeftRows) -> None:
+    def __init__(self, failures: Failures, rows: LeftOutRows) -> None:
         self.failures = failures
         self.rows = rows
-        self.failed: dict[tuple[int, ...], Failed] | None = None
+        self.failed: dict[tuple[int, ...], FailedResult] | None = None
         self.source: Node | None = None
         self.nodes: dict[Operator, Node] = {}
         self.guarded: set[Operator] = set()
         self.joiners: dict[str, tuple[Joiner, list[Any]]] = {}  # with the last values that each has joined
-        self.begin()
+        self.begin_repetition()
 
-    def begin(self) -> None:
-        """Count the results from the first one. Those that a result causes have its number before their own."""
-        self.results: list[Failed] = []
+    def begin_repetition(self) -> None:
+        """Reset what one repetition of the work collects, so that its results get the same paths as in the last one."""
+        self.results: list[FailedResult] = []
         self.is_complete = True
         self.is_removal = False
-        self.number: tuple[int, ...] = ()
-        self.counts: Counter[tuple[int, ...]] = Counter()
+        self.path: tuple[int, ...] = ()
+        self.result_counts: Counter[tuple[int, ...]] = Counter()
 
-    def joiner(self, name: str, function: Joiner) -> Joiner:
-        """The function of a join, which returns a `Pair` while the work is repeated."""
+    def wrap_joiner(self, name: str, function: Joiner) -> Joiner:
+        """Wrap the function of a join, so that it returns a `Pair` and does not raise while the work is repeated.
+
+        The wrapper also keeps the last two values that it has joined. An app that stops at failures gets `function`
+        itself.
+        """
         if not self.failures.continues:
             return function
-        good: list[Any] = []
-        self.joiners[name] = function, good
+        last_good_values: list[Any] = []
+        self.joiners[name] = function, last_good_values
 
         def join(key: Any, left: Any, right: Any) -> Any:
-            values = (left, right) if self.failed is None else (own_copy(left), own_copy(right))
+            values = (left, right) if self.failed is None else (copy_if_mutable(left), copy_if_mutable(right))
             try:
                 result = function(key, left, right)
             except Exception as error:
@@ -86,121 +98,181 @@ class LeftOut:
                     raise
                 return Pair(values, None, error)
             if left is not None and right is not None:
-                good[:] = values
+                last_good_values[:] = values
             return result if self.failed is None else Pair(values, result, None)
 
         return join
 
-    def watch(self, operators: Mapping[Node, Operator]) -> None:
-        """Begin to take the results of joins and groups. That costs nothing in an app that stops at failures."""
+    def install_guards(self, operators: Mapping[Node, Operator]) -> None:
+        """Put a `Guard` behind each join, and behind each operation whose rows can be left out.
+
+        An app that stops at failures has none, so this costs nothing there.
+        """
         self.nodes = {operator: node for node, operator in operators.items()}
         for node, operator in operators.items():
-            if (node.rows and self.rows.are_possible) or node.name in self.joiners:
+            if (node.row_serdes and self.rows.are_possible) or node.name in self.joiners:
                 operator.next[:] = [Guard(self, node, list(operator.next)).process]
                 self.guarded.add(operator)
 
     @contextmanager
-    def of(self, operator: Operator) -> Iterator[None]:
-        """Take what is due at an operator."""
-        before = operator.next
+    def guard_temporarily(self, operator: Operator) -> Iterator[None]:
+        """Pass an operator's results through a `Guard` within the `with` block, if it has none.
+
+        It is for what is due.
+        """
+        original_next = operator.next
         if operator not in self.guarded:
-            operator.next = [Guard(self, self.nodes[operator], before).process]
+            operator.next = [Guard(self, self.nodes[operator], original_next).process]
         try:
             yield
         finally:
-            operator.next = before
+            operator.next = original_next
 
 
 class Guard:
-    """Passes on the results of one operation."""
+    """Passes on the results of one operation.
 
-    def __init__(self, left_out: LeftOut, node: Node, following: Sequence[Callable[[Records], Any]]) -> None:
-        self._all = left_out
+    While failed work is repeated, it does so one by one, and notes failures.
+    """
+
+    def __init__(self, left_out: LeftOut, node: Node, next_operators: Sequence[Callable[[Records], Any]]) -> None:
+        self._left_out = left_out
         self._node = node
-        self._following = following
-        self._sides = [left_out.failures.before(each) for each in node.parents]
+        self._next = next_operators
+        self._upstream_by_side = [left_out.failures.find_upstream(parent) for parent in node.parents]
 
     async def process(self, records: Records) -> None:
-        """Pass on results. Raises if the record that the task processes is known to be wrong."""
-        run = self._all
+        """Pass results to the next operators, without those that have failed in an earlier repetition.
+
+        New failures are added to `LeftOut.failed`, so that the work is repeated once more. Raises if the record that
+        the task processes is known to be wrong, or if the work is not being repeated.
+        """
+        left_out = self._left_out
         node = self._node
-        is_stored = node.rows is not None and await run.rows.has_some(node, records)
-        if run.failed is None and not is_stored:
-            for each in self._following:
-                await each(records)
+        has_stored_rows = node.row_serdes is not None and await left_out.rows.has_left_out_row(node, records)
+        if left_out.failed is None and not has_stored_rows:
+            await self._forward(records)
             return
-        outer = run.number
-        failed = []
+        parent_path = left_out.path
+        new_failures = []
         has_passed = False
-        for one in records.one_by_one():
-            pairs = [each[0] if each and isinstance(each[0], Pair) else None for each in (one.values, one.old)]
-            pair, before = pairs
-            one = one._replace(values=[pair.result] if pair else one.values, old=[before.result] if before else one.old)
-            if is_stored and (earlier := run.rows.take(node, one)):
-                one = earlier
-                before = None
-            run.counts[outer] += 1
-            run.number = number = (*outer, run.counts[outer])
-            run.is_removal |= node.operation == "source" and one.values[0].new is None
+        for wrapped in records.split_into_single():
+            result, pair, old_pair = _unwrap_pairs(wrapped)
+            restored = left_out.rows.restore_old_value(node, result) if has_stored_rows else None
+            if restored is not None:
+                result = restored
+                old_pair = None
+            left_out.result_counts[parent_path] += 1
+            path = (*parent_path, left_out.result_counts[parent_path])
+            left_out.path = path
+            if node.operation == "source" and result.values[0].new is None:
+                left_out.is_removal = True
             try:
-                if run.failed and (found := run.failed.get(number)):
-                    run.results.append(found._replace(value=one.values[0]) if pair is None else found)
-                    if node.rows is not None:
-                        await run.rows.keep(node, one)
+                if left_out.failed and path in left_out.failed:
+                    await self._leave_out(left_out.failed[path], result, pair)
                     continue
-                with cancelled_as_failure():
-                    if cause := (pair and pair.error) or (before and before.error):
-                        raise cause
-                    for each in self._following:
-                        await each(one)
+                with treat_cancel_as_failure():
+                    for joined in pair, old_pair:
+                        if joined is not None and joined.error is not None:
+                            raise joined.error
+                    await self._forward(result)
                 has_passed = True
             except Exception as error:
                 # If the partner was joined with the row before, the new row is wrong.
-                was_joined = before is not None and None not in before.values
-                if run.failed is None or isinstance(error, StateError) or (was_joined and run.source):
+                was_joined = old_pair is not None and None not in old_pair.values
+                if left_out.failed is None or isinstance(error, StateError) or (was_joined and left_out.source):
                     raise
-                failed.append((number, one.keys[0], pair, error))
+                new_failures.append((path, result.keys[0], pair, error))
             finally:
-                run.number = outer
-        for number, key, pair, cause in failed:
-            assert run.failed is not None
-            run.failed[number] = self._judge(key, pair, cause, has_passed)
-            run.is_complete = False
+                left_out.path = parent_path
+        for path, key, pair, cause in new_failures:
+            assert left_out.failed is not None
+            left_out.failed[path] = self._assign_blame(key, pair, cause, has_passed)
+            left_out.is_complete = False
 
-    def _judge(self, key: Any, pair: Pair | None, error: Exception, has_passed: bool) -> Failed:
-        """Decide which value is wrong. `has_passed`: the record that has come has other results."""
-        run = self._all
+    async def _forward(self, records: Records) -> None:
+        for process_next in self._next:
+            await process_next(records)
+
+    async def _leave_out(self, failure: FailedResult, result: Records, pair: Pair | None) -> None:
+        """Note a single result for a dead letter instead of passing it on. If it changes a row, keep the old value."""
+        if pair is None:
+            failure = failure._replace(value=result.values[0])
+        self._left_out.results.append(failure)
+        if self._node.row_serdes is not None:
+            await self._left_out.rows.keep_old_value(self._node, result)
+
+    def _assign_blame(self, key: Any, pair: Pair | None, error: Exception, has_passed: bool) -> FailedResult:
+        """Decide which value has made a result fail, and return the result to leave out.
+
+        Raises `error` if the record that the task processes is to blame, so that it fails as a whole. `has_passed` says
+        that this record has other results that did not fail.
+        """
+        left_out = self._left_out
         node = self._node
         if pair is None:
-            if run.source and node.parents and not (run.is_removal and node.operation != "join"):
+            if left_out.source and node.parents and not (left_out.is_removal and node.operation != "join"):
                 raise error  # behind a total: its new row is wrong. But one that goes must be subtracted
-            return Failed(node, key, None, error)
-        has_come = [run.source in self._sides[0], run.source in self._sides[-1]]
-        come = has_come.index(True) if has_come.count(True) == 1 else None
-        is_fine = [self._works(key, pair, side) or (has_passed and side == come) for side in (0, 1)]
-        if None in pair.values:
-            is_fine = [each is None for each in pair.values]
-        wrong = is_fine.index(False) if is_fine.count(False) == 1 else None
+            return FailedResult(node, key, value=None, error=error)
+        is_from_side = [left_out.source in self._upstream_by_side[0], left_out.source in self._upstream_by_side[-1]]
+        record_side = _find_only_true(is_from_side)
+        is_wrong = []
+        for side in (0, 1):
+            is_fine = self._joins_with_other_value(key, pair, side) or (has_passed and side == record_side)
+            is_wrong.append(not is_fine)
+        if None in pair.values:  # without a partner, only the value that is there can be wrong
+            is_wrong = [value is not None for value in pair.values]
+        wrong_side = _find_only_true(is_wrong)
         if node.operation != "join":  # the row of a table cannot be replaced, so the record has no result
-            if wrong == 1:
+            if wrong_side == 1:
                 error.add_note("The row that it is joined with is wrong. Fix: correct the row, then resend the record.")
-            if run.source:
+            if left_out.source:
                 raise error
-            wrong = 0
-        elif wrong is not None and wrong == come:
-            raise error
-        elif wrong is None:
+            wrong_side = 0
+        elif wrong_side is None:
             error.add_note(f"It or its partner is wrong, so {node.name} keeps both: {pair.values!r:.500}")
-        if wrong is None and run.source:
-            return Failed(node, key, None, error)
-        return Failed(node, key, pair.values[wrong or 0], error, wrong or 0)
+            if left_out.source:
+                return FailedResult(node, key, value=None, error=error)
+            wrong_side = 0
+        elif wrong_side == record_side:
+            raise error
+        return FailedResult(node, key, pair.values[wrong_side], error, side=wrong_side)
 
-    def _works(self, key: Any, pair: Pair, side: int) -> bool:
-        """Whether the joiner that has failed accepts a value with another: the last good one, or itself."""
-        function, good = self._all.joiners[self._node.name]
-        own = pair.values[side]
-        for other in (*good[1 - side : 2 - side], own) if pair.error and None not in pair.values else ():
+    def _joins_with_other_value(self, key: Any, pair: Pair, side: int) -> bool:
+        """Return whether the joiner that has failed for a pair accepts the value of `side` with another partner.
+
+        It tries the last good value of the other side, and the value itself. False if the joiner has not failed, or if
+        the pair lacks a value.
+        """
+        if pair.error is None or None in pair.values:
+            return False
+        function, last_good_values = self._left_out.joiners[self._node.name]
+        value = pair.values[side]
+        partners = [last_good_values[1 - side], value] if last_good_values else [value]
+        for partner in partners:
+            left, right = (value, partner) if side == 0 else (partner, value)
             with suppress(Exception):
-                function(key, *map(own_copy, (other, own) if side else (own, other)))
+                function(key, copy_if_mutable(left), copy_if_mutable(right))
                 return True
         return False
+
+
+def _unwrap_pairs(record: Records) -> tuple[Records, Pair | None, Pair | None]:
+    """Replace the `Pair`s in a single record by their results.
+
+    Return the record, the pair of its value, and the pair of its previous value; None for what was no pair.
+    """
+    pair = None
+    old_pair = None
+    if isinstance(record.values[0], Pair):
+        pair = record.values[0]
+        record = record._replace(values=[pair.result])
+    if record.old and isinstance(record.old[0], Pair):
+        old_pair = record.old[0]
+        record = record._replace(old=[old_pair.result])
+    return record, pair, old_pair
+
+
+def _find_only_true(flags: list[bool]) -> int | None:
+    """Return the index of the true flag if there is exactly one, and otherwise None."""
+    return flags.index(True) if flags.count(True) == 1 else None

@@ -6,14 +6,14 @@ So the value of a row with a header also has a field, which names that of the ro
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 import orjson
 
 from redbroker.streams.marks import ROW
-from redbroker.streams.stores.view import Valued, View
+from redbroker.streams.stores.view import TimedValue, View
 
 if TYPE_CHECKING:
     from redbroker.streams.records import Records
@@ -21,13 +21,17 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Node, Subtopology
 
 
-STORE = "rb-left-out"
-COUNT = b"count"
-NAMES = b"+"
+LEFT_OUT_STORE = "rb-left-out"
+COUNT_FIELD = b"count"
+ALIAS_SUFFIX = b"+"
 
 
-class LeftRows:
-    """One store for all operations of a task. A field has a list, because rows can have equal values."""
+class LeftOutRows:
+    """The values that later operations still have of rows whose last change was left out.
+
+    There is one store for all operations of a task. A field has a list, because rows can have equal values.
+    `are_possible` is False if the task has no such rows, and stops at failures.
+    """
 
     def __init__(self, store: Store, subtopology: Subtopology) -> None:
         self.store = store
@@ -37,115 +41,170 @@ class LeftRows:
             name = "+".join(map(self._names.__getitem__, node.parents)) or str(node.topic)
             if node.stores:
                 name = subtopology.stored_as.get(node.stores[0], node.stores[0])
-            while node.rows and name in self._names.values():  # the same tables can be joined twice
+            while node.row_serdes and name in self._names.values():  # the same tables can be joined twice
                 name += "'"
             self._names[node] = name
 
-    def view(self, node: Node, view: View) -> View:
-        """The rows of a joined table, as later joins have got them."""
-        return PassedView(self, node, view) if self.are_possible else view
+    def wrap_view(self, node: Node, view: View) -> View:
+        """Return a view that shows the rows of a joined table as later operations have got them."""
+        return ForwardedRowsView(self, node, view) if self.are_possible else view
 
     @property
     def count(self) -> int:
-        """How many rows there are."""
-        return int(self.store.get(COUNT) or 0)
+        """How many rows have a change that was left out. Call `load` before."""
+        return int(self.store.get(COUNT_FIELD) or 0)
 
     async def load(self, fields: Iterable[bytes] = ()) -> bool:
-        """Read some fields, and return whether one of them has a row."""
-        if not self.store.is_loaded(COUNT):
-            await self.store.load([COUNT])
+        """Read the count, and some fields if it is not 0. Return whether one of these fields has a value."""
+        if not self.store.is_loaded(COUNT_FIELD):
+            await self.store.load([COUNT_FIELD])
         fields = list(fields) if self.count else []
         await self.store.load(fields)
         return any(map(self.store.get, fields))
 
-    async def has_some(self, node: Node, records: Records) -> bool:
-        """Whether the last change of one of these rows was left out."""
-        if not node.parents:
-            await self.load(field + NAMES for one in records.one_by_one() for field in self._fields(node, one)[-1:])
-        return await self.load(field for one in records.one_by_one() for field in self._fields(node, one))
+    async def has_left_out_row(self, node: Node, records: Records) -> bool:
+        """Return whether the last change of one of these rows was left out. It loads what `restore_old_value` needs."""
 
-    async def expect_none(self, node: Node, records: Records) -> None:
-        """Let a batch of several topics fail if it has such a row: a record alone gets its earlier value."""
-        if await self.has_some(node, records):
+        def iter_alias_fields() -> Iterator[bytes]:
+            for change in records.split_into_single():
+                if fields := self._list_fields(node, change):
+                    yield fields[-1] + ALIAS_SUFFIX
+
+        def iter_fields() -> Iterator[bytes]:
+            for change in records.split_into_single():
+                yield from self._list_fields(node, change)
+
+        # These are generators, so that no hash is computed while there are no such rows.
+        if not node.parents:  # changes of groups
+            await self.load(iter_alias_fields())
+        return await self.load(iter_fields())
+
+    async def fail_if_left_out(self, node: Node, records: Records) -> None:
+        """Raise LookupError if the last change of one of these rows was left out.
+
+        So a batch of several topics is split, until the record is alone and gets its earlier value.
+        """
+        if await self.has_left_out_row(node, records):
             raise LookupError("the last change of a row was left out")
 
-    def values(self, field: bytes) -> list[bytes | None]:
-        """The encoded values of a loaded field."""
+    def get_values(self, field: bytes) -> list[bytes | None]:
+        """Return the encoded values in a field. Empty if it has none, or is not loaded."""
         stored = self.store.get(field) if self.store.is_loaded(field) else None
-        return [None if each is None else each.encode("latin-1") for each in orjson.loads(stored or b"[]")]
+        return [None if text is None else text.encode("latin-1") for text in orjson.loads(stored or b"[]")]
 
-    def take(self, node: Node, one: Records) -> Records | None:
-        """The change with the value that it really replaces, if that is another one."""
-        assert node.rows is not None
-        for field in (fields := self._fields(node, one)):
-            if values := self.values(field):
-                if field in (named := self.values(fields[-1] + NAMES)):
-                    self._put(fields[-1] + NAMES, [each for each in named if each != field], 0)
-                old = node.rows[1].decode(values.pop())
-                self._put(field, values, -1)
-                return (
-                    one._replace(old=[old]) if node.parents else one.with_values([old._replace(new=one.values[0].new)])
-                )
+    def restore_old_value(self, node: Node, change: Records) -> Records | None:
+        """Return a single change with the old value that later operations really have, and delete this stored value.
+
+        Return None if the last change of its row was not left out.
+        """
+        assert node.row_serdes is not None
+        _, value_serde = node.row_serdes
+        fields = self._list_fields(node, change)
+        for field in fields:
+            values = self.get_values(field)
+            if not values:
+                continue
+            alias_field = fields[-1] + ALIAS_SUFFIX
+            aliases = self.get_values(alias_field)
+            if field in aliases:
+                self._put_values(alias_field, [alias for alias in aliases if alias != field], count_change=0)
+            old = value_serde.decode(values.pop())
+            self._put_values(field, values, count_change=-1)
+            if node.parents:
+                return change._replace(old=[old])
+            return change.with_values([old._replace(new=change.values[0].new)])  # a change of a group has both values
         return None
 
-    async def keep(self, node: Node, one: Records) -> None:
-        """Store what a change that is left out has not replaced."""
-        assert node.rows is not None
-        [new] = one.values
-        old = (one.old or [None])[0] if node.parents else new._replace(new=None)
-        fields = self._fields(node, one if node.parents else one.with_values([new._replace(old=new.new)]), named=False)
-        await self.store.load([*fields, *(each + NAMES for each in fields[1:]), COUNT])
-        for field in fields[:1]:
-            self._put(field, [*self.values(field), node.rows[1].encode(old)], 1)
-        for field in fields[1:]:
-            self._put(field + NAMES, [*self.values(field + NAMES), fields[0]], 0)
+    async def keep_old_value(self, node: Node, change: Records) -> None:
+        """Store the old value of a single change that is left out, because later operations still have it."""
+        assert node.row_serdes is not None
+        _, value_serde = node.row_serdes
+        if node.parents:  # a joined row
+            old = change.old[0] if change.old else None
+            next_change = change
+        else:  # a change of a group. The next change of its row has the new value as its old one
+            [group_change] = change.values
+            old = group_change._replace(new=None)
+            next_change = change.with_values([group_change._replace(old=group_change.new)])
+        fields = self._list_fields(node, next_change, follow_aliases=False)
+        alias_fields = [field + ALIAS_SUFFIX for field in fields[1:]]
+        await self.store.load([*fields, *alias_fields, COUNT_FIELD])
+        if not fields:
+            return
+        row_field = fields[0]
+        self._put_values(row_field, [*self.get_values(row_field), value_serde.encode(old)], count_change=1)
+        for alias_field in alias_fields:
+            self._put_values(alias_field, [*self.get_values(alias_field), row_field], count_change=0)
 
-    def _put(self, field: bytes, values: list[bytes | None], more: int) -> None:
-        texts = [None if each is None else each.decode("latin-1") for each in values]
-        self.store.put(field, orjson.dumps(texts) if texts else None)
-        self.store.put(COUNT, b"%d" % (self.count + more))
+    def _put_values(self, field: bytes, values: list[bytes | None], count_change: int) -> None:
+        """Store a list of values in a field, or delete the field if it is empty.
 
-    def field_of(self, node: Node, key: Any, *row: Any) -> bytes:
-        """The field of a row of an operation."""
-        assert node.rows is not None
-        return blake2b(repr((self._names[node], node.rows[0].encode(key), row)).encode(), digest_size=16).digest()
+        Add `count_change` to the count of rows.
+        """
+        strings = [None if value is None else value.decode("latin-1") for value in values]
+        self.store.put(field, orjson.dumps(strings) if strings else None)
+        self.store.put(COUNT_FIELD, b"%d" % (self.count + count_change))
 
-    def _fields(self, node: Node, one: Records, *, named: bool = True) -> list[bytes]:
-        """Where the row of a change may be. Changes of groups come from a source, so their node has no parents."""
-        assert node.rows is not None
-        [key] = one.keys
-        [change] = one.values
-        [headers] = one.headers
-        if node.parents:
-            return [self.field_of(node, key)]
-        fields = [self.field_of(node, key, ROW, bytes(data or b"")) for name, data in headers if name == ROW][-1:]
-        if change.old is None:
+    def compute_field(self, node: Node, key: Any, *row: Any) -> bytes:
+        """Return the field for a key of an operation: a hash. `row` says which of the rows in a group is meant."""
+        assert node.row_serdes is not None
+        key_serde, _ = node.row_serdes
+        identity = (self._names[node], key_serde.encode(key), row)
+        return blake2b(repr(identity).encode(), digest_size=16).digest()
+
+    def _list_fields(self, node: Node, change: Records, *, follow_aliases: bool = True) -> list[bytes]:
+        """Return the fields in which the row of a single change may be stored, the best one first.
+
+        A joined row has one, by its key. A row of a group has one by its `ROW` header, and a last one by its old value.
+        Without the header, `follow_aliases` adds the fields that this value refers to.
+        """
+        assert node.row_serdes is not None
+        [key] = change.keys
+        [group_change] = change.values
+        [headers] = change.headers
+        if node.parents:  # changes of groups come from a source, which has no parents
+            return [self.compute_field(node, key)]
+        row_keys = [bytes(data or b"") for name, data in headers if name == ROW]
+        fields = [self.compute_field(node, key, ROW, row_keys[-1])] if row_keys else []
+        if group_change.old is None:
             return fields
-        by_value = self.field_of(node, key, node.rows[1].encode(change._replace(new=None)))
-        return [*(fields or filter(None, self.values(by_value + NAMES) if named else ())), by_value]
+        _, value_serde = node.row_serdes
+        value_field = self.compute_field(node, key, value_serde.encode(group_change._replace(new=None)))
+        if not fields and follow_aliases:
+            fields = [alias for alias in self.get_values(value_field + ALIAS_SUFFIX) if alias]
+        return [*fields, value_field]
 
 
-class PassedView(View):
-    """A view without the changes that are left out."""
+class ForwardedRowsView(View):
+    """A view of a joined table as later operations know it: without the changes that were left out."""
 
-    def __init__(self, rows: LeftRows, node: Node, view: View) -> None:
+    def __init__(self, rows: LeftOutRows, node: Node, view: View) -> None:
         self._rows = rows
         self._node = node
         self._view = view
 
-    async def get_many(self, records: Records) -> list[Any]:
-        if not await self._rows.has_some(self._node, records):
-            return await self._view.get_many(records)
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the row for each record. If a change of one of them was left out, they are looked up one by one."""
+        if not await self._rows.has_left_out_row(self._node, records):
+            return await self._view.look_up(records)
         if len(records.keys) == 1:
-            return await super().get_many(records)
-        return [row for one in records.one_by_one() for row in await self.get_many(one)]
+            return await super().look_up(records)
+        rows = []
+        for record in records.split_into_single():
+            rows += await self.look_up(record)
+        return rows
 
     async def load(self, keys: Iterable[Any]) -> None:
-        await self._view.load(keys := list(keys))
-        await self._rows.load(self._rows.field_of(self._node, key) for key in keys)
+        """Read the rows of these keys, and the values that their left-out changes have not replaced."""
+        keys = list(keys)
+        await self._view.load(keys)
+        await self._rows.load(self._rows.compute_field(self._node, key) for key in keys)
 
-    def get(self, key: Any) -> Valued | None:
-        assert self._node.rows is not None
-        if not self._rows.count or not (values := self._rows.values(self._rows.field_of(self._node, key))):
+    def get(self, key: Any) -> TimedValue | None:
+        """Return the row of a loaded key; after a left-out change, its earlier value with the time -1 (unknown)."""
+        assert self._node.row_serdes is not None
+        values = self._rows.get_values(self._rows.compute_field(self._node, key)) if self._rows.count else []
+        if not values:
             return self._view.get(key)
-        return None if values[-1] is None else Valued(self._node.rows[1].decode(values[-1]), -1)
+        _, value_serde = self._node.row_serdes
+        return None if values[-1] is None else TimedValue(value_serde.decode(values[-1]), time_ms=-1)

@@ -3,19 +3,19 @@
 orders    3     5 6      9        The order of time changes the topic with almost each record. In batches of one
 payments     4      7 8           topic, most would have one record. So each operator gets all its records together.
 
-Each record has a place: when it would be processed, one by one. Its results have the same place, or one just after it
-if an operation has several next ones. Where branches meet, records are sorted by place, and joins read tables as they
-were there (`stores/journal.py`).
+Each record has a position: when it would be processed, one by one. Its results have the same position, or one just
+after it if an operation has several next ones. Where branches meet, records are sorted by position, and joins read
+tables as they were there (`stores/journal.py`).
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
@@ -28,7 +28,7 @@ from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.time_windows import FinalTimeWindows, TimeWindowAggregate, TimeWindowUpdates
 from redbroker.streams.records import Records
-from redbroker.streams.stores.journal import Journal, JournalView, placed, places_of
+from redbroker.streams.stores.journal import Journal, JournalView, assign_positions, get_positions
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
@@ -37,135 +37,213 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Node, Subtopology
 
 
-TABLES = (Aggregate, TableAggregate, TableSource, TimeWindowUpdates)
+TABLE_OPERATORS = (Aggregate, TableAggregate, TableSource, TimeWindowUpdates)
 """They store one value for each result, in the same order."""
-KEEP_PLACES = (*TABLES, Operator, Transform, Branch, MapAsync, TableJoin, TableLookup, FinalTimeWindows)
-"""Each result of a batch has the headers of its record, and so its place."""
-Part = tuple[str, Records]
+POSITION_KEEPING_OPERATORS = (
+    *TABLE_OPERATORS,
+    Operator,
+    Transform,
+    Branch,
+    MapAsync,
+    TableJoin,
+    TableLookup,
+    FinalTimeWindows,
+)
+"""Each result of a batch has the headers of its record, and so its position."""
+PortRecords = tuple[str, Records]
 """Records, and the method of the operator that gets them."""
 
 
-class Mixed:
-    """The operators of a task up to where its branches meet. Those after them get ordinary batches."""
+class Edge(NamedTuple):
+    """Where results go: to the method `port` of the operator of `node`, with `shift` added to their positions."""
+
+    node: Node
+    port: str
+    shift: int
+
+
+class MixedBatches:
+    """Runs the operators of a task up to where its branches meet, with all topics in one batch.
+
+    The operators after that get ordinary batches. `windows` are the time windows before branches meet.
+    """
 
     def __init__(
-        self, operators: Mapping[Node, Operator], before: set[Node], task: TaskContext, is_shared: bool
+        self, operators: Mapping[Node, Operator], before_meeting: set[Node], task: TaskContext, *, shares_topic: bool
     ) -> None:
-        """`before`: the nodes whose results meet others. `is_shared`: later branches meet in a topic."""
-        self._is_shared = is_shared
+        """Plan the positions of results, and let joins read their tables through a journal.
+
+        before_meeting   the nodes whose results later meet those of another branch
+        shares_topic     later branches can send to the same topic
+        """
+        self._shares_topic = shares_topic
         self._operators = operators
         self._task = task
         self._journal = Journal(task.reads)
-        self._next: dict[Node, list[tuple[Node, str, int]]] = {}  # node, port, and the distance of its places
-        ways = dict.fromkeys(operators, 1)
+        self._edges: dict[Node, list[Edge]] = {}
+        position_counts = dict.fromkeys(operators, 1)  # how many positions the results of one record need after a node
         for node in reversed(list(operators)):
-            if node in before or len(node.parents) > 1:
-                self._next[node] = []
-                ways[node] = 0
-                for other in operators:
-                    for port in (port for each, port in zip(other.parents, other.ports, strict=False) if each is node):
-                        self._next[node].append((other, port, ways[node] if node in before else 0))
-                        ways[node] += ways[other]
-                ways[node] = max(1, ways[node])
-            if isinstance(join := operators[node], TableJoin):
-                join.views = [JournalView(each, self._journal) for each in join.views]
-            elif isinstance(join, TableLookup) and len(node.parents) > 1:  # not a global table
-                join.rows = JournalView(cast("View", join.rows), self._journal)
-        self._ways = max(ways.values())
-        self.windows = [each.windows for node in before if isinstance(each := operators[node], TimeWindowAggregate)]
+            if node in before_meeting or len(node.parents) > 1:
+                self._edges[node] = []
+                used_positions = 0
+                for child, port in _list_children(node, operators):
+                    self._edges[node].append(Edge(child, port, shift=used_positions if node in before_meeting else 0))
+                    used_positions += position_counts[child]
+                position_counts[node] = max(1, used_positions)
+            operator = operators[node]
+            if isinstance(operator, TableJoin):
+                operator.views = [JournalView(view, self._journal) for view in operator.views]
+            elif isinstance(operator, TableLookup) and len(node.parents) > 1:  # not a global table
+                operator.rows = JournalView(cast("View", operator.rows), self._journal)
+        self._positions_per_record = max(position_counts.values())
+        early_operators = [operators[node] for node in before_meeting]
+        self.windows = [operator.windows for operator in early_operators if isinstance(operator, TimeWindowAggregate)]
 
     @classmethod
-    def find(cls, subtopology: Subtopology, operators: Mapping[Node, Operator], task: TaskContext) -> Mixed | None:
-        """None if no branches meet, or if an operation before that needs records one by one."""
-        before: set[Node] = set()
+    def create_if_possible(
+        cls, subtopology: Subtopology, operators: Mapping[Node, Operator], task: TaskContext
+    ) -> MixedBatches | None:
+        """Create it for a task.
+
+        Return None if no branches meet, or if an operation before that needs records one by one.
+        """
+        before_meeting: set[Node] = set()
         for node in reversed(subtopology.nodes):
             operator = operators[node]
-            if node in before or len(node.parents) > 1:
-                before.update(node.parents)
-                is_join = isinstance(operator, StreamJoin) and not (operator.delay_ms and node in before)
-                if not is_join and type(operator) not in KEEP_PLACES:
+            if node in before_meeting or len(node.parents) > 1:
+                before_meeting.update(node.parents)
+                # Results without a partner come from timers, and so have no position.
+                is_usable_join = isinstance(operator, StreamJoin) and not (operator.delay_ms and node in before_meeting)
+                if not is_usable_join and type(operator) not in POSITION_KEEPING_OPERATORS:
                     return None
-        topics = [each.topic for each in subtopology.nodes if each.parents and (each.topic or each.operation == "sink")]
-        is_shared = len(topics) > 1 and (None in topics or len(set(topics)) < len(topics))  # branches meet in a topic
-        last = {each for each in subtopology.nodes if each not in before and not before.isdisjoint(each.parents)}
-        if is_shared and (len(last) > 1 or any(each.topic and each.parents for each in before | last)):
+        if not before_meeting:
             return None
-        return cls(operators, before, task, is_shared) if before else None
+        nodes = subtopology.nodes
+        output_topics = [node.topic for node in nodes if node.parents and (node.topic or node.operation == "sink")]
+        may_repeat_topic = None in output_topics or len(set(output_topics)) < len(output_topics)
+        shares_topic = len(output_topics) > 1 and may_repeat_topic
+        if shares_topic:  # then the records must reach that topic in their order
+            first_after = {
+                node for node in nodes if node not in before_meeting and not before_meeting.isdisjoint(node.parents)
+            }
+            if len(first_after) > 1 or any(node.topic and node.parents for node in before_meeting | first_after):
+                return None
+        return cls(operators, before_meeting, task, shares_topic=shares_topic)
 
-    def end_of_part(self, now_ms: Sequence[int], first: int, next_ms: float) -> int:
-        """Up to which record nothing is due that other branches could notice. `next_ms`: see `Pipeline`."""
+    def find_chunk_end(self, now_ms: Sequence[int], start: int, next_due_ms: float) -> int:
+        """Return the index of the first record after `start` before which a window can close, or the record count.
+
+        Other branches could notice that, so a mixed batch ends there. `now_ms` has the stream time at each record, and
+        `next_due_ms` is when the task's operators have work next.
+        """
         if not self.windows:
             return len(now_ms)
-        due_at = self._task.time.due_at
-        until_ms = next_ms
-        for each in self.windows:  # the part itself can open a window
-            starts, _ = each.starts([max(0, due_at(now_ms[first]) - each.grace_ms)])
-            until_ms = min(until_ms, min(map(each.end_ms, starts), default=-math.inf) + each.grace_ms)
-        later = (at for at in range(first + 1, len(now_ms)) if now_ms[at] >= until_ms <= due_at(now_ms[at]))
-        return next(later, len(now_ms))
+        cap_due_time = self._task.time.cap_due_time
+        until_ms = next_due_ms
+        for windows in self.windows:  # the chunk itself can open a window
+            earliest_accepted_ms = max(0, cap_due_time(now_ms[start]) - windows.grace_ms)
+            starts, _ = windows.starts([earliest_accepted_ms])
+            first_end_ms = min(map(windows.end_ms, starts), default=-math.inf)
+            until_ms = min(until_ms, first_end_ms + windows.grace_ms)
+        for index in range(start + 1, len(now_ms)):
+            if now_ms[index] >= until_ms and cap_due_time(now_ms[index]) >= until_ms:
+                return index
+        return len(now_ms)
 
     async def process(self, order: Sequence[Input], batch: Records) -> None:
-        """Process all records as one batch. `order` has the topic of each."""
-        waiting: defaultdict[Node, list[Part]] = defaultdict(list)
-        batch = placed(batch, range(0, len(order) * self._ways, self._ways))
-        for source in set(order):
-            waiting[source.source.node].append(("process", batch.where([each is source for each in order])))
-        later: list[tuple[Callable[[Records], Awaitable[None]], Records]] = []
+        """Process records of several topics as one batch, operator by operator.
+
+        `order` has the input of each record.
+        """
+        waiting: defaultdict[Node, list[PortRecords]] = defaultdict(list)
+        step = self._positions_per_record
+        batch = assign_positions(batch, range(0, len(order) * step, step))
+        for task_input in set(order):
+            is_from_input = [record_input is task_input for record_input in order]
+            waiting[task_input.source.node].append(("process", batch.select_where(is_from_input)))
+        final_calls: list[tuple[Callable[[Records], Awaitable[None]], Records]] = []  # after the branches have met
         try:
             for node, operator in self._operators.items():  # in the order of the topology
-                if parts := waiting.pop(node, None):
-                    if node in self._next:
-                        await self._collect(node, operator, parts, waiting)
-                    else:
-                        records, _ = merged(parts)
-                        records = records._replace(headers=[*map(tuple, records.headers)])
-                        later.append((getattr(operator, parts[0][0]), records))
-            for turn in zip(*(each.one_by_one() if self._is_shared else [each] for _, each in later), strict=True):
-                for (process, _), records in zip(later, turn, strict=True):
+                arrivals = waiting.pop(node, None)
+                if not arrivals:
+                    continue
+                if node in self._edges:
+                    await self._run_operator(node, operator, arrivals, waiting)
+                else:
+                    records, _ = merge_by_position(arrivals)
+                    records = records._replace(headers=[*map(tuple, records.headers)])  # without positions
+                    port, _ = arrivals[0]
+                    final_calls.append((getattr(operator, port), records))
+            # If the branches send to one topic, they take turns with each record.
+            chunks_by_call = [
+                records.split_into_single() if self._shares_topic else [records] for _, records in final_calls
+            ]
+            for turn in zip(*chunks_by_call, strict=True):
+                for (process, _), records in zip(final_calls, turn, strict=True):
                     await process(records)
         finally:
-            self._journal.places = []
+            self._journal.positions = []
             self._journal.written = []
 
-    async def _collect(
-        self, node: Node, operator: Operator, parts: list[Part], waiting: dict[Node, list[Part]]
+    async def _run_operator(
+        self, node: Node, operator: Operator, arrivals: list[PortRecords], waiting: dict[Node, list[PortRecords]]
     ) -> None:
-        """Let an operator process its records. Its results wait for the next ones."""
+        """Let an operator process the records that have arrived for it, and put its results into `waiting`.
 
-        def to(other: Node, port: str, distance: int) -> Callable[[Records], Awaitable[None]]:
-            async def keep(records: Records) -> None:
-                self._task.batch.expect(other.name, len(records.keys))
-                self._task.counts.add(other.name, "records", len(records.keys))
-                self._journal.results(records)
-                if distance:
-                    records = placed(records, [each + distance for each in places_of(records)])
-                waiting[other].append((port, records))
+        So its next operators are not called now. The writes of a table are recorded in the journal.
+        """
 
-            return keep
+        def make_collector(edge: Edge) -> Callable[[Records], Awaitable[None]]:
+            async def collect(records: Records) -> None:
+                self._task.batch.expect_results(edge.node.name, len(records.keys))
+                self._task.counts.add(edge.node.name, "records", len(records.keys))
+                self._journal.record_writes(records)
+                if shift := edge.shift:
+                    records = assign_positions(records, [position + shift for position in get_positions(records)])
+                waiting[edge.node].append((edge.port, records))
 
-        before = operator.next
-        operator.next = [to(*each) for each in self._next[node]]
-        if node.rows and (rows := self._task.left_out.rows).are_possible:
-            operator.next.append(partial(rows.expect_none, node))
+            return collect
+
+        original_next = operator.next
+        operator.next = [make_collector(edge) for edge in self._edges[node]]
+        left_out_rows = self._task.left_out.rows
+        if node.row_serdes and left_out_rows.are_possible:
+            operator.next.append(partial(left_out_rows.fail_if_left_out, node))
         try:
             if isinstance(operator, StreamJoin) and len(node.parents) > 1:
-                records, ports = merged(parts)
+                records, ports = merge_by_position(arrivals)
                 await operator.process_mixed(ports, records)
                 return
-            for port in dict.fromkeys(port for port, _ in parts):
-                self._task.reads.written = [] if isinstance(operator, TABLES) else None
-                await getattr(operator, port)(merged([each for each in parts if each[0] == port])[0])
+            for port in dict.fromkeys(port for port, _ in arrivals):
+                self._task.reads.written = [] if isinstance(operator, TABLE_OPERATORS) else None
+                records, _ = merge_by_position([arrival for arrival in arrivals if arrival[0] == port])
+                await getattr(operator, port)(records)
         finally:
-            operator.next = before
+            operator.next = original_next
             self._task.reads.written = None
 
 
-def merged(parts: Sequence[Part]) -> tuple[Records, list[str]]:
-    """All records in the order of their places, and the port of each."""
-    ports = list(chain.from_iterable([port] * len(records.keys) for port, records in parts))
-    if len(parts) == 1:
-        return parts[0][1], ports
-    columns: Any = zip(*(records for _, records in parts), strict=True)
-    records = Records(*(None if None in each else list(chain.from_iterable(each)) for each in columns))  # type: ignore[arg-type]
-    order = sorted(range(len(ports)), key=places_of(records).__getitem__)
-    return records.at(order), [ports[each] for each in order]
+def merge_by_position(arrivals: Sequence[PortRecords]) -> tuple[Records, list[str]]:
+    """Merge several batches into one, in the order of their records' positions. Also return the port of each record."""
+    ports: list[str] = []
+    for port, records in arrivals:
+        ports += [port] * len(records.keys)
+    batches = [records for _, records in arrivals]
+    if len(batches) == 1:
+        return batches[0], ports
+    columns: list[Any] = []
+    for pieces in zip(*batches, strict=True):
+        column = None if None in pieces else list(chain.from_iterable(pieces))  # `old` can be None
+        columns.append(column)
+    all_records = Records(*columns)
+    positions = get_positions(all_records)
+    indexes = sorted(range(len(ports)), key=positions.__getitem__)
+    return all_records.select_at(indexes), [ports[index] for index in indexes]
+
+
+def _list_children(node: Node, nodes: Iterable[Node]) -> list[tuple[Node, str]]:
+    """Return the nodes that get the records of `node`, each with its port. One can be there with two ports."""
+    children = []
+    for child in nodes:
+        children += [(child, port) for parent, port in zip(child.parents, child.ports, strict=False) if parent is node]
+    return children

@@ -29,60 +29,79 @@ PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {
     "crc32": lambda key, partitions: zlib.crc32(key) % partitions,  # librdkafka
 }
 FIRST_RECORDS = 2_000
-STEP = 61
-"""Of each topic, so many keys are checked after a start, and then one of `STEP`."""
+SAMPLE_STEP = 61
+"""Of each topic, so many keys are checked after a start, and then one of `SAMPLE_STEP`."""
 
 
-class Partitioners:
-    """Finds the partitioner of a task by its first keys. Its commits store the name: see `State`."""
+class PartitionerCheck:
+    """Finds the partitioner of a task by its first keys, and warns about keys that do not fit it.
 
-    def __init__(self, subtopology: Subtopology, partitions: int, key: bytes, stored: bytes | None) -> None:
-        self._partitions = partitions
-        self._key = key
-        sources = [each for each in subtopology.sources if subtopology.needs_keys(each)]
-        plain = [each for each in sources if not each.internal and not isinstance(each.key, WindowedSerde)]
-        self._records = {each.topic: 0 for each in plain if partitions > 1}
-        self._stored = stored.decode() if stored else ""
-        self._name = "murmur2" if any(each.internal for each in sources) else self._stored
+    It is a `State`, because commits store the partitioner's name.
+    """
+
+    def __init__(
+        self, subtopology: Subtopology, partition_count: int, task_key: bytes, stored_name: bytes | None
+    ) -> None:
+        self._partition_count = partition_count
+        self._task_key = task_key
+        sources = [source for source in subtopology.sources if subtopology.needs_keys(source)]
+        checked_sources = [
+            source for source in sources if not source.internal and not isinstance(source.key, WindowedSerde)
+        ]
+        self._record_counts = {source.topic: 0 for source in checked_sources if partition_count > 1}
+        self._stored_name = stored_name.decode() if stored_name else ""
+        self._name = "murmur2" if any(source.internal for source in sources) else self._stored_name
 
     def check(self, records: Sequence[ConsumerRecord]) -> None:
-        """Log a warning if a key is not where the others say."""
+        """Check a sample of one topic's records, and warn if a key is not where the task's partitioner puts it.
+
+        While the partitioner is unknown, the first key that only one of them explains decides it.
+        """
         topic = records[0].topic
         partition = records[0].partition
-        if (before := self._records.get(topic)) is None:
+        if topic not in self._record_counts:
             return
-        self._records[topic] += len(records)
-        for record in records if before < FIRST_RECORDS else records[-before % STEP :: STEP]:
-            if not record.key or (self._name and self._place(self._name, record.key) == partition):
+        earlier_count = self._record_counts[topic]
+        self._record_counts[topic] += len(records)
+        sample = records if earlier_count < FIRST_RECORDS else records[-earlier_count % SAMPLE_STEP :: SAMPLE_STEP]
+        for record in sample:
+            if not record.key:
                 continue
-            fitting = (
-                [] if self._name else [name for name in PARTITIONERS if self._place(name, record.key) == partition]
-            )
-            if len(fitting) == 1:
-                [self._name] = fitting
-            elif not fitting:
+            if self._name:
+                fits = self._compute_partition(self._name, record.key) == partition
+            else:
+                fitting_names = [
+                    name for name in PARTITIONERS if self._compute_partition(name, record.key) == partition
+                ]
+                if len(fitting_names) == 1:
+                    [self._name] = fitting_names
+                fits = bool(fitting_names)
+            if not fits:
                 log.warning(
                     "The key of %s belongs to partition %d for the partitioner %s, so joins and stores can miss its"
                     " other records. Either producers use different partitioners, or the topic has got more partitions."
                     " Fix: call .repartition() on the streams, read tables as app.stream(…).repartition().to_table(),"
                     " and reset the app. For new records, librdkafka has partitioner=murmur2_random.",
                     record_name(topic, partition, record.offset),
-                    self._place(self._name or "murmur2", record.key),
+                    self._compute_partition(self._name or "murmur2", record.key),
                     self._name or "murmur2",
                 )
-                del self._records[topic]  # once after each start: all producers may share a partitioner of their own
+                # Warn once after each start: all producers may share a partitioner of their own.
+                del self._record_counts[topic]
                 return
 
-    def _place(self, name: str, key: bytes) -> int:
-        return PARTITIONERS.get(name, partition_of)(key, self._partitions)
+    def _compute_partition(self, name: str, key: bytes) -> int:
+        """Return the partition that the partitioner `name` chooses for a key. An unknown name counts as murmur2."""
+        return PARTITIONERS.get(name, partition_of)(key, self._partition_count)
 
     def accept(self) -> None:
-        """Keys are checked before their batch, whatever becomes of it."""
+        """Do nothing: keys are checked before their batch, whatever becomes of it."""
 
     roll_back = accept
     saved = accept
 
     def save(self, changes: Changes) -> None:
-        if self._name != self._stored and self._records:
-            changes.add("HSET", self._key, ["partitioner", self._name], step=2)
-            self._stored = self._name
+        """Add the partitioner's name to a commit if it has changed, and a topic is still being checked."""
+        if self._name != self._stored_name and self._record_counts:
+            changes.add("HSET", self._task_key, ["partitioner", self._name], step=2)
+            self._stored_name = self._name

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.earlier_names import logger_name
@@ -30,31 +30,41 @@ async def purge_regularly(engine: ClientEngine, tasks: Mapping[Any, Task]) -> No
 
     A failover can lose the newest commits. Therefore a record stays for one interval after the commit that contains it.
     """
-    before: Mapping[TopicPartition, int] = {}
+    previous_offsets: Mapping[TopicPartition, int] = {}
     while True:
         await asyncio.sleep(PURGE_S)
-        now = {
-            TopicPartition(source.topic, task.partition): task.commits.positions[source.topic].offset
-            for task in tasks.values()
-            for source in task.subtopology.sources
-            if source.internal and source.topic in task.commits.positions
-        }
-        await delete_before(engine, {partition: offset for partition, offset in before.items() if partition in now})
-        before = now
+        offsets = _get_committed_offsets(tasks.values())
+        still_owned = {partition: offset for partition, offset in previous_offsets.items() if partition in offsets}
+        await delete_before(engine, still_owned)
+        previous_offsets = offsets
 
 
-async def delete_before(engine: ClientEngine, before: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-    """Delete the records before these offsets, and return those that succeed. The next round repeats what fails."""
-    wanted = [
-        (topic, partition.partition, offset)
-        for partition, offset in before.items()
-        if (topic := engine.topics.get(partition.topic)) is not None
-    ]
-    done = {}
-    for (topic, number, offset), result in zip(wanted, await engine.log.trim(wanted), strict=True):
+def _get_committed_offsets(tasks: Iterable[Task]) -> dict[TopicPartition, int]:
+    """Return where the last commits of these tasks end in their internal topics."""
+    offsets = {}
+    for task in tasks:
+        for source in task.subtopology.sources:
+            if source.internal and source.topic in task.commits.positions:
+                offsets[TopicPartition(source.topic, task.partition)] = task.commits.positions[source.topic].offset
+    return offsets
+
+
+async def delete_before(engine: ClientEngine, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+    """Delete the records before these offsets, and return the offsets for which that has succeeded.
+
+    Errors are only logged, because the next round repeats what fails.
+    """
+    requests = []
+    for partition, offset in offsets.items():
+        topic = engine.topics.get(partition.topic)
+        if topic is not None:
+            requests.append((topic, partition.partition, offset))
+    results = await engine.log.trim(requests)
+    deleted = {}
+    for (topic, partition_number, offset), result in zip(requests, results, strict=True):
         if isinstance(result, KafkaError):
             level = logging.WARNING if result.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED else logging.DEBUG
-            log.log(level, "%s:%d could not be purged: %s", topic.name, number, result)
+            log.log(level, "%s:%d could not be purged: %s", topic.name, partition_number, result)
         else:
-            done[TopicPartition(topic.name, number)] = offset
-    return done
+            deleted[TopicPartition(topic.name, partition_number)] = offset
+    return deleted

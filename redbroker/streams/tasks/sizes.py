@@ -22,7 +22,7 @@ MEASURE_S = 30.0
 FIRST_S = 1.0
 
 
-class Sizes:
+class StoreSizes:
     """The size of each store, over all tasks of this process. `by_store` is empty until they are measured."""
 
     def __init__(self, engine: Engine, tasks: Mapping[Any, Task]) -> None:
@@ -31,22 +31,22 @@ class Sizes:
         self.by_store: dict[str, StoreSize] = {}
 
     async def measure_regularly(self) -> None:
-        """Measure until cancelled."""
-        pause_s = FIRST_S
+        """Measure the stores every `MEASURE_S` until cancelled. Errors are only logged."""
+        delay_s = FIRST_S
         while True:
-            await asyncio.sleep(pause_s)
-            pause_s = MEASURE_S
+            await asyncio.sleep(delay_s)
+            delay_s = MEASURE_S
             try:
                 await self.measure()
             except KafkaError as error:  # some managed services forbid MEMORY USAGE
                 log.debug("The stores could not be measured: %s", error)
 
     async def measure(self) -> None:
-        """Measure all stores once."""
-        found: dict[str, StoreSize] = {}
+        """Measure the stores of all tasks in Redis, and set `by_store` to the sum for each store."""
+        sizes: dict[str, StoreSize] = {}
         for task in list(self._tasks.values()):
             stores = dict.fromkeys(name for node in task.subtopology.nodes for name in node.stores)
             for name in stores:
                 size = await store_size(self._engine.storage, task.keys, name, stores)
-                found[name] = total([size, found.get(name, StoreSize(0, 0))])
-        self.by_store = found
+                sizes[name] = total([size, sizes.get(name, StoreSize(0, 0))])
+        self.by_store = sizes

@@ -21,8 +21,8 @@ from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from redbroker.streams.outputs.ahead import size_of
-from redbroker.streams.stream_time import NOW, own_ms
+from redbroker.streams.outputs.ahead import count_bytes
+from redbroker.streams.stream_time import STREAM_TIME_HEADER, read_sender_time
 from redbroker.streams.tasks.inputs import WAITING_MAX, Input
 
 if TYPE_CHECKING:
@@ -32,168 +32,202 @@ if TYPE_CHECKING:
 
 
 Entry = tuple[int, int, "ConsumerRecord"]
-"""The place of a record in the order: its time, then its offset. A late record comes at once: it has the time that the
-task has reached."""
+"""A record after what it is sorted by: its time, then its offset.
+
+A late record comes at once: it has the time that the task has reached.
+"""
 
 
 class SortedInput(Input):
     """An internal topic of a task. Its records are taken in the order of time."""
 
     __slots__ = (
-        "_done",
-        "_end",
+        "_catch_up_end",
+        "_done_since_search",
         "_entries",
-        "_first",
+        "_first_waiting",
         "_held",
         "_is_sorted",
-        "_nbytes",
+        "_last_done",
         "_reached_ms",
-        "_repeated",
-        "_since_first",
-        "_start",
+        "_read_end",
+        "_start_offset",
         "_taken",
+        "_value_bytes",
     )
 
     def __init__(
         self, source: Source, operator: Operator, offset: int | None, one_by_one: bool = False, order: str = ""
     ) -> None:
-        """`order`: what `order` returned at the last commit."""
+        """Continue after the last commit. `order` is what `encode_order` returned for it."""
         super().__init__(source, operator, offset, one_by_one)
         self._entries: list[Entry] = []
         self._is_sorted = True
-        self._nbytes = 0  # of the values in `_entries`
+        self._value_bytes = 0  # of the values in `_entries`
         self._taken: deque[Entry] = deque()  # and not processed yet
-        self._held: list[tuple[int, tuple[int, int]]] = []  # a heap: own time and place of those behind a later one
-        time_ms, last, until = map(int, order.split()[:3]) if order else (-1, -1, -1)
-        self._done = time_ms, last
-        self._reached_ms = time_ms  # of the last record taken
-        # records between them can be done already
-        self._start = offset or 0
-        self._repeated = until
-        self._end = offset or 0  # after the last record added
-        self._first, self._since_first = self._end, 0  # no earlier record waits; records done since this was found
+        # A heap of the records that wait behind a later one: their own time, and what they are sorted by.
+        self._held: list[tuple[int, tuple[int, int]]] = []
+        done_ms, done_offset, catch_up_end = map(int, order.split()[:3]) if order else (-1, -1, -1)
+        self._last_done = done_ms, done_offset
+        self._reached_ms = done_ms  # of the last record taken
+        self._start_offset = offset or 0
+        self._catch_up_end = catch_up_end  # records from `_start_offset` up to here can be done already
+        self._read_end = offset or 0  # after the last record added
+        self._first_waiting = self._read_end  # no record before this offset waits
+        self._done_since_search = 0  # how many records were done since `_first_waiting` was searched
 
     def __len__(self) -> int:
         return len(self._entries)
 
     @property
     def is_full(self) -> bool:
-        return len(self._entries) + (self._nbytes >> 10) > WAITING_MAX
+        """Whether more than `WAITING_MAX` records wait. Each KiB of their values counts as another one."""
+        return len(self._entries) + (self._value_bytes >> 10) > WAITING_MAX
 
     @property
-    def repeats(self) -> bool:
-        return self._end < self._repeated
+    def is_catching_up(self) -> bool:
+        """Whether the log is not read again yet up to where the last commit was. Until then, no record is taken."""
+        return self._read_end < self._catch_up_end
 
     @property
     def held_ms(self) -> float:
-        while self._held and self._held[0][1] <= self._done:
+        """The earliest own time of the records that wait behind a later one; infinite if there is none."""
+        while self._held:
+            own_ms, sort_key = self._held[0]
+            if sort_key > self._last_done:
+                return own_ms
             heappop(self._held)
-        return self._held[0][0] if self._held else math.inf
+        return math.inf
 
-    def time_ms(self, record: ConsumerRecord) -> int:
-        """The stream time that the sender had; see `NOW`."""
-        return record.timestamp_ms if not record.headers else int(dict(record.headers).get(NOW) or record.timestamp_ms)
+    def get_time_ms(self, record: ConsumerRecord) -> int:
+        """Return the time by which a record is sorted: that of its last `STREAM_TIME_HEADER`, or else its timestamp."""
+        if not record.headers:
+            return record.timestamp_ms
+        return int(dict(record.headers).get(STREAM_TIME_HEADER) or record.timestamp_ms)
 
     def add(self, records: Sequence[ConsumerRecord]) -> None:
-        time_ms = self.time_ms
+        """Sort records that were read in among the waiting ones. Those that were done before a restart are dropped."""
+        get_time_ms = self.get_time_ms
         reached_ms = self._reached_ms
-        if records[0].offset < self._repeated:
-            if records[0].offset < self._start:  # the topic was created again
-                self._repeated = -1
-            self._end = records[-1].offset + 1
+        self._read_end = records[-1].offset + 1
+        if records[0].offset < self._catch_up_end:
+            if records[0].offset < self._start_offset:  # the topic was created again
+                self._catch_up_end = -1
             records = [
-                each for each in records if each.offset >= self._repeated or (time_ms(each), each.offset) > self._done
+                record
+                for record in records
+                if record.offset >= self._catch_up_end or (get_time_ms(record), record.offset) > self._last_done
             ]
-        else:
-            self._end = records[-1].offset + 1
-        self._nbytes += size_of(each.value for each in records)
-        entries = [(max(time_ms(each), reached_ms), each.offset, each) for each in records]
-        for place_ms, offset, each in entries:
-            if len(each.headers) > 1 and each.headers[-2][0] == NOW:
-                heappush(self._held, (own_ms(each.timestamp_ms, each.headers), (place_ms, offset)))
+        self._value_bytes += count_bytes(record.value for record in records)
+        entries = [(max(get_time_ms(record), reached_ms), record.offset, record) for record in records]
+        for sort_ms, offset, record in entries:
+            # With two such headers, the record is sorted by a later time than its own.
+            if len(record.headers) > 1 and record.headers[-2][0] == STREAM_TIME_HEADER:
+                heappush(self._held, (read_sender_time(record.timestamp_ms, record.headers), (sort_ms, offset)))
         self._entries += entries
         self._entries.sort()
 
-    def ends_at(self, log_end: int) -> None:
-        self._repeated = min(self._repeated, log_end)
+    def note_log_end(self, log_end: int) -> None:
+        """Stop waiting for records from `log_end` on: a failover has lost them."""
+        self._catch_up_end = min(self._catch_up_end, log_end)
 
-    def first_ms(self) -> int:
+    def get_first_ms(self) -> int:
         return self._entries[0][0]
 
-    def times_ms(self) -> Iterator[int]:
+    def iter_times_ms(self) -> Iterator[int]:
         return map(itemgetter(0), self._entries)
 
-    def latest_ms(self) -> int:
+    def get_latest_ms(self) -> int:
         return self._entries[-1][0]
 
-    def count(self, limit_ms: float) -> int:
+    def count_ready(self, limit_ms: float) -> int:
+        """Return how many waiting records are before `limit_ms`."""
         return bisect_left(self._entries, (limit_ms,))
 
-    def middle_ms(self) -> int:
+    def get_middle_ms(self) -> int:
         return self._entries[len(self._entries) // 2][0]
 
-    def take(self, most: int, until_ms: float) -> Sequence[ConsumerRecord]:
+    def take(self, max_count: int, until_ms: float) -> Sequence[ConsumerRecord]:
+        """Remove and return the earliest records: at least one, at most `max_count`.
+
+        Only the first can be after `until_ms`.
+        """
         entries = self._entries
-        count = min(most, len(entries) if until_ms == math.inf else max(1, bisect_right(entries, (until_ms, math.inf))))
+        ready_count = len(entries)
+        if until_ms != math.inf:
+            ready_count = max(1, bisect_right(entries, (until_ms, math.inf)))
+        count = min(max_count, ready_count)
         taken = entries[:count]
         del entries[:count]
         self._taken += taken
-        self._nbytes -= size_of(record.value for _, _, record in taken)
+        self._value_bytes -= count_bytes(record.value for _, _, record in taken)
         self._reached_ms = taken[-1][0]
         return [record for _, _, record in taken]
 
-    def done(self, records: Sequence[ConsumerRecord]) -> None:
+    def mark_done(self, records: Sequence[ConsumerRecord]) -> None:
+        """Note that `records`, the next ones of those that were taken, are processed, and update the offset."""
         for _ in records:
             time_ms, offset, _ = self._taken.popleft()
-        self._done = time_ms, offset
-        self._since_first += len(records)
-        self.offset = self._offset()
+        self._last_done = time_ms, offset
+        self._done_since_search += len(records)
+        self.offset = self._find_safe_offset()
 
     def skip_to(self, end: int) -> None:
-        self._end = max(self._end, end)
-        self.offset = self._offset()
+        """Note that the log has no unread records before `end`. The offset stays at the first record that waits."""
+        self._read_end = max(self._read_end, end)
+        self.offset = self._find_safe_offset()
 
-    def close(self) -> bool:
-        if not self._since_first:
+    def make_offset_exact(self) -> bool:
+        """Move `offset` exactly to the first waiting record, because earlier versions know nothing else.
+
+        Return whether it has changed.
+        """
+        if not self._done_since_search:
             return False
-        before = self.offset
-        self._since_first = len(self._entries) + len(self._taken)
-        self.offset = self._offset()
-        return self.offset != before
+        old_offset = self.offset
+        self._done_since_search = len(self._entries) + len(self._taken)  # forces a search
+        self.offset = self._find_safe_offset()
+        return self.offset != old_offset
 
-    def left_out(self) -> Sequence[ConsumerRecord]:
-        """Take the records that wait although later ones of the log are done. Without them, the offset says all."""
+    def take_overtaken(self) -> Sequence[ConsumerRecord]:
+        """Take the records that wait although later ones of the log are done, so that the caller processes them.
+
+        After that, the offset alone says what is done, which is all that an earlier version understands.
+        """
         waiting = sorted(chain(self._taken, self._entries))
-        offsets = {offset for _, offset, _ in waiting}
-        last = self._end - 1
-        while last in offsets:
-            last -= 1
-        self._taken = deque(each for each in waiting if each[1] < last)
-        self._entries = [each for each in waiting if each[1] > last]
+        waiting_offsets = {offset for _, offset, _ in waiting}
+        last_done_offset = self._read_end - 1
+        while last_done_offset in waiting_offsets:
+            last_done_offset -= 1
+        self._taken = deque(entry for entry in waiting if entry[1] < last_done_offset)
+        self._entries = [entry for entry in waiting if entry[1] > last_done_offset]
         self._is_sorted = False
         return [record for _, _, record in self._taken]
 
-    def _offset(self) -> int:
-        """No record before this offset waits. To find it takes time, so it can be smaller than necessary."""
+    def _find_safe_offset(self) -> int:
+        """Return an offset before which no record waits. It can be smaller than necessary.
+
+        The search takes time, so it is repeated only after as many records are done as are waiting.
+        """
         if not self._entries and not self._taken:
-            self._first = self._end
-        elif self._since_first >= len(self._entries) + len(self._taken):
-            self._first = min(offset for _, offset, _ in chain(self._taken, self._entries))
-            self._since_first = 0
-        return self._first
+            self._first_waiting = self._read_end
+        elif self._done_since_search >= len(self._entries) + len(self._taken):
+            self._first_waiting = min(offset for _, offset, _ in chain(self._taken, self._entries))
+            self._done_since_search = 0
+        return self._first_waiting
 
-    def order(self) -> str:
-        """Up to where the records are done: a time, an offset, and the offset before which this holds.
+    def encode_order(self) -> str:
+        """Return "<time> <offset> <end>" for a commit: before `end`, the records up to (time, offset) are done.
 
-        Late records come after that offset, because they wait although their time has passed.
+        Late records are at or after `end`, because they wait although their time has passed.
         """
         if not self._is_sorted:
             return "-1 -1 -1"
-        time_ms, last = self._done
-        until = max(self._end, self._repeated)
-        for reached_ms, offset, record in chain(self._taken, self._entries):
-            if reached_ms > self._reached_ms:
+        done_ms, done_offset = self._last_done
+        valid_before = max(self._read_end, self._catch_up_end)
+        for sort_ms, offset, record in chain(self._taken, self._entries):
+            if sort_ms > self._reached_ms:
                 break
-            if (self.time_ms(record), offset) <= self._done:
-                until = min(until, offset)
-        return f"{time_ms} {last} {until}"
+            if (self.get_time_ms(record), offset) <= self._last_done:
+                valid_before = min(valid_before, offset)
+        return f"{done_ms} {done_offset} {valid_before}"

@@ -1,98 +1,64 @@
 """One task: processes one partition of a subtopology.
 
-    Inputs.next ──► process ──► advance ──► Commits.store
-                      │            └── what is due at the new stream time
-                      └── an operator raises: roll back, and process both halves, until one record remains
+    InputBuffer ──► Processor.process ──► Processor.advance ──► Committer ──► Commits
+    what was read   a batch of records    what is due then                    stores and delivers
 
-The next records are processed while Redis stores a commit.
+`Task` creates these parts, and has the loop that calls them. While there is no work, it waits in its `Waiter`. The
+operators are in the `Pipeline`, and share an `OperatorContext`. The next records are processed while Redis stores a
+commit.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING
 
-from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
-from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import TaskKeys
-from redbroker.engine.streams.stored_task import StateError, StateReads
-from redbroker.streams.batch_size import BatchSize, TooManyResults, Turns
+from redbroker.engine.streams.stored_task import StateReads
+from redbroker.streams.batch_size import Turns
 from redbroker.streams.counts import Counts
 from redbroker.streams.failures import Failures
-from redbroker.streams.functions import cancelled_as_failure
-from redbroker.streams.outputs.ahead import Ahead
+from redbroker.streams.outputs.ahead import SentAhead
 from redbroker.streams.outputs.outputs import Outputs
-from redbroker.streams.records import Records
 from redbroker.streams.stores.cache import CacheLimit
-from redbroker.streams.stores.history import History
-from redbroker.streams.stores.references import References
-from redbroker.streams.stores.store import Store
-from redbroker.streams.stores.timers import Timers
-from redbroker.streams.stores.window_store import WindowStore
+from redbroker.streams.stores.task_state import TaskState
 from redbroker.streams.stream_time import StreamTime
-from redbroker.streams.tasks.clocks import Clocks
+from redbroker.streams.tasks.clocks import TimestampGuard
 from redbroker.streams.tasks.commits import Commits, Position
-from redbroker.streams.tasks.decoding import decoded, load_schemas
-from redbroker.streams.tasks.inputs import LIVE_MS, Input, Inputs, Interleaved, Run
+from redbroker.streams.tasks.committer import Committer
+from redbroker.streams.tasks.input_buffer import InputBuffer
+from redbroker.streams.tasks.inputs import LIVE_MS, Input, Inputs, Run
 from redbroker.streams.tasks.left_out import LeftOut
-from redbroker.streams.tasks.left_rows import STORE, LeftRows
-from redbroker.streams.tasks.letters import Letters, marked
-from redbroker.streams.tasks.partitioners import Partitioners
+from redbroker.streams.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
+from redbroker.streams.tasks.operator_context import OperatorContext
+from redbroker.streams.tasks.partitioners import PartitionerCheck
 from redbroker.streams.tasks.pipeline import Pipeline
+from redbroker.streams.tasks.processor import Processor, Spans
 from redbroker.streams.tasks.sorted_input import SortedInput
+from redbroker.streams.tasks.waiter import Waiter
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.streams.context import Clock
     from redbroker.streams.stores.state import State
-    from redbroker.streams.topology import Subtopology
-
-
-PARTS = 8
-"""Into so many parts a batch is divided if it has too many results."""
-BUFFERED_RECORDS = 8_000
-BUFFERED_BYTES = 8 << 20
-"""From so many waiting records, or bytes, of a topic on, its partition is paused."""
-BLOCKED_S = 0.005
-"""Pause before a task that waits for one of its topics looks again whether there is more."""
-PATIENCE = 10
-"""A task that has waited so many times as long as a pause makes this pause. So it is hardly later, and asks rarely."""
-PAUSE_S = 0.1
-
-
-S = TypeVar("S", Store, Timers, WindowStore, References)
-VALUE = itemgetter(5)
-"""Of a ConsumerRecord."""
-
-
-class Spans(Protocol):
-    """Traces what a task processes."""
-
-    @property
-    def are_recorded(self) -> bool: ...
-    def around(self, runs: Sequence[Run]) -> contextlib.AbstractContextManager[Sequence[Run]]: ...
+    from redbroker.streams.topology import Source, Subtopology
 
 
 class Task:
-    """One task of an application in this process.
+    """One task of an application in this process: `open` it, `add` records while it runs, then `close` it."""
 
-    Operators use `store`, `timers`, `outputs`, `counts` and `time`.
-    """
-
-    outputs: Outputs
-    inputs: Inputs
-    time: StreamTime
-    ahead: Ahead
-    left_out: LeftOut
+    # `open` creates these, because they continue with what Redis has.
+    context: OperatorContext
+    _pipeline: Pipeline
+    _buffer: InputBuffer
+    _committer: Committer
+    _processor: Processor
+    _waiter: Waiter
 
     def __init__(
         self,
@@ -107,590 +73,295 @@ class Task:
         turns: Turns | None = None,
         spans: Spans | None = None,
     ) -> None:
-        self.engine = engine
+        self._engine = engine
+        self._application_id = application_id
         self.subtopology = subtopology
         self.partition = partition
-        self.awaited = tuple(each.topic for each in subtopology.sources if each.awaited)
-        """Internal topics whose senders this task does not pass."""
-        self.application_id = application_id
+        self._clock = clock
+        self._failures = failures or Failures()
+        self.counts = counts or Counts()
+        self._cache = cache or CacheLimit()
+        self._turns = turns or Turns()
+        self._spans = spans
         self.keys = TaskKeys(
             engine.settings.key_prefix, application_id, subtopology.name, partition, subtopology.stored_as
         )
-        self._clock = clock
-        self.clock_ms = clock.now_ms()
-        self._busy = True
-        self._abandoned = False
-        self._wake_ms = math.inf
-        self.is_blocked = False  # there are records, but none can be processed yet
-        self._blocked_at_s = math.inf  # since when
-        self._failures = failures or Failures()
-        self._spans = spans
-        self._letters = Letters(self, self._failures)
-        self.has_marks = self._failures.continues
-        self._cache = cache or CacheLimit()
-        self._stores = 0  # that share the cache
-        self.reads = StateReads(engine.storage, self.keys, self._cache.exceeded)
-        self.counts = counts or Counts()
-        self._states: dict[bytes, State] = {b"counts": self.counts}  # by Redis key
-        self._histories: dict[str, History] = {}  # by store
-        self.commits = Commits(engine, self.keys, self._states)
-        self._is_new = True
-        self._arrived = asyncio.Event()
-        self._before: tuple[int, int] | None = None  # the stream time before a batch that may fail
-        self._dirty = False  # something was accepted after the last commit
-        self.batch = BatchSize()
-        self._turns = turns or Turns()
-        self._nbytes: dict[str, int] = {}  # by topic: of the values that wait
-        self._record_ms = -1  # the stream time at the last record
-        self._broken: dict[tuple[str, int], Exception] = {}  # by topic and offset
-        self._epochs: dict[str, int] = {}  # by topic: the leader epoch of the last record
+        self._state_parts: dict[bytes, State] = {b"counts": self.counts}  # all that a commit stores, by Redis key
+        self.commits = Commits(engine, self.keys, self._state_parts)
+        self._cached_store_count = 0  # its stores that have a share of the cache
+        self._is_open = False
 
     def __repr__(self) -> str:
-        name = f"{self.subtopology.name}:{self.partition} of {self.application_id}"
-        if self._abandoned or not hasattr(self, "inputs"):
+        name = f"{self.subtopology.name}:{self.partition} of {self._application_id}"
+        if not self._is_open:
             return f"<Task {name}: not open>"
-        state = "blocked" if self.is_blocked else "busy" if self._busy else "idle"
+        if self._waiter.is_blocked:
+            state = "blocked"
+        elif self._waiter.is_working:
+            state = "busy"
+        else:
+            state = "idle"
         return (
             f"<Task {name}: {state}, commit {self.commits.number}, {len(self.inputs)} waiting records,"
             f" {self.commits.undelivered} undelivered batches>"
         )
 
-    # --- for operators -------------------------------------------------------------------------------------------
-
-    def leave_out(self, store: str, key: Any, state: Any, error: Exception) -> None:
-        """Continue after a timer that has failed, as the sources say. Raises if the app must stop."""
-        node = next(each for each in self.subtopology.nodes if store in each.stores)
-        self._letters.of_result(node, key, state, error)
-
-    def store(self, name: str) -> Store:
-        """A store. Operators that use the same name share it, and so for the other kinds of state."""
-        key = self.keys.store(name)
-        return self._state(Store, key, lambda: Store(self.reads, key, is_new=self._is_new))
-
-    def timers(self, name: str) -> Timers:
-        """The timers of a store."""
-        key = self.keys.timers(name)
-        return self._state(Timers, key, lambda: Timers(self.reads, key, is_new=self._is_new))
-
-    def clock_timers(self, name: str) -> Timers:
-        """The timers of a store that are due by the clock."""
-        key = self.keys.clock_timers(name)
-        return self._state(Timers, key, lambda: Timers(self.reads, key, is_new=self._is_new))
-
-    def windows(self, name: str) -> WindowStore:
-        """The time windows of a store."""
-        key_of = partial(self.keys.window, name)
-        timers = self.timers(name)
-        return self._state(
-            WindowStore, self.keys.store(name), lambda: WindowStore(self.reads, key_of, timers, self.time.seen_ms)
-        )
-
-    def references(self, name: str) -> References:
-        """The references of a store."""
-        key_of = partial(self.keys.references, name)
-        return self._state(References, key_of(b""), lambda: References(self.reads, key_of))
-
-    def history(self, name: str, kept_ms: int) -> History:
-        """The earlier values of a store, for so long."""
-        if name not in self._histories:
-            self._histories[name] = History(self.store(f"{name}-history"), kept_ms, self.time)
-        return self._histories[name]
-
-    def _state(self, kind: type[S], key: bytes, make: Callable[[], S]) -> S:
-        state = self._states.get(key)
-        if state is None:
-            state = self._states[key] = make()
-        assert isinstance(state, kind)
-        return state
-
-    # --- for the runner ------------------------------------------------------------------------------------------
-
-    async def open(
-        self, owner: str, at_end: Callable[[str], bool], read_to: Callable[[str], int] = lambda topic: -1
-    ) -> Mapping[str, Position | None]:
-        """Become the owner. Returns where to read each topic; None if the task has read nothing of it.
-
-        `at_end` returns whether all records of a topic were added. `read_to` returns the offset after them, and after
-        the markers of transactions that follow.
-        """
-        fields = await self.commits.take(owner, self.engine.producer_ids.new_transactional())
-        self._is_new = fields["commit"] == b"0"
-        self.counts.begin(self.keys.task, fields.get("dropped"))
-        self.time = StreamTime(fields, internal=any(each.awaited for each in self.subtopology.sources))
-        self.outputs = Outputs(self.engine, self.keys, self.partition, fields)
-        self._states[self.keys.outbox] = self.outputs
-        self.left_out = LeftOut(self._failures, rows := LeftRows(self.store(STORE), self.subtopology))
-        if any(node.rows for node in self.subtopology.nodes):
-            await rows.load()
-            rows.are_possible = self._failures.continues or rows.count > 0
-        self._pipeline = Pipeline(self.subtopology, self)
-        self._stores = sum(len(node.stores) for node in self.subtopology.nodes)
-        self._cache.stores += self._stores
-        starts: dict[str, Position | None] = {}
-        inputs: list[Input] = []
-        for source in self.subtopology.sources:
-            topic = source.topic
-            operator = self._pipeline.sources[source.topic]
-            offset = fields.get(f"in {topic}")
-            self._epochs[topic] = int(fields.get(f"epoch {topic}", -1))
-            start = starts[topic] = None if offset is None else Position(int(offset), self._epochs[topic])
-            one_by_one = self.subtopology.is_one_by_one(source)
-            first = None if start is None else start.offset
-            if source.awaited:
-                order = fields.get(f"order {topic}", b"").decode()
-                inputs.append(SortedInput(source, operator, first, one_by_one, order))
-            else:
-                inputs.append(Input(source, operator, first, one_by_one))
-        self.inputs = Inputs(inputs, at_end, self.time, self._clock.now_ms)
-        self._read_to = read_to
-        tasks = max(found.partitions for each in starts if (found := self.engine.topics.get(each)) is not None)
-        self.ahead = Ahead(self._pipeline.sinks.keys(), tasks)
-        reached = [found.partitions for each in self._pipeline.sinks if (found := self.engine.topics.get(each))]
-        self._clocks = Clocks(
-            self._clock.now_ms, self._failures.after_max_ms, self.counts, is_shared=max(reached, default=1) > 1
-        )
-        for one in inputs:
-            one.in_turn = partial(self._clocks.in_turn, self.time, one)
-        self._partitioners = Partitioners(self.subtopology, tasks, self.keys.task, fields.get("partitioner"))
-        self._states[b"partitioner"] = self._partitioners
-        self.time.arrived(self._clock.now_ms())
-        return starts
+    @property
+    def awaited_topics(self) -> list[str]:
+        """The internal topics whose senders this task does not pass in stream time."""
+        return [source.topic for source in self.subtopology.sources if source.is_awaited]
 
     @property
-    def busy(self) -> bool:
+    def inputs(self) -> Inputs:
+        """The records that were read and not processed."""
+        return self.context.inputs
+
+    @property
+    def time(self) -> StreamTime:
+        """The stream time."""
+        return self.context.time
+
+    @property
+    def ahead(self) -> SentAhead:
+        """How far the task is ahead of the others that send to the same internal topics."""
+        return self._committer.ahead
+
+    @property
+    def is_busy(self) -> bool:
         """Whether it has something to process, to store or to deliver."""
-        return self._busy or self._arrived.is_set() or self._clock.now_ms() >= self._wake_ms
-
-    @property
-    def is_held_back(self) -> bool:
-        """Whether something would be due if the tasks upstream were further."""
-        latest_ms = max(self.time.seen_ms, self.time.sent_ms)
-        return self._pipeline.next_ms <= latest_ms and self.time.now_ms < latest_ms
+        return self._waiter.is_busy
 
     @property
     def waits_for_others(self) -> bool:
         """Whether something would be due, or records be processed, if other tasks were further."""
-        return self.is_blocked or self.ahead.is_large or (bool(self.awaited) and self.is_held_back)
+        waiter = self._waiter
+        return waiter.is_blocked or self.ahead.is_large or (bool(self.awaited_topics) and waiter.is_held_back)
 
     @property
-    def pause_s(self) -> float:
-        """How long a pause may be before it looks at the other tasks again."""
-        return max(0, asyncio.get_running_loop().time() - self._blocked_at_s) / PATIENCE
+    def backoff_s(self) -> float:
+        """How long the task may wait before it looks at the other tasks again. It grows while the task is blocked."""
+        return self._waiter.backoff_s
 
-    def wake(self) -> None:
-        """Look whether something is due now."""
-        self._arrived.set()
+    # --- opening -------------------------------------------------------------------------------------------------
 
-    def wake_for_markers(self) -> None:
-        """Store that everything is processed, if only markers of transactions have followed."""
-        stored = self.commits.positions
-        if any(self._read_to(topic) > stored.get(topic, Position(0, -1)).offset for topic in self.inputs.by_topic):
-            self.wake()
+    async def open(
+        self, owner: str, at_end: Callable[[str], bool], read_to: Callable[[str], int] = lambda topic: -1
+    ) -> Mapping[str, Position | None]:
+        """Become the owner in Redis, and prepare to continue after the last commit.
 
-    def add(self, topic: str, records: Sequence[ConsumerRecord]) -> bool:
-        """Add records that were read. Returns False if the task has enough for now."""
-        source = self.inputs.by_topic[topic]
-        source.add(records)
-        self._partitioners.check(records)
-        if source.source.awaited:  # in the order of time, the last record can have an epoch that ends before the offset
-            self._epochs[topic] = records[-1].leader_epoch
-        self._nbytes[topic] = self._nbytes.get(topic, 0) + sum(map(len, filter(None, map(VALUE, records))))
-        self.time.arrived(self._clock.now_ms())
-        self._arrived.set()
-        return self._needs_more(source, BUFFERED_RECORDS, BUFFERED_BYTES)
+        Return where to read each topic; None if the task has read nothing of it.
+
+        at_end    returns whether all records of a topic were added
+        read_to   returns the offset after these records, and after the markers of transactions that follow
+        """
+        fields = await self.commits.take(owner, self._engine.producer_ids.new_transactional())
+        context = await self._create_context(fields)
+        self.context = context
+        pipeline = Pipeline(self.subtopology, context)
+        self._pipeline = pipeline
+        self._cached_store_count = sum(len(node.stores) for node in self.subtopology.nodes)
+        self._cache.store_count += self._cached_store_count
+
+        inputs = [self._create_input(source, fields) for source in self.subtopology.sources]
+        context.inputs = Inputs(inputs, at_end, context.time, self._clock.now_ms)
+        topics = context.inputs.by_topic
+        leader_epochs = {topic: int(fields.get(f"epoch {topic}", -1)) for topic in topics}
+        task_count = max(self._list_partition_counts(topics))
+        partitioner_check = PartitionerCheck(self.subtopology, task_count, self.keys.task, fields.get("partitioner"))
+        self._state_parts[b"partitioner"] = partitioner_check
+        self._buffer = InputBuffer(context.inputs, leader_epochs, read_to, partitioner_check)
+
+        shares_time = any(count > 1 for count in self._list_partition_counts(pipeline.sink_delays))
+        guard = TimestampGuard(self._clock.now_ms, self._failures.after_max_ms, self.counts, is_shared=shares_time)
+        for task_input in inputs:
+            task_input.turn_times = partial(guard.iter_turn_times, context.time, task_input)
+
+        ahead = SentAhead(pipeline.sink_delays.keys(), task_count)
+        self._committer = Committer(self.commits, context, pipeline, self._buffer, ahead)
+        self._waiter = Waiter(context, pipeline, self._buffer, self._committer, self._clock)
+        self._processor = Processor(
+            context,
+            pipeline,
+            self._buffer,
+            self._committer,
+            timestamp_guard=guard,
+            spans=self._spans,
+            on_progress=self._waiter.reset_backoff,
+        )
+        context.time.note_arrival(self._clock.now_ms())
+        self._is_open = True
+        positions = self._buffer.get_positions()
+        return {topic: positions.get(topic) for topic in topics}
+
+    async def _create_context(self, fields: Mapping[str, bytes]) -> OperatorContext:
+        """Create what the operators share, from the `fields` of the stored task (see keys.py)."""
+        self.counts.begin(self.keys.task, fields.get("dropped"))
+        stream_time = StreamTime(fields, internal=bool(self.awaited_topics))
+        reads = StateReads(self._engine.storage, self.keys, self._cache.is_exceeded)
+        state = TaskState(reads, self.keys, self._state_parts, stream_time, is_new=fields["commit"] == b"0")
+        outputs = Outputs(self._engine, self.keys, self.partition, fields)
+        self._state_parts[self.keys.outbox] = outputs
+        left_out_rows = LeftOutRows(state.get_store(LEFT_OUT_STORE), self.subtopology)
+        if any(node.row_serdes for node in self.subtopology.nodes):
+            await left_out_rows.load()
+            left_out_rows.are_possible = self._failures.continues or left_out_rows.count > 0
+        return OperatorContext(
+            engine=self._engine,
+            application_id=self._application_id,
+            subtopology=self.subtopology,
+            partition=self.partition,
+            failures=self._failures,
+            state=state,
+            reads=reads,
+            time=stream_time,
+            outputs=outputs,
+            counts=self.counts,
+            left_out=LeftOut(self._failures, left_out_rows),
+            clock_ms=self._clock.now_ms(),
+        )
+
+    def _create_input(self, source: Source, fields: Mapping[str, bytes]) -> Input:
+        """Create the input of a topic at its stored offset. That of an awaited internal topic sorts by time."""
+        operator = self._pipeline.sources[source.topic]
+        stored_offset = fields.get(f"in {source.topic}")
+        offset = None if stored_offset is None else int(stored_offset)
+        one_by_one = self.subtopology.is_one_by_one(source)
+        if not source.is_awaited:
+            return Input(source, operator, offset, one_by_one)
+        order = fields.get(f"order {source.topic}", b"").decode()
+        return SortedInput(source, operator, offset, one_by_one, order)
+
+    def _list_partition_counts(self, topic_names: Iterable[str]) -> list[int]:
+        """Return the number of partitions of each of these topics that exists."""
+        topics = map(self._engine.topics.get, topic_names)
+        return [topic.partitions for topic in topics if topic is not None]
+
+    # --- records -------------------------------------------------------------------------------------------------
 
     def start_at(self, topic: str, offset: int) -> None:
-        """Store where the first read of a topic begins, so that the next owner does not skip records."""
+        """Let the next commit store where the first read of a topic begins, so that the next owner skips no records."""
         self.inputs.by_topic[topic].offset = offset
-        self._dirty = True
+        self._committer.has_changes = True
+
+    def add(self, topic: str, records: Sequence[ConsumerRecord]) -> bool:
+        """Add records that were read, and wake the task. Return False if it has enough of this topic for now."""
+        self._buffer.add(topic, records)
+        self.time.note_arrival(self._clock.now_ms())
+        self.wake()
+        return self._buffer.has_room(self.inputs.by_topic[topic])
 
     def add_broken(self, record: ConsumerRecord, error: Exception) -> bool:
-        """Add a batch that cannot be decoded, as one record with its last offset. It fails with this error."""
-        self._broken[record.topic, record.offset] = error
+        """Add a batch that cannot be decoded, as one record with its last offset, which fails with this error.
+
+        Return False if the task has enough of this topic for now.
+        """
+        self._buffer.mark_broken(record, error)
         return self.add(record.topic, [record])
 
-    async def run(self, on_room: Callable[[str], None], on_blocked: Callable[[], None] = lambda: None) -> None:
-        """Process records until cancelled.
+    def wake(self) -> None:
+        """Let the task look whether it has work now."""
+        self._waiter.wake()
 
-        `on_room` is called with a topic whose records are needed again, `on_blocked` if there are records, and the task
-        must wait for others.
+    def wake_for_markers(self) -> None:
+        """Wake the task if a topic was read beyond its last commit.
+
+        If only markers of transactions have followed, no record wakes it. But it must store that all is processed.
+        """
+        for topic in self.inputs.by_topic:
+            position = self.commits.positions.get(topic)
+            committed_offset = 0 if position is None else position.offset
+            if self._buffer.read_to(topic) > committed_offset:
+                self.wake()
+                return
+
+    # --- running -------------------------------------------------------------------------------------------------
+
+    async def run(self, on_room: Callable[[str], None], on_blocked: Callable[[], None] = lambda: None) -> None:
+        """Process records and what is due, and commit, until cancelled.
+
+        on_room      is called with a topic whose records are needed again
+        on_blocked   is called if there are records, and the task must wait for others
 
         Raises KafkaError: with a code in `LOST`, if the task must be taken again.
         """
+        context = self.context
         while True:
-            most = room = self.batch.most
+            max_count = context.batch.max_records
+            processed_count = 0
             began_s = time.monotonic()
-            self.clock_ms = self._clock.now_ms()
-            while room and self._pipeline.next_ms > -math.inf and (runs := self._next_runs(room)):
-                if room == most:
+            context.clock_ms = self._clock.now_ms()
+            # -infinity: an operator has work that must be done before the next record.
+            while processed_count < max_count and self._pipeline.next_due_ms > -math.inf:
+                runs = self._take_runs(max_count - processed_count)
+                if not runs:
+                    break
+                if processed_count == 0:
                     await self._turns.wait()
                     began_s = time.monotonic()
-                taken = Counter[Input]()
-                for source, records in runs:
-                    taken[source] += len(records)
-                for source, count in taken.items():
-                    room -= count
-                    if self._has_room(source, count):
-                        on_room(source.source.topic)
-                await self._process(runs)
-            is_due = self._pipeline.next_ms <= self._advance_time() or self._pipeline.next_clock_ms <= self.clock_ms
-            if room < most or is_due or self._must_report_time:
+                processed_count += self._release_room(runs, on_room)
+                await self._processor.process(runs)
+            is_due_by_stream = self._pipeline.next_due_ms <= self._processor.advance_time()
+            is_due = is_due_by_stream or self._pipeline.next_due_clock_ms <= context.clock_ms
+            if processed_count or is_due or self._committer.must_report_time:
                 duration_s = time.monotonic() - began_s
-                if room == most:
+                if processed_count == 0:
                     await self._turns.wait()
-                await self._advance()
-                self.batch.choose(most - room, duration_s)
+                await self._processor.advance()
+                context.batch.choose_next(processed_count, duration_s)
             else:
-                await self._wait(on_blocked)
+                await self._waiter.wait(on_blocked, flush=self.close)
 
-    async def close(self, *, for_earlier_version: bool = False) -> None:
-        """Store and deliver what was processed. A batch that `run` has not finished is undone.
+    def _take_runs(self, max_count: int) -> Sequence[Run]:
+        """Take the next records: of one topic, or of all if they can be processed together.
 
-        for_earlier_version   the next owner may process internal topics in the order of their logs
+        The result is empty if the task must wait, also if a replay is too far ahead of the other tasks.
         """
-        self._roll_back()
-        await self.commits.finish()
-        for each in self.inputs.by_topic.values() if for_earlier_version else ():
-            if records := each.left_out():
-                await self._process([(each, records)])
-        for each in self.inputs.by_topic.values():
-            self._dirty |= each.close()
-        if self._dirty or self.commits.can_trim:
-            await self._store()
-            await self.commits.finish()
-
-    async def abandon(self) -> None:
-        """Stop everything. The next owner continues after the last commit."""
-        self._cache.stores -= self._stores
-        self._stores = 0
-        self._abandoned = True
-        await self.commits.cancel()
-
-    async def _wait(self, on_blocked: Callable[[], None]) -> None:
-        """Wait for records, or until something is due."""
-        self._arrived.clear()
-        self.is_blocked = len(self.inputs) > 0
-        if self.is_blocked:
-            self._blocked_at_s = min(self._blocked_at_s, asyncio.get_running_loop().time())
-            if self.pause_s < PAUSE_S:  # later, the runner looks often enough by itself
-                on_blocked()
-            await self._wait_for_others()
-            return
-        for topic, source in self.inputs.by_topic.items():
-            if (end := self._read_to(topic)) > (source.offset or 0):  # after the last record, there are only markers
-                source.skip_to(end)
-                self._dirty = True
-        await self.commits.finish()
-        if self._arrived.is_set():  # then the next commit does what `close` would do
-            return
-        await self.close()
-        if self._arrived.is_set():
-            return
-        go_on_ms = math.inf if self.is_held_back else self.time.due_ms(self._pipeline.next_ms, self._pipeline.idle_ms)
-        self._busy = False
-        self._wake_ms = min(go_on_ms, self._pipeline.next_clock_ms)
-        waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._arrived.wait())]
-        if self._wake_ms < math.inf:
-            waits.append(asyncio.create_task(self._clock.sleep_until(int(self._wake_ms))))
-        try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for each in waits:
-                each.cancel()
-        self._busy = True
-        if not self._arrived.is_set() and self._wake_ms == go_on_ms:
-            clock_ms = self._clock.now_ms()
-            if not await self._is_idle():
-                self.time.arrived(self._clock.now_ms())
-            elif clock_ms >= self.time.due_ms(self._pipeline.next_ms, self._pipeline.idle_ms):  # nothing has arrived
-                self.time.go_on(clock_ms)
-
-    async def _is_idle(self) -> bool:
-        """Whether producers can write, and all that they have written is processed. Silence is no proof."""
-        began_ms = self._clock.now_ms()
-        await self._store()
-        await self.commits.until_stored()
-        own = self.inputs.by_topic
-        before = (self._failures.before(own[name].source.node).values() for name in self.awaited)
-        names = {*own, *(each.topic for some in before for each in some if each is not None)}
-        logs = [
-            (topic, number)
-            for name in names
-            if (topic := self.engine.topics.get(name))
-            for number in ([self.partition] if name in own else range(topic.partitions))
-        ]
-        for (topic, _), bounds in zip(logs, await self.engine.log.bounds(logs), strict=True):
-            if isinstance(bounds, KafkaError):
-                return False
-            # Tasks upstream look as if they were at their end while an open transaction hides records from them.
-            read_to = self._read_to(topic.name) if topic.name in own else bounds.last_stable_offset
-            if bounds.log_end_offset > max(0, read_to):
-                return False
-        return self._clock.now_ms() - began_ms < LIVE_MS and (not self.awaited or self.inputs.live_until_ms >= 0)
-
-    async def _wait_for_others(self) -> None:
-        """Wait a moment. Before, report how far this task is: others may wait for it."""
-        await self.commits.finish()
-        if self.commits.can_trim:
-            await self._store()
-        for name, source in self.inputs.by_topic.items():
-            if source.repeats and (topic := self.engine.topics.get(name)) is not None:
-                source.skip_to(self._read_to(name))  # retention may have deleted the records
-                [bounds] = await self.engine.log.bounds([(topic, self.partition)])
-                if not isinstance(bounds, KafkaError):
-                    source.ends_at(bounds.log_end_offset)
-        with contextlib.suppress(TimeoutError):
-            async with timeout(min(PAUSE_S, max(BLOCKED_S, self.pause_s))):
-                await self._arrived.wait()
-
-    def _read_limits(self) -> None:
-        self.time.read(self._read_to)
-        self.time.held_ms = self.inputs.held_ms
-
-    def _advance_time(self, taken_ms: int = -1) -> int:
-        """`taken_ms`: the time of a record that was taken from the inputs, and is not processed yet."""
-        self._read_limits()
-        first_ms = self.inputs.first_ms if self.awaited else math.inf
-        return self.time.advance(first_ms if taken_ms < 0 else min(first_ms, taken_ms))
-
-    @property
-    def _must_report_time(self) -> bool:
-        """Whether only the time has moved since the last commit, and tasks downstream wait for it."""
-        return self.time.now_ms > self.commits.time_ms and bool(self.ahead.topics)
-
-    def _has_room(self, source: Input, taken: int) -> bool:
-        """Whether more records of a topic are needed, after some were taken."""
-        left = len(source)
-        topic = source.source.topic
-        self._nbytes[topic] = self._nbytes.get(topic, 0) * left // (left + taken)
-        return self._needs_more(source, BUFFERED_RECORDS // 2, BUFFERED_BYTES // 2)
-
-    def _needs_more(self, source: Input, most: int, most_bytes: int) -> bool:
-        """Whether fewer records can be processed than this. Those that wait for other tasks do not count."""
-        ready = self.inputs.ready(source)
-        return not ready or (ready < most and self._nbytes[source.source.topic] * ready < most_bytes * len(source))
-
-    # --- processing ----------------------------------------------------------------------------------------------
-
-    def _next_runs(self, most: int) -> Sequence[Run]:
-        """The next records: of one topic, or of all if they can be processed together."""
-        self._read_limits()
+        self._processor.apply_upstream_limits()
         if self.ahead.is_too_large and self.time.now_ms < self._clock.now_ms() - LIVE_MS:
             return []
         if self._pipeline.mixed is not None:
-            return self.inputs.next_runs(most)
-        found = self.inputs.next(most)
-        return [] if found is None else [found]
+            return self.inputs.take_interleaved(max_count)
+        run = self.inputs.take_run(max_count)
+        return [] if run is None else [run]
 
-    async def _process(self, runs: Sequence[Run], *, again: bool = False) -> None:
-        """Process records as one batch. If one fails, it changes nothing, and the others are processed."""
-        await load_schemas(runs)
-        order = runs.order if isinstance(runs, Interleaved) else [each for each, some in runs for _ in some]
-        failure = None
-        self._before = self.time.now_ms, self.time.seen_ms
-        self.batch.begin(can_divide=not again)
-        try:
-            if self._spans is not None and self._spans.are_recorded:
-                with self._spans.around(runs) as traced, cancelled_as_failure():
-                    await self._process_once(traced, order)
-            else:
-                with cancelled_as_failure():
-                    await self._process_once(runs, order)
-        except StateError:
-            raise
-        except Exception as error:
-            failure = error
-            self._roll_back()
-        too_many = isinstance(failure, TooManyResults)
-        if failure is not None and (len(runs) > 1 or len(runs[0][1]) > 1):
-            for part in divided(runs, PARTS if too_many else 2):
-                if too_many:
-                    await self._store()
-                await self._process(part)
-            return
-        if failure is not None and not again and await self._fails_before(self._record_ms):
-            due_ms = self.time.due_at(self._record_ms)
-            self.time.seen_ms = max(self.time.seen_ms, due_ms)  # what closes stays closed, also if the record fails
-            await self._advance(due_ms)
-            await self._process(runs, again=True)
-            return
-        if too_many:
-            await self._process(runs, again=True)
-            return
-        if failure is not None:
-            [(source, [record])] = runs
-            await self._fail(source, record, failure)
-        for source, records in runs:  # the next commit stores that they are processed
-            source.done(records)
-            if not source.source.awaited:
-                self._epochs[source.source.topic] = records[-1].leader_epoch
-        self._accept()
+    def _release_room(self, runs: Sequence[Run], on_room: Callable[[str], None]) -> int:
+        """Call `on_room` for each topic that needs records after these were taken. Return how many were taken."""
+        taken_counts = Counter[Input]()
+        for task_input, records in runs:
+            taken_counts[task_input] += len(records)
+        for task_input, count in taken_counts.items():
+            self._buffer.note_taken(task_input, count)
+            if self._buffer.is_half_empty(task_input):
+                on_room(task_input.source.topic)
+        return taken_counts.total()
 
-    async def _process_once(self, runs: Sequence[Run], order: Sequence[Input]) -> None:
-        for _, records in runs if self._broken else ():
-            for each in records:
-                if error := self._broken.get((each.topic, each.offset)):
-                    raise error
-        batch = decoded(runs, self.time, self._clocks, order)
-        if self.has_marks and (self._pipeline.sinks or any(each.source.internal for each, _ in runs)):
-            batch = marked(runs, order, batch)
-        self._record_ms = batch.now_ms[-1]
-        for source, records in runs:
-            self.counts.add(source.source.node.name, "records", len(records))
-        if (mixed := self._pipeline.mixed) and len(order) > 1 and (len(runs) > 1 or source.one_by_one or mixed.windows):
-            last = 0
-            while (first := last) < len(order):
-                await self._advance_before(batch.now_ms[first])
-                last = mixed.end_of_part(batch.now_ms, first, self._pipeline.next_ms)
-                await mixed.process(order[first:last], batch.part(first, last))
-        elif not source.one_by_one:
-            if len(self.inputs.by_topic) > 1:
-                await self._advance_before(batch.now_ms[0])
-            await source.operator.process(batch)
-        else:
-            await self._process_one_by_one(source, batch)
+    async def close(self, *, for_earlier_version: bool = False) -> None:
+        """Store and deliver all that was processed. A batch that `run` has not finished is undone.
 
-    async def _process_one_by_one(self, source: Input, batch: Records) -> None:
-        """Process records so that each one has all its effects before the next one."""
-        for one in batch.one_by_one():
-            await self._advance_before(one.now_ms[0])
-            await source.operator.process(one)
+        The task stays usable, so `run` also calls this before it sleeps.
 
-    async def _advance_before(self, now_ms: int) -> None:
-        """Do what is due before the record with this stream time."""
-        due_ms = self.time.due_at(now_ms)
-        while -math.inf < self._pipeline.next_ms <= due_ms and await self._pipeline.advance(due_ms):
-            pass
-
-    async def _fails_before(self, now_ms: int) -> bool:
-        """Whether what is due before a record fails, or has too many results. Nothing of it is kept."""
-        self.batch.begin(can_divide=True)
-        try:
-            with cancelled_as_failure():
-                await self._advance_before(now_ms)
-        except StateError:
-            raise
-        except Exception:
-            return True
-        finally:
-            self._roll_back()
-        return False
-
-    async def _fail(self, source: Input, record: ConsumerRecord, error: Exception) -> None:
-        """Skip a record, store it as a dead letter, or raise its error."""
-        failure: Exception | None = error
-        try:
-            if self.left_out.guarded:
-                await self._repeat(partial(self._process_once, [(source, [record])], [source]), source)
-                failure = None
-        except StateError:
-            raise
-        except Exception as again:
-            failure = again
-            self._roll_back()
-        self._broken.pop((record.topic, record.offset), None)
-        try:
-            if failure is None:
-                await self._letters.of_left_out(self.left_out.results, (source.source, record))
-            else:
-                await self._letters.of_record(source.source, record, failure)
-        except Exception:
-            self._roll_back()
-            await self._store()  # if another process owns the task now, the state was wrong and not the record
-            await self.commits.until_stored()
-            raise
-
-    async def _advance(self, now_ms: int = -1) -> None:
-        """Do what is due now, in parts. A commit stores each part, the first one with the records before it.
-
-        `now_ms`: the time of the next record, to do what is due before it.
+        for_earlier_version   the next owner may process internal topics in the order of their logs. So the records that
+                              later ones have overtaken are processed first
         """
-        more = True
-        while more:
-            failure = None
-            self._before = self.time.now_ms, self.time.seen_ms
-            self.batch.begin(can_divide=False)
-            try:
-                with cancelled_as_failure():
-                    more = await self._pipeline.advance(max(now_ms, self._advance_time(now_ms)))
-            except StateError:
-                raise
-            except Exception as error:
-                failure = error
-                self._roll_back()
-            if failure is not None:
-                more = await self._advance_without_failed(now_ms)
-            self._accept()
-            await self._store()
+        self.context.state.roll_back()
+        await self.commits.finish()
+        if for_earlier_version:
+            for task_input in self.inputs.by_topic.values():
+                if records := task_input.take_overtaken():
+                    await self._processor.process([(task_input, records)])
+        for task_input in self.inputs.by_topic.values():
+            if task_input.make_offset_exact():
+                self._committer.has_changes = True
+        if self._committer.has_changes or self.commits.can_trim:
+            await self._committer.begin_commit()
+            await self.commits.finish()
 
-    async def _advance_without_failed(self, now_ms: int) -> bool:
-        """The same if some results that are due cannot be processed. Leaves them out, or raises their error."""
-        try:
-            more = await self._repeat(
-                lambda: self._pipeline.advance(max(now_ms, self._advance_time(now_ms)), self.left_out)
-            )
-            await self._letters.of_left_out(self.left_out.results, None)
-        except Exception:
-            self._roll_back()
-            await self._store()  # see `_fail`
-            await self.commits.until_stored()
-            raise
-        return bool(more)
+    async def abandon(self) -> None:
+        """Cancel the running commit and delivery, and free the task's share of the cache.
 
-    async def _repeat(self, work: Callable[[], Awaitable[Any]], source: Input | None = None) -> Any:
-        """Repeat work that has failed, until all results that fail are left out."""
-        left_out = self.left_out
-        left_out.failed = {}
-        left_out.source = None if source is None else source.source.node
-        try:
-            while True:
-                self._roll_back()
-                self._before = self.time.now_ms, self.time.seen_ms
-                self.batch.begin(can_divide=False)
-                left_out.begin()
-                with cancelled_as_failure():
-                    result = await work()
-                if left_out.is_complete:
-                    return result
-        finally:
-            left_out.failed = None
-
-    def _accept(self) -> None:
-        self._before = None
-        self._dirty = True
-        self._blocked_at_s = math.inf
-        for state in self._states.values():
-            state.accept()
-
-    def _roll_back(self) -> None:
-        if self._before is not None:
-            self.time.now_ms, self.time.seen_ms = self._before
-            self._before = None
-        for state in self._states.values():
-            state.roll_back()
-
-    async def _store(self) -> None:
-        """Begin a commit with everything that was accepted."""
-        positions = {
-            topic: Position(each.offset, self._epochs[topic])
-            for topic, each in self.inputs.by_topic.items()
-            if each.offset is not None
-        }
-        orders = {topic: order for topic, each in self.inputs.by_topic.items() if (order := each.order())}
-        sinks = self._pipeline.sinks
-        nbytes = await self.commits.store(positions, orders, self.time, self.outputs, sinks, self._pipeline.next_ms)
-        sent_ms = self.time.now_ms - max(sinks.values(), default=0)
-        self.ahead.add(sent_ms, self.outputs.count, self.outputs.nbytes)
-        self.batch.nbytes += nbytes
-        self._dirty = False
-
-
-def divided(runs: Sequence[Run], count: int) -> Iterator[Sequence[Run]]:
-    """Up to `count` parts of some runs, or of the records of a single one."""
-    if len(runs) > 1:
-        runs = runs.in_order() if isinstance(runs, Interleaved) else runs
-        yield from split_into_chunks(runs, -(-len(runs) // count))
-        return
-    [(source, records)] = runs
-    for part in split_into_chunks(records, -(-len(records) // count)):
-        yield [(source, part)]
+        The next owner continues after the last commit.
+        """
+        self._cache.store_count -= self._cached_store_count
+        self._cached_store_count = 0
+        self._is_open = False
+        await self.commits.cancel()

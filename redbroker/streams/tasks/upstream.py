@@ -16,12 +16,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import ge
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import TaskKeys
-from redbroker.streams.stream_time import Limit, read_cause
+from redbroker.streams.stream_time import Limit, StreamTime, read_cause
 from redbroker.streams.tasks.inputs import LIVE_MS
 
 if TYPE_CHECKING:
@@ -38,14 +38,15 @@ STUCK_S = 15.0
 
 
 @dataclass
-class Reached:
+class SenderProgress:
     """How far the tasks are that send to a topic.
 
     behind        the stream time of those that have more to process, by partition
-    working       the same without those that can only get more through a circle of topics, as in a foreign-key join
+    working       like `behind`, without those that can only get more through a circle of topics, as in a foreign-key
+                  join
     fastest_ms    the largest stream time of all
     caught_up_s   all of them have sent the results of what their topics had at this time
-    causes        see `StreamTime`
+    causes        for messages: by time, what has moved the stream time of a sender there
     """
 
     behind: dict[int, int] = field(default_factory=dict)
@@ -54,53 +55,91 @@ class Reached:
     caught_up_s: float = math.inf
     causes: dict[int, str] = field(default_factory=dict)
 
-    def slowest_ms(self) -> float:
-        """The smallest time of those that have more to process; infinite if there is none."""
+    def get_slowest_ms(self) -> float:
+        """Return the smallest stream time of the senders that have more to process; infinite if there is none."""
         return min(self.behind.values(), default=math.inf)
 
-    def slowest_other_ms(self, own: int) -> float:
-        """The time that one of them must not pass by far. It does not wait for a task that could only wait for it."""
-        return min((time_ms for partition, time_ms in self.working.items() if partition != own), default=math.inf)
+    def get_slowest_other_ms(self, own_partition: int) -> float:
+        """Return the stream time of the slowest working sender besides `own_partition`; infinite if there is none.
+
+        That sender must not pass it by far. It does not wait for a task that could only wait for it.
+        """
+        return min(
+            (time_ms for partition, time_ms in self.working.items() if partition != own_partition), default=math.inf
+        )
 
 
-class Progress:
-    """What one task has processed, by the clock.
+class SenderSnapshot(NamedTuple):
+    """What Redis has of one task that sends to an internal topic. Times are -1 if they are not stored.
 
-    Under load, it is never at its end. So it is asked whether it has sent the results of what was there before:
+    sent_ms       the stream time up to which its records are in that topic
+    offsets       how far it has processed each of its own topics, which end at `end_offsets`
+    due_ms        the stream time at which it has delayed results
+    outbox_size   how many batches of outputs may not be delivered yet
+    """
+
+    task_key: bytes
+    sent_ms: int
+    causes: dict[int, str]
+    commit: int
+    delivered_commit: int
+    offsets: list[int]
+    end_offsets: list[int]
+    now_ms: int
+    due_ms: int
+    outbox_size: int
+
+
+class CatchUpTracker:
+    """Finds out by the clock up to when one task has caught up: `caught_up_s`.
+
+    Under load, a task is never at its end. So the question is whether it has sent the results of what was there before:
 
         10:00  its topics end at 70    10:01  it has processed 75, in commit 8    10:02  commit 8 is delivered
     """
 
     def __init__(self) -> None:
         self.caught_up_s = -math.inf
-        self._asked_s = -math.inf
-        self._ends: Sequence[int] = ()
-        self._commit: int | None = 0  # that has processed the records before `ends`
+        self._target_set_s = -math.inf
+        self._target_ends: Sequence[int] = ()
+        self._target_commit: int | None = 0  # that has processed the records before `ends`
         self._offsets: Sequence[int] = ()
-        self._stuck_s: float | None = None  # since when it is the slowest one, and has processed nothing
+        self._stuck_since_s: float | None = None  # since when it is the slowest one, and has processed nothing
 
-    def look(self, now_s: float, offsets: Sequence[int], ends: Sequence[int], commit: int, delivered: float) -> None:
-        """The task has processed `offsets` of `ends`, and delivered the outputs of this commit and those before."""
+    def observe(self, now_s: float, offsets: Sequence[int], ends: Sequence[int], commit: int, delivered: float) -> None:
+        """Take in the state of the task at `now_s`, and move `caught_up_s` if it has reached the last target.
+
+        The target is where its topics ended at an earlier call. It is reached when the commit that has processed these
+        records is delivered. Then `ends` become the next target.
+
+        offsets     how far it has processed each topic
+        ends        where these topics end
+        commit      the number of its last commit
+        delivered   the last commit whose outputs are delivered; infinite if all are
+        """
         if self._offsets != offsets:
             self._offsets = offsets
-            self._stuck_s = None
-        if self._commit is None and all(map(ge, offsets, self._ends)):
-            self._commit = commit
-        if self._commit is not None and self._commit <= delivered:
-            self.caught_up_s = self._asked_s
-            self._asked_s = now_s
-            self._ends = ends
-            self._commit = commit if all(map(ge, offsets, ends)) else None
-            if self._commit is not None and self._commit <= delivered:
+            self._stuck_since_s = None
+        if self._target_commit is None and all(map(ge, offsets, self._target_ends)):
+            self._target_commit = commit
+        if self._target_commit is not None and self._target_commit <= delivered:
+            self.caught_up_s = self._target_set_s
+            self._target_set_s = now_s
+            self._target_ends = ends
+            self._target_commit = commit if all(map(ge, offsets, ends)) else None
+            if self._target_commit is not None and self._target_commit <= delivered:
                 self.caught_up_s = now_s
 
     def is_stuck(self, now_s: float) -> bool:
-        """Whether the slowest task has processed nothing for a while. True only once."""
-        if self._stuck_s is None:
-            self._stuck_s = now_s
-        if now_s - self._stuck_s < STUCK_S:
+        """Return whether the task has processed nothing for `STUCK_S` since this was first called. True only once.
+
+        Call it while the task is the slowest one.
+        """
+        if self._stuck_since_s is None:
+            self._stuck_since_s = now_s
+        if now_s - self._stuck_since_s < STUCK_S:
             return False
-        self._stuck_s = math.inf
+        self._stuck_since_s = math.inf
         return True
 
 
@@ -114,131 +153,187 @@ class Upstream:
         self._application_id = application_id
         self._clock = clock
         self._senders: dict[str, Subtopology] = {}  # by internal topic
-        self._awaited: set[str] = set()  # topics that no task reads before their senders are there
-        for each in subtopologies:
-            self._awaited |= {source.topic for source in each.sources if source.awaited}
-            self._senders |= {node.topic: each for node in each.nodes if node.topic and node.operation == "sink"}
+        self._awaited_topics: set[str] = set()  # topics that no task reads before their senders are there
+        for subtopology in subtopologies:
+            self._awaited_topics |= {source.topic for source in subtopology.sources if source.is_awaited}
+            self._senders |= {
+                node.topic: subtopology for node in subtopology.nodes if node.topic and node.operation == "sink"
+            }
         self._reading = asyncio.Lock()
-        self._progress: defaultdict[bytes, Progress] = defaultdict(Progress)  # by task
+        self._trackers: defaultdict[bytes, CatchUpTracker] = defaultdict(CatchUpTracker)  # by task
 
     @property
-    def tasks(self) -> int:
-        """How many tasks are read."""
-        return len(self._progress)
+    def task_count(self) -> int:
+        """How many tasks upstream are being followed."""
+        return len(self._trackers)
 
     async def refresh(self, tasks: Sequence[Task]) -> bool:
-        """Read how far the tasks upstream are, then where the records end that they had sent until then.
+        """Update the limits of some tasks, and wake those that can go on now. Return whether there is one.
 
-        Returns whether a task can go on now.
+        It reads how far the tasks upstream are, and then where the records end that they had sent until then.
         """
         async with self._reading:
             return await self._refresh(tasks)
 
     async def _refresh(self, tasks: Sequence[Task]) -> bool:
-        reading = [(each, each.inputs.latest_ms) for each in tasks if each.awaited and not each.time.has_next_limit]
+        """Do the work of `refresh`, under its lock."""
+        readers = [
+            (task, task.inputs.latest_ms) for task in tasks if task.awaited_topics and not task.time.has_pending_limit
+        ]
         live_until_ms = self._clock() + 2 * LIVE_MS
-        began_s = self._now_s()
-        reached = dict[str, Reached]()
-        for task in [each for each in tasks if each.ahead.is_large]:
-            senders = [await self._find(topic, reached) for topic in self._awaited & task.ahead.topics]
-            task.ahead.reached(min((each.slowest_other_ms(task.partition) for each in senders), default=math.inf))
-        for task, _ in reading:
-            for topic in task.awaited:
-                await self._find(topic, reached)
-        ends = iter(await self._ends([(topic, task.partition) for task, _ in reading for topic in task.awaited]))
-        moved = False
-        for task, latest_ms in reading:
-            senders = [reached[topic] for topic in task.awaited]
-            sent = dict(zip(task.awaited, ends, strict=False))
-            slowest_ms = min(each.slowest_ms() for each in senders)
-            caught_up_s = min(each.caught_up_s for each in senders)
-            own = {task.time.seen_ms: cause} if (cause := task.time.cause(task.time.seen_ms)) else {}
-            task.time.causes = own | {time_ms: name for each in senders for time_ms, name in each.causes.items()}
-            task.inputs.live_until_ms = live_until_ms if began_s - caught_up_s <= 2 * LIVE_MS / 1000 else -1
-            if caught_up_s >= task.inputs.mark[0]:
-                slowest_ms = max(slowest_ms, task.inputs.mark[1] + 1)
-                task.inputs.mark = (began_s, latest_ms)
-            if task.time.set_limit(Limit(slowest_ms, max(each.fastest_ms for each in senders), sent, latest_ms)):
+        began_s = self._get_loop_time()
+        progress_by_topic: dict[str, SenderProgress] = {}
+        tasks_far_ahead = [task for task in tasks if task.ahead.is_large]
+        for task in tasks_far_ahead:
+            slowest_ms = math.inf
+            for topic in self._awaited_topics & task.ahead.topics:
+                progress = await self._load_progress(topic, progress_by_topic)
+                slowest_ms = min(slowest_ms, progress.get_slowest_other_ms(task.partition))
+            task.ahead.release_until(slowest_ms)
+        logs = []
+        for task, _ in readers:
+            for topic in task.awaited_topics:
+                await self._load_progress(topic, progress_by_topic)
+                logs.append((topic, task.partition))
+        end_by_log = dict(zip(logs, await self._load_end_offsets(logs), strict=True))
+        has_woken = False
+        for task, latest_ms in readers:
+            senders = [progress_by_topic[topic] for topic in task.awaited_topics]
+            _update_causes(task.time, senders)
+            slowest_ms = min(sender.get_slowest_ms() for sender in senders)
+            caught_up_s = min(sender.caught_up_s for sender in senders)
+            are_senders_live = began_s - caught_up_s <= 2 * LIVE_MS / 1000
+            task.inputs.live_until_ms = live_until_ms if are_senders_live else -1
+            checkpoint_s, checkpoint_record_ms = task.inputs.checkpoint
+            if caught_up_s >= checkpoint_s:
+                slowest_ms = max(slowest_ms, checkpoint_record_ms + 1)
+                task.inputs.checkpoint = (began_s, latest_ms)
+            fastest_ms = max(sender.fastest_ms for sender in senders)
+            ends = {topic: end_by_log[topic, task.partition] for topic in task.awaited_topics}
+            if task.time.set_limit(Limit(slowest_ms, fastest_ms, ends, latest_ms)):
                 task.wake()
-                moved = True
-        return moved
+                has_woken = True
+        return has_woken
 
-    async def _find(self, topic: str, reached: dict[str, Reached]) -> Reached:
-        """How far the senders of a topic are.
+    async def _load_progress(self, topic: str, progress_by_topic: dict[str, SenderProgress]) -> SenderProgress:
+        """Read how far the tasks are that send to an internal topic, and those that send to them.
 
-        Redis reads their outboxes after their offsets: results are there from the commit of their records until their
+        `progress_by_topic` is a cache for one refresh, to which the results are added. Logs a warning if the slowest
+        task seems stuck.
+        """
+        if topic in progress_by_topic:
+            return progress_by_topic[topic]
+        progress_by_topic[topic] = SenderProgress()  # in a circle of topics, each one is looked at once
+        sender = self._senders[topic]
+        earlier = []
+        for source in sender.sources:
+            if source.internal:
+                source_progress = await self._load_progress(source.topic, progress_by_topic)
+                earlier.append(source_progress)
+        observed_s = min([self._get_loop_time(), *(progress.caught_up_s for progress in earlier)])
+        snapshots = await self._load_snapshots(sender, topic)
+        awaited = [progress_by_topic[source.topic] for source in sender.sources if source.is_awaited]
+        are_earlier_done = not any(progress.behind for progress in earlier)
+        gets_more = any(progress.behind for progress in awaited)
+        coming_ms = max((progress.fastest_ms for progress in awaited), default=-1)
+        result = SenderProgress()
+        for partition, snapshot in enumerate(snapshots):
+            result.causes |= snapshot.causes
+            # Without records, it learns the time a bit later. If results are due then, that is work like a record.
+            has_due_results = snapshot.now_ms < snapshot.due_ms <= coming_ms
+            reached = [*snapshot.offsets, snapshot.now_ms]
+            targets = [*snapshot.end_offsets, coming_ms if has_due_results else -1]
+            if snapshot.outbox_size or gets_more or not all(map(ge, reached, targets)):
+                result.working[partition] = snapshot.sent_ms
+            if partition in result.working or not are_earlier_done:
+                result.behind[partition] = snapshot.sent_ms
+            result.fastest_ms = max(result.fastest_ms, snapshot.sent_ms)
+            tracker = self._trackers[snapshot.task_key]
+            delivered = snapshot.delivered_commit if snapshot.outbox_size else math.inf
+            tracker.observe(observed_s, reached, targets, snapshot.commit, delivered)
+            result.caught_up_s = min(result.caught_up_s, tracker.caught_up_s)
+        if result.behind and are_earlier_done:
+            slowest_partition = min(result.behind, key=result.behind.__getitem__)
+            if self._trackers[snapshots[slowest_partition].task_key].is_stuck(self._get_loop_time()):
+                log.warning(
+                    "Task %s:%d has processed nothing for %.0f s, and others wait for it. Either one of its functions"
+                    " takes so long, or its process was killed: then another one continues when its session expires.",
+                    sender.name,
+                    slowest_partition,
+                    STUCK_S,
+                )
+        progress_by_topic[topic] = result
+        return result
+
+    async def _load_snapshots(self, sender: Subtopology, topic: str) -> list[SenderSnapshot]:
+        """Read the last commit of each task of a subtopology that sends to `topic`, and where its own topics end.
+
+        Redis reads each outbox after the task's offsets: results are there from the commit of their records until their
         topics have them.
         """
-        if topic in reached:
-            return reached[topic]
-        reached[topic] = Reached()  # in a circle of topics, each one is looked at once
-        sender = self._senders[topic]
         storage = self._engine.storage
-        before = [await self._find(each.topic, reached) for each in sender.sources if each.internal]
-        topics = [each.topic for each in sender.sources]
-        numbers = range(max(self._topic(each).partitions for each in topics))
-        tasks = [
-            TaskKeys(self._engine.settings.key_prefix, self._application_id, sender.name, number) for number in numbers
-        ]
-        names = [f"sent {topic}", "cause", "commit", "delivered", *(f"in {each}" for each in topics)]
-        replies = []
-        asked_s = min([self._now_s(), *(each.caught_up_s for each in before)])
+        input_topics = [source.topic for source in sender.sources]
+        partitions = range(max(self._get_topic(name).partitions for name in input_topics))
+        prefix = self._engine.settings.key_prefix
+        tasks = [TaskKeys(prefix, self._application_id, sender.name, partition) for partition in partitions]
+        offset_fields = [f"in {name}" for name in input_topics]
+        fields = [f"sent {topic}", "cause", "commit", "delivered", *offset_fields, "time", "due"]
+        requests = []
         for task in tasks:
-            replies.append(storage.call(task.task, "HMGET", task.task, *names, "time", "due"))
-            replies.append(storage.call(task.outbox, "LLEN", task.outbox))
-        ends, *answers = await asyncio.gather(
-            self._ends([(each, number) for number in numbers for each in topics]), *replies
-        )
-        found = Reached()
-        is_done = not any(each.behind for each in before)
-        gets_more = any(reached[each.topic].behind for each in sender.sources if each.awaited)
-        coming_ms = max((reached[each.topic].fastest_ms for each in sender.sources if each.awaited), default=-1)
-        for number, task in enumerate(tasks):
-            (sent, cause, commit, delivered, *stored, now, due), waiting = answers[2 * number : 2 * number + 2]
-            found.causes |= read_cause(cause)
-            sent_ms = int(sent or -1)
-            offsets = [int(offset or 0) for offset in stored]
-            until = ends[number * len(topics) : (number + 1) * len(topics)]
-            # Without records, it learns the time a bit later. If results are due then, that is work like a record.
-            offsets.append(now_ms := int(now or -1))
-            until.append(coming_ms if now_ms < int(due or -1) <= coming_ms else -1)
-            if waiting or gets_more or not all(map(ge, offsets, until)):
-                found.working[number] = sent_ms
-            if number in found.working or not is_done:
-                found.behind[number] = sent_ms
-            found.fastest_ms = max(found.fastest_ms, sent_ms)
-            progress = self._progress[task.task]
-            progress.look(asked_s, offsets, until, int(commit or 0), math.inf if not waiting else int(delivered or 0))
-            found.caught_up_s = min(found.caught_up_s, progress.caught_up_s)
-        slowest = min(found.behind, key=found.behind.__getitem__, default=None)
-        if slowest is not None and is_done and self._progress[tasks[slowest].task].is_stuck(self._now_s()):
-            log.warning(
-                "Task %s:%d has processed nothing for %.0f s, and others wait for it. Either one of its functions takes"
-                " so long, or its process was killed: then another one continues when its session expires.",
-                sender.name,
-                slowest,
-                STUCK_S,
+            requests.append(storage.call(task.task, "HMGET", task.task, *fields))
+            requests.append(storage.call(task.outbox, "LLEN", task.outbox))
+        logs = [(name, partition) for partition in partitions for name in input_topics]
+        end_offsets, *replies = await asyncio.gather(self._load_end_offsets(logs), *requests)
+        snapshots = []
+        for partition, task in enumerate(tasks):
+            sent, cause, commit, delivered, *offsets, now_ms, due_ms = replies[2 * partition]
+            first_log = partition * len(input_topics)
+            snapshot = SenderSnapshot(
+                task_key=task.task,
+                sent_ms=int(sent or -1),
+                causes=read_cause(cause),
+                commit=int(commit or 0),
+                delivered_commit=int(delivered or 0),
+                offsets=[int(offset or 0) for offset in offsets],
+                end_offsets=end_offsets[first_log : first_log + len(input_topics)],
+                now_ms=int(now_ms or -1),
+                due_ms=int(due_ms or -1),
+                outbox_size=replies[2 * partition + 1],
             )
-        reached[topic] = found
-        return found
+            snapshots.append(snapshot)
+        return snapshots
 
-    async def _ends(self, logs: Sequence[tuple[str, int]]) -> list[int]:
-        """Where some logs end; 0 if a topic does not have this partition."""
-        there = [(topic, number) for name, number in logs if number < (topic := self._topic(name)).partitions]
-        found = iter(await self._engine.log.bounds(there))
+    async def _load_end_offsets(self, logs: Sequence[tuple[str, int]]) -> list[int]:
+        """Return the last stable offset of each (topic, partition); 0 if the topic does not have this partition."""
+        existing_logs = []
+        for name, partition in logs:
+            topic = self._get_topic(name)
+            if partition < topic.partitions:
+                existing_logs.append((topic, partition))
+        all_bounds = iter(await self._engine.log.bounds(existing_logs))
         ends = []
-        for name, number in logs:
-            bounds = next(found) if number < self._topic(name).partitions else None
+        for name, partition in logs:
+            bounds = next(all_bounds) if partition < self._get_topic(name).partitions else None
             if isinstance(bounds, KafkaError):
                 raise bounds
             ends.append(0 if bounds is None else bounds.last_stable_offset)
         return ends
 
-    def _now_s(self) -> float:
+    def _get_loop_time(self) -> float:
         return asyncio.get_running_loop().time()
 
-    def _topic(self, name: str) -> Topic:
+    def _get_topic(self, name: str) -> Topic:
+        """Return a topic from the metadata in memory. Raises UNKNOWN_TOPIC_OR_PARTITION if it does not exist."""
         topic = self._engine.topics.get(name)
         if topic is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic {name} does not exist.")
         return topic
+
+
+def _update_causes(time: StreamTime, senders: Iterable[SenderProgress]) -> None:
+    """Replace what a task knows about the causes of stream times: by that of its own time, and those of its senders."""
+    own_cause = time.describe_cause(time.seen_ms)
+    causes = {time.seen_ms: own_cause} if own_cause else {}
+    for sender in senders:
+        causes |= sender.causes
+    time.causes = causes

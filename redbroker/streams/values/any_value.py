@@ -31,6 +31,7 @@ NOT_TEXT = re.compile(
 
 
 def _decode(data: bytes | None) -> Any:
+    """Decode a value as JSON, or else as a string. Raises ValueError for a broken JSON object, and for other bytes."""
     if data is None:
         return None
     if len(data) > ITEMS_MAX:
@@ -44,6 +45,7 @@ def _decode(data: bytes | None) -> Any:
 
 
 def _decode_text(data: bytes) -> str:
+    """Decode UTF-8. Raises a ValueError that names the fix for other bytes."""
     try:
         return data.decode()
     except UnicodeDecodeError as error:
@@ -56,57 +58,70 @@ ANY = Serde(JSON.encode, _decode)
 
 
 def decode_value(serde: Serde, data: bytes | None, headers: Headers) -> Any:
-    """Decode the value of a record, as its headers say. Objects and arrays are always JSON."""
+    """Decode the value of a record, with the help of its headers.
+
+    They can have the id of a schema, or mark the value of an untyped topic as a string. Objects and arrays are always
+    JSON.
+    """
     if headers and type(serde) is SchemaSerde:
         return serde.decode(with_id(data, headers, serde.schema.part))
     if data is None or serde.decode is not _decode or TEXT_PLAIN not in headers:
         return serde.decode(data)
-    found = _json(check_json(data))
-    return found if isinstance(found, dict | list) else _decode_text(data)
+    parsed = _parse_json_or_none(check_json(data))
+    return parsed if isinstance(parsed, dict | list) else _decode_text(data)
 
 
 def without_ids(headers: Headers, *serdes: Serde) -> Headers:
-    """The headers of a record without the ids of the schemas with which it was decoded."""
-    for each in serdes:
-        if type(each) is SchemaSerde:
-            headers = without_id(headers, each.schema.part)
+    """Return the headers of a record without the ids of the schemas with which it was decoded."""
+    for serde in serdes:
+        if type(serde) is SchemaSerde:
+            headers = without_id(headers, serde.schema.part)
     return headers
 
 
 def reads_as_text(text: str) -> bool:
-    """Whether `text` is read as the same text, without a header."""
+    """Return whether a string comes back unchanged from an untyped topic, even without a `content-type` header."""
     try:
         return bool(_decode(text.encode()) == text)
     except ValueError:
         return False
 
 
-def with_content_types(
-    values: Sequence[Any], data: Iterable[bytes | None], headers: Sequence[Headers]
+def mark_plain_text(
+    values: Sequence[Any], encoded_values: Iterable[bytes | None], header_column: Sequence[Headers]
 ) -> Sequence[Headers]:
-    """The headers for some records: text that would not be read as text is marked, and nothing else."""
-    if str not in set(map(type, values)) and not any(headers):
-        return headers
+    """Return the headers of each record, with `content-type: text/plain` for strings that would be read as JSON.
+
+    The header is removed from records whose value is not a string.
+    """
+    if str not in set(map(type, values)) and not any(header_column):
+        return header_column
+    # This runs for each record, so most strings are passed without a call.
     return [
-        _with_content_type(value, encoded, own) if own or (type(value) is str and NOT_TEXT.match(value)) else own
-        for value, encoded, own in zip(values, data, headers, strict=True)
+        _set_content_type(value, data, headers)
+        if headers or (type(value) is str and NOT_TEXT.match(value))
+        else headers
+        for value, data, headers in zip(values, encoded_values, header_column, strict=True)
     ]
 
 
-def _with_content_type(value: Any, data: bytes | None, headers: Headers) -> Headers:
+def _set_content_type(value: Any, data: bytes | None, headers: Headers) -> Headers:
+    """Return a record's headers with `TEXT_PLAIN` added if its string needs it, or removed if it is no string."""
     is_text = type(value) is str and data == value.encode()
     is_marked = TEXT_PLAIN in headers
     if is_marked and not is_text:
-        return [each for each in headers if each != TEXT_PLAIN]
-    if is_marked or not is_text or not NOT_TEXT.match(value) or isinstance(_json(value), dict):  # of json.dumps
+        return [header for header in headers if header != TEXT_PLAIN]
+    if is_marked or not is_text or not NOT_TEXT.match(value):
+        return headers
+    if isinstance(_parse_json_or_none(value), dict):  # the application has called json.dumps, and means an object
         return headers
     if reads_as_text(value):  # only its first character is like JSON
         return headers
     return [*headers, TEXT_PLAIN]
 
 
-def _json(text: str | bytes) -> Any:
-    """The value of a JSON text; None if it is not JSON."""
+def _parse_json_or_none(text: str | bytes) -> Any:
+    """Parse JSON. Return None if it is not valid."""
     try:
         return from_json(text)
     except ValueError:

@@ -30,13 +30,28 @@ from pydantic_core import from_json, to_json
 
 from redbroker.base.callables import signature_of
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
-from redbroker.streams.values.shapes import BLANKS, NESTED, PLAIN, by_shape, with_shape
+from redbroker.streams.values.shapes import BLANKS, CONTAINER_TYPES, SCALAR_TYPES, append_shape, apply_trailing_shape
 from redbroker.streams.values.stored_fields import ChangedClass, checked, warn_once
 from redbroker.streams.values.windowed_key import TYPE_MARK, WindowedKey, key_of, windowed, without_type
 
-ALWAYS = (bool, int, float, bytes, date, datetime, time, timedelta, Decimal, UUID, set, frozenset, Counter, WindowedKey)
+ALWAYS_KNOWN_TYPES = (
+    bool,
+    int,
+    float,
+    bytes,
+    date,
+    datetime,
+    time,
+    timedelta,
+    Decimal,
+    UUID,
+    set,
+    frozenset,
+    Counter,
+    WindowedKey,
+)
 """Types that every application knows."""
-NOT_IN_JSON = (bytes, WindowedKey)
+TOP_LEVEL_ONLY_TYPES = (bytes, WindowedKey)
 NOT_JSON = "cannot be stored as JSON. Fix: return dict, list, str, numbers or bool"
 NOT_A_KEY = "cannot be a key. Fix: return text or a number. For several values: a dataclass, or text with all of them"
 encode_json, decode_json = JSON
@@ -46,17 +61,20 @@ class ResultSerde(Serde):
     """Encodes values that functions return."""
 
     def for_others(self) -> Self:
-        plain = without_shapes(self).encode
+        """Return the serde for a topic that other applications read: plain JSON, without type names and shapes."""
+        encode_without_shapes = remove_shapes(self).encode
 
         def encode(value: Any) -> bytes | None:
-            data = plain(value)
-            return data if data is None or data[:1] != b"@" else data.partition(b"\n")[2]
+            data = encode_without_shapes(value)
+            if data is None or data[:1] != b"@":
+                return data
+            return data.partition(b"\n")[2]  # the first line has the type names
 
         return type(self)(encode, self.decode)
 
 
-def without_shapes(serde: Serde) -> Serde:
-    """A serde with the bytes that all versions make of a value."""
+def remove_shapes(serde: Serde) -> Serde:
+    """Return a serde that does not append shapes (see shapes.py), so that it makes the same bytes as all versions."""
 
     def encode(value: Any) -> bytes | None:
         data = serde.encode(value)
@@ -69,127 +87,163 @@ class KeySerde(Serde):
     """Encodes keys that functions return."""
 
     def for_others(self) -> Self:
+        """Return the serde for a topic that other applications read: without the name of the key's type."""
         return type(self)(lambda key: without_type(self.encode(key)), self.decode)
 
 
 class Types:
-    """The types of one application. `serializer` returns how to encode a type.
+    """The types that one application knows, and the serdes that store their objects.
 
-    value, key   how results of its functions are stored
+    serializer   returns the serde of a type
+    value, key   the serdes for the values and keys that its functions return
     """
 
-    def __init__(self, serializer: Callable[[Any], Serde] = lambda kind: JSON) -> None:
+    def __init__(self, serializer: Callable[[Any], Serde] = lambda value_type: JSON) -> None:
         self._serializer = serializer
-        self._declared: list[Any] = list(ALWAYS)
+        self._declared: list[Any] = list(ALWAYS_KNOWN_TYPES)
         self._functions: list[Any] = []
-        self._known: dict[str, type] = {}
-        self._checked: dict[type, Serde] = {}
+        self._types_by_name: dict[str, type] = {}
+        self._checked_serdes: dict[type, Serde] = {}
         self.value = ResultSerde(self._encode, self._decode)
         self.state = ResultSerde(partial(self._encode, is_state=True), partial(self._decode, is_state=True))
         """For what comes back to the function that has made it. Later functions get enums and UUIDs as their values."""
         self.key = KeySerde(self._encode_key, self._decode_key)
 
     def declare(self, *types: Any) -> None:
-        """Add the types of a topic."""
+        """Add the types of a topic to the known ones."""
         self._declared += types
-        self._known = {}
+        self._types_by_name = {}
 
-    def values_of(self, *functions: Callable[..., Any] | None) -> Serde:
-        """How to store the values that functions return."""
+    def register_value_functions(self, *functions: Callable[..., Any] | None) -> Serde:
+        """Add the types that these functions name to the known ones, and return the serde for the last one's results.
+
+        If it is annotated to return an enum or a UUID, the serde decodes the stored values as that type.
+        """
         self._functions += functions
-        self._known = {}
-        returned = [each for each in hints(functions[-1], "return") if each is not type(None)]
-        if len(returned) != 1 or not is_text(returned[0]):
+        self._types_by_name = {}
+        return_types = [hint for hint in get_annotated_types(functions[-1], "return") if hint is not type(None)]
+        if len(return_types) != 1 or not is_enum_or_uuid(return_types[0]):
             return self.value
-        return self._or(self._encode, self._serializer(returned[0]).decode)
+        return self._make_serde_with_fallback(self._encode, self._serializer(return_types[0]).decode)
 
-    def merged(self, value: Serde) -> Serde:
-        """How to store the values of several streams. `value` encodes those of the first one."""
-        if isinstance(value, ResultSerde):
-            return value
+    def make_merged_serde(self, first_serde: Serde) -> Serde:
+        """Return the serde for the values of merged streams.
 
-        def encode(one: Any) -> bytes | None:
+        It uses `first_serde`, that of the first stream, where it can. Values of other types are stored with type names,
+        or with an empty list of them.
+        """
+        if isinstance(first_serde, ResultSerde):
+            return first_serde
+
+        def encode(value: Any) -> bytes | None:
             try:
-                return value.encode(one)
+                return first_serde.encode(value)
             except (TypeError, ValueError):  # it has another type
-                data = self._encode(one) or b""
+                data = self._encode(value) or b""
                 return data if data[:1] == b"@" else b"@[]\n" + data
 
-        return self._or(encode, value.decode)
+        return self._make_serde_with_fallback(encode, first_serde.decode)
 
-    def _or(self, encode: Callable[[Any], bytes | None], decode: Callable[[bytes | None], Any]) -> Serde:
-        """A serde whose values have the name of a type, or no name: then `decode` knows it."""
-        return ResultSerde(encode, lambda data: self._decode(data) if data and data[:1] == b"@" else decode(data))
+    def _make_serde_with_fallback(
+        self, encode: Callable[[Any], bytes | None], fallback_decode: Callable[[bytes | None], Any]
+    ) -> Serde:
+        """Return a serde that decodes values with type names by these names, and all others with `fallback_decode`."""
 
-    def keys_of(self, function: Callable[..., Any]) -> Serde:
-        """How to store the keys that a function returns."""
-        self.values_of(function)
+        def decode(data: bytes | None) -> Any:
+            has_type_names = data is not None and data[:1] == b"@"
+            return self._decode(data) if has_type_names else fallback_decode(data)
+
+        return ResultSerde(encode, decode)
+
+    def register_key_function(self, function: Callable[..., Any]) -> Serde:
+        """Add the types that a function names to the known ones, and return the serde for the keys that it returns."""
+        self.register_value_functions(function)
         return self.key
 
     # --- values --------------------------------------------------------------------------------------------------
 
     def _encode(self, value: Any, is_state: bool = False) -> bytes | None:
-        if type(value) in PLAIN:
+        """Encode a value as JSON, after a line `@[…]` with the names and paths of the types that JSON does not have.
+
+        With `is_state`, enums and UUIDs keep their types, too. Raises TypeError for a type that the app does not know.
+        """
+        if type(value) in SCALAR_TYPES:
             return encode_json(value)
-        if type(value) in NESTED or is_text(type(value)):
+        if type(value) in CONTAINER_TYPES or is_enum_or_uuid(type(value)):
             try:
                 data = encode_json(value) or b""
             except TypeError:
-                parts: list[list[Any]] = []
-                plain = self._without_types(value, [], parts)
-                if not parts:
+                typed_parts: list[list[Any]] = []
+                json_value = self._extract_types(value, path=[], typed_parts=typed_parts)
+                if not typed_parts:
                     raise
-                data = b"@%b\n%b" % (orjson.dumps(parts), encode_json(plain) or b"")
-            return with_shape(value, data, self._text_name if is_state else lambda kind: "")
-        name, data = self._with_name(value)
+                data = b"@%b\n%b" % (orjson.dumps(typed_parts), encode_json(json_value) or b"")
+            get_type_name = self._get_enum_or_uuid_name if is_state else lambda value_type: ""
+            return append_shape(value, data, get_type_name)
+        name, data = self._encode_with_type_name(value)
         return b"@%b\n%b" % (orjson.dumps([[name]]), data)
 
-    def _without_types(self, value: Any, path: list[Any], parts: list[list[Any]]) -> Any:
-        """The same value as JSON. Adds the name and the path of each part that has a type."""
-        kind = type(value)
-        if kind is dict:
-            return {key: self._without_types(each, [*path, key], parts) for key, each in value.items()}
-        if kind in (list, tuple):
-            return [self._without_types(each, [*path, place], parts) for place, each in enumerate(value)]
-        if kind in PLAIN or is_text(kind):
+    def _extract_types(self, value: Any, path: list[Any], typed_parts: list[list[Any]]) -> Any:
+        """Return a value with only JSON types. Append `[type name, *path]` to `typed_parts` for each converted part.
+
+        `path` has the keys and indexes that lead to the value. Raises TypeError for what cannot be stored there.
+        """
+        value_type = type(value)
+        if value_type is dict:
+            return {key: self._extract_types(item, [*path, key], typed_parts) for key, item in value.items()}
+        if value_type in (list, tuple):
+            return [self._extract_types(item, [*path, index], typed_parts) for index, item in enumerate(value)]
+        if value_type in SCALAR_TYPES or is_enum_or_uuid(value_type):
             return value
-        if kind in NOT_IN_JSON:
-            raise TypeError(f"{kind.__name__} cannot be stored within other values. Fix: return text instead")
-        name, data = self._with_name(value)
-        parts.append([name, *path])
+        if value_type in TOP_LEVEL_ONLY_TYPES:
+            raise TypeError(f"{value_type.__name__} cannot be stored within other values. Fix: return text instead")
+        name, data = self._encode_with_type_name(value)
+        typed_parts.append([name, *path])
         return from_json(data)
 
     def _decode(self, data: bytes | None, is_state: bool = False) -> Any:
-        read = self._from_text if is_state else _as_stored
+        """Decode what `_encode` has made. Raises ChangedClass if a stored object does not fit its class any more."""
+        restore_named = self._restore_enum_or_uuid if is_state else _keep_as_stored
         if data is None or data[:1] != b"@":
             value = decode_json(data)
-            return by_shape(value, data, read) if data and data[-1] in BLANKS else value
-        names, _, body = data.partition(b"\n")
-        parts = orjson.loads(names[1:])
-        if parts and len(parts[0]) == 1:
-            return self._called(parts[0][0], JSON).decode(body)
+            if data and data[-1] in BLANKS:
+                return apply_trailing_shape(value, data, restore_named)
+            return value
+        type_line, _, body = data.partition(b"\n")
+        typed_parts = orjson.loads(type_line[1:])
+        if typed_parts and len(typed_parts[0]) == 1:  # a name without a path: the whole value has this type
+            return self._find_serde(typed_parts[0][0], fallback=JSON).decode(body)
         value = from_json(body)
-        for name, *path, last in parts:
-            within = value
+        for type_name, *path, last_step in typed_parts:
+            parent = value
             for step in path:
-                within = within[step]
-            within[last] = self._called(name, JSON).decode(to_json(within[last]))
-        return by_shape(value, body, read)
+                parent = parent[step]
+            serde = self._find_serde(type_name, fallback=JSON)
+            parent[last_step] = serde.decode(to_json(parent[last_step]))
+        return apply_trailing_shape(value, body, restore_named)
 
-    def _text_name(self, kind: type) -> str:
-        """The name of an enum, or of UUID. Empty for other types."""
-        if not is_text(kind):
+    def _get_enum_or_uuid_name(self, value_type: type) -> str:
+        """Return the name of an enum or of UUID, and "" for other types.
+
+        Warns and returns "" if the app does not know it.
+        """
+        if not is_enum_or_uuid(value_type):
             return ""
-        if self._types().get(name := kind.__qualname__) is kind:
+        name = value_type.__qualname__
+        if self._get_known_types().get(name) is value_type:
             return name
         warn_once(
             f"{name} is stored as its value, and does not come back. Fix: name it in the function that returns it."
         )
         return ""
 
-    def _from_text(self, name: str, value: Any) -> Any:
-        if name in self._types():
-            return self._called(name, JSON).decode(to_json(value))
+    def _restore_enum_or_uuid(self, name: str, value: Any) -> Any:
+        """Convert a stored string or number to the type `name`. If the app does not know it, return the value itself.
+
+        That is logged, except in an app without functions, which only queries.
+        """
+        if name in self._get_known_types():
+            return self._find_serde(name, JSON).decode(to_json(value))
         if self._functions:
             warn_once(f"A stored {name} is read as its value, because the app does not know this type any more.")
         return value
@@ -197,146 +251,183 @@ class Types:
     # --- keys ----------------------------------------------------------------------------------------------------
 
     def _encode_key(self, key: Any) -> bytes | None:
+        """Encode a string as it is, and a key of another known type after `TYPE_MARK` and the name of its type."""
         if type(key) is str:
             return key.encode()
         if key is None or isinstance(key, str | bytes):
             return TEXT.encode(key)
-        name, data = self._with_name(key, NOT_A_KEY)
+        name, data = self._encode_with_type_name(key, NOT_A_KEY)
         return b"%b%b:%b" % (TYPE_MARK, name.encode(), data)
 
     def _decode_key(self, data: bytes | None) -> Any:
-        if data is None or not data.startswith(TYPE_MARK):
-            return None if data is None else data.decode(errors="backslashreplace")  # earlier versions stored any bytes
+        """Decode a key: by the type that is named after `TYPE_MARK`, and otherwise as a string."""
+        if data is None:
+            return None
+        if not data.startswith(TYPE_MARK):
+            return data.decode(errors="backslashreplace")  # earlier versions stored any bytes
         name, _, key = data.removeprefix(TYPE_MARK).partition(b":")
-        return self._called(name.decode(), TEXT).decode(key)
+        return self._find_serde(name.decode(), TEXT).decode(key)
 
     # --- types ---------------------------------------------------------------------------------------------------
 
-    def _with_name(self, value: Any, refused: str = NOT_JSON) -> tuple[str, bytes]:
-        """The name of the type of a value, and the value as a topic with this type has it.
+    def _encode_with_type_name(self, value: Any, rejection: str = NOT_JSON) -> tuple[str, bytes]:
+        """Return the name of a value's type, and the value encoded as in a topic of this type.
 
-        refused   what the error says about a type that is not for data
+        Raises TypeError if the app does not know the type, or knows another one by its name. `rejection` is what the
+        error says about a type that is not for data at all.
         """
-        kind = type(value)
-        name = kind.__qualname__
-        found = self._types().get(name)
-        if found is None and not is_data(kind):
-            raise TypeError(f"{name} {refused}")
-        if found is None:
+        value_type = type(value)
+        name = value_type.__qualname__
+        known_type = self._get_known_types().get(name)
+        if known_type is None and not is_data_class(value_type):
+            raise TypeError(f"{name} {rejection}")
+        if known_type is None:
             raise TypeError(
                 f"{name} cannot be stored, because the app does not know this type. Fix: return it from a function with"
                 f" the annotation `-> {name}`"
             )
-        if found is not kind:
+        if known_type is not value_type:
             raise TypeError(f"the app has two types with the name {name}. Fix: rename one of them")
-        return name, self._serde(kind).encode(value) or b""
+        return name, self._get_serde(value_type).encode(value) or b""
 
-    def _called(self, name: str, plain: Serde) -> Serde:
-        """How to decode the type with this name. For an app without operations, which only asks: `plain`."""
-        found = self._types().get(name)
-        if found is not None:
-            if found not in self._checked:
-                self._checked[found] = checked(self._serde(found), name)
-            return self._checked[found]
+    def _find_serde(self, name: str, fallback: Serde) -> Serde:
+        """Return the serde that decodes stored objects of the type `name`, and checks that they still fit it.
+
+        For an unknown type, an app without functions, which only queries, gets `fallback`. Any other app gets
+        ChangedClass.
+        """
+        known_type = self._get_known_types().get(name)
+        if known_type is not None:
+            if known_type not in self._checked_serdes:
+                self._checked_serdes[known_type] = checked(self._get_serde(known_type), name)
+            return self._checked_serdes[known_type]
         if not self._functions:
-            return plain
+            return fallback
         raise ChangedClass(
             f"A stored value has the type {name}, which the app does not know any more",
             "use it in the annotation of a function",
         )
 
-    def orders(self) -> dict[str, list[str]]:
-        """The fields of the classes that are stored without their names."""
-        return {
-            name: [*getattr(kind, "_fields", ()), *getattr(kind, "__struct_fields__", ())]
-            for name, kind in self._types().items()
-            if kind not in ALWAYS
-            and (issubclass(kind, tuple) or getattr(getattr(kind, "__struct_config__", None), "array_like", False))
-        }
+    def get_field_orders(self) -> dict[str, list[str]]:
+        """Return the field names, in order, of each known class that is stored as a list, without these names."""
+        field_orders = {}
+        for name, cls in self._get_known_types().items():
+            if cls in ALWAYS_KNOWN_TYPES:
+                continue
+            msgspec_config = getattr(cls, "__struct_config__", None)
+            if issubclass(cls, tuple) or getattr(msgspec_config, "array_like", False):
+                field_orders[name] = [*getattr(cls, "_fields", ()), *getattr(cls, "__struct_fields__", ())]
+        return field_orders
 
-    def _serde(self, kind: type) -> Serde:
-        return windowed(self.key) if kind is WindowedKey else self._serializer(kind)
+    def _get_serde(self, value_type: type) -> Serde:
+        return windowed(self.key) if value_type is WindowedKey else self._serializer(value_type)
 
-    def _types(self) -> dict[str, type]:
-        """All types by name. They are looked up late, because a function may name a class that is defined after it."""
-        if not self._known:
-            waiting = [*self._declared, *(each for function in self._functions for each in types_in(function))]
-            for each in waiting:  # grows
-                waiting += get_args(each)
-                if (
-                    isinstance(each, type)
-                    and each.__qualname__ not in self._known
-                    and (each in ALWAYS or is_data(each))
-                ):
-                    self._known[each.__qualname__] = each
-                    waiting += hints(each)
-        return self._known
+    def _get_known_types(self) -> dict[str, type]:
+        """Return the known types by name, and collect them first if necessary.
+
+        They are collected late, because a function may name a class that is defined after it.
+        """
+        if self._types_by_name:
+            return self._types_by_name
+        candidates = list(self._declared)
+        for function in self._functions:
+            candidates += find_referenced_objects(function)
+        for candidate in candidates:  # grows
+            candidates += get_args(candidate)
+            is_new_class = isinstance(candidate, type) and candidate.__qualname__ not in self._types_by_name
+            if is_new_class and (candidate in ALWAYS_KNOWN_TYPES or is_data_class(candidate)):
+                self._types_by_name[candidate.__qualname__] = candidate
+                candidates += get_annotated_types(candidate)
+        return self._types_by_name
 
 
-def _as_stored(name: str, value: Any) -> Any:
+def _keep_as_stored(name: str, value: Any) -> Any:
+    """Return the stored string or number of an enum or UUID, without converting it to the type `name`."""
     return value
 
 
-def is_text(kind: Any) -> bool:
-    """Whether JSON has always stored such values as text or numbers. Processes of earlier versions read that."""
-    return isinstance(kind, type) and issubclass(kind, (UUID, Enum))
+def is_enum_or_uuid(value_type: Any) -> bool:
+    """Return whether this is an enum or UUID class.
+
+    JSON has always stored such values as strings or numbers, and processes of earlier versions read that.
+    """
+    return isinstance(value_type, type) and issubclass(value_type, (UUID, Enum))
 
 
-def is_data(kind: type) -> bool:
-    """Whether this is a class for data, and not, for example, a table of a database."""
+def is_data_class(cls: type) -> bool:
+    """Return whether this is a dataclass, pydantic model, enum, msgspec struct or named tuple.
+
+    Other classes, such as a table of a database, are not stored.
+    """
     return (
-        dataclasses.is_dataclass(kind)
-        or issubclass(kind, (BaseModel, Enum))
-        or hasattr(kind, "__struct_fields__")
-        or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+        dataclasses.is_dataclass(cls)
+        or issubclass(cls, (BaseModel, Enum))
+        or hasattr(cls, "__struct_fields__")
+        or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
     )
 
 
-def hints(named: Any, name: str | None = None) -> list[Any]:
-    """The types in the annotations of a function or class, or the alternatives in the one with this name."""
+def get_annotated_types(annotated: Any, name: str | None = None) -> list[Any]:
+    """Return the types in all annotations of a function or class.
+
+    With `name`, return only that annotation, or its arguments if it has some: `A | B` gives A and B.
+    """
     try:
-        found = get_type_hints(named)
+        annotations = get_type_hints(annotated)
     except Exception:  # for example, a name that is only imported for type checkers
-        if not isinstance(named, type | FunctionType | MethodType):
+        if not isinstance(annotated, type | FunctionType | MethodType):
             return []
-        signature = signature_of(named)
-        found = {each.name: each.annotation for each in signature.parameters.values()}
-        found["return"] = signature.return_annotation
-    return list(found.values()) if name is None else list(get_args(found.get(name)) or [found.get(name)])
+        signature = signature_of(annotated)
+        annotations = {parameter.name: parameter.annotation for parameter in signature.parameters.values()}
+        annotations["return"] = signature.return_annotation
+    if name is None:
+        return list(annotations.values())
+    annotation = annotations.get(name)
+    return list(get_args(annotation)) or [annotation]
 
 
-def types_in(function: Any) -> Iterator[Any]:
-    """What a function names: in its annotations and in its code."""
+def find_referenced_objects(function: Any) -> Iterator[Any]:
+    """Yield a function and all that it refers to, in its annotations and in its code. The caller picks the types.
+
+    For referenced objects that are not classes, such as other functions, their annotated types follow.
+    """
     while isinstance(function, partial):
         function = function.func
-    yield from (function, getattr(function, "__self__", None), *hints(function))
+    yield from (function, getattr(function, "__self__", None), *get_annotated_types(function))
     code = getattr(function, "__code__", None)
     if code is None:
         return
-    names = list(names_in(code))
+    names = list(find_names_in_code(code))
     scope = dict(getattr(function, "__globals__", {}))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         try:
             scope[name] = cell.cell_contents
         except ValueError:  # not defined yet
             continue
-    found = [scope[name] for name in names if name in scope]
-    for module in [each for each in found if isinstance(each, ModuleType)]:
-        found += [vars(module)[name] for name in names if name in vars(module)]
-    for each in found:
-        yield from (each, *([] if isinstance(each, type) else hints(each)))
+    referenced = [scope[name] for name in names if name in scope]
+    modules = [item for item in referenced if isinstance(item, ModuleType)]
+    for module in modules:  # for `module.Class`, the code has both names
+        referenced += [vars(module)[name] for name in names if name in vars(module)]
+    for item in referenced:
+        yield item
+        if not isinstance(item, type):
+            yield from get_annotated_types(item)
 
 
-def names_in(code: CodeType) -> Iterator[str]:
-    """The names in some code, and in functions and comprehensions within it."""
+def find_names_in_code(code: CodeType) -> Iterator[str]:
+    """Yield the global, attribute and closure names in some code, and in functions and comprehensions within it."""
     yield from (*code.co_names, *code.co_freevars)
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from names_in(each)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from find_names_in_code(constant)
 
 
-def partition_key(key: bytes) -> bytes:
-    """What decides about the partition, as in a topic whose keys have the type. A window goes where its key goes."""
+def get_partitioning_bytes(key: bytes) -> bytes:
+    """Return the bytes of an internally encoded key that decide its partition.
+
+    The type name does not count, so the key goes where it would in a topic of its type. A window goes where its key
+    goes.
+    """
     if key.startswith(TYPE_MARK + b"WindowedKey:"):
         key = key_of(without_type(key)) or b""
     return without_type(key) or b""

@@ -20,56 +20,74 @@ class Serde(NamedTuple):
     decode: Callable[[bytes | None], Any]
 
     def for_others(self) -> Self:
-        """The same for a topic that other applications read."""
+        """Return the serde for a topic that other applications read. Subclasses leave out RedBroker's type names."""
         return self
 
 
 class OwnSerde(Serde):
-    """Of a topic that has serializers of its own, or a schema. Stores and internal topics use another one."""
+    """The serde of a topic that has serializers of its own, or a schema. Stores and internal topics use another one."""
 
 
-class InRegistry(Protocol):
+class RegistrySchema(Protocol):
     """The schema of a topic. `load` and `register` wait while its registry is unavailable."""
 
     part: str
 
-    def is_missing(self, records: Iterable[Any]) -> bool: ...
-    async def load(self, records: Iterable[Any]) -> None: ...
-    async def register(self) -> None: ...
+    def is_missing(self, records: Iterable[Any]) -> bool:
+        """Return whether a schema that these records need is not loaded yet."""
+
+    async def load(self, records: Iterable[Any]) -> None:
+        """Load the schemas that these records need."""
+
+    async def register(self) -> None:
+        """Register the schema with which records are encoded."""
 
 
 class SchemaSerde(OwnSerde):
     """`decode` needs `schema.load` before it, and `encode` needs `schema.register`."""
 
-    schema: InRegistry
+    schema: RegistrySchema
 
 
-OPTIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS
+STRICT_JSON_OPTIONS = (
+    orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS
+)
 
 
-def encode_json(value: Any, options: int | None = OPTIONS) -> bytes | None:
-    """Encode a value as JSON. Without options, dates become text, and dataclasses objects."""
+def encode_json(value: Any, options: int | None = STRICT_JSON_OPTIONS) -> bytes | None:
+    """Encode a value as JSON. None stays None.
+
+    Raises TypeError for what JSON would change, and ValueError for NaN and infinite numbers. With `options=None`, dates
+    become strings and dataclasses become objects.
+    """
     if value is None:
         return None
     try:
         data = orjson.dumps(value, None, options)
     except TypeError as error:
-        if "64-bit" in str(error):
-            for each in value.values() if type(value) is dict else value if type(value) in (list, tuple) else ():
-                encode_json(each, options)  # raises for a date after such a number
-            return _without_nan(to_json(value, inf_nan_mode="constants"))
+        if "64-bit" in str(error):  # orjson cannot encode such a large integer, but pydantic can
+            for item in _get_items(value):
+                encode_json(item, options)  # raises for a date after such a number
+            return _reject_nan(to_json(value, inf_nan_mode="constants"))
         if "key must be str" in str(error):
             raise TypeError("a dict has a key that is not text, as JSON needs it. Fix: {str(key): …}") from None
         raise TypeError(
             f"{type(value).__name__} cannot be stored as JSON: {error}. Fix: use dict, list, str, numbers or bool."
         ) from None
     if b"null" in data:  # orjson writes this for NaN and infinite numbers, too
-        _without_nan(to_json(value, inf_nan_mode="constants"))
+        _reject_nan(to_json(value, inf_nan_mode="constants"))
     return data
 
 
-def _without_nan(data: bytes) -> bytes:
-    """The same JSON text, unless it has such numbers outside of strings."""
+def _get_items(value: Any) -> Iterable[Any]:
+    """Return the values of a dict, the items of a list or tuple, and nothing for any other type."""
+    if type(value) is dict:
+        return value.values()
+    return value if type(value) in (list, tuple) else ()
+
+
+def _reject_nan(data: bytes) -> bytes:
+    """Return JSON unchanged. Raises ValueError if it has NaN or an infinite number outside of strings."""
     if (b"NaN" in data or b"Infinity" in data) and not _is_json(data):
         raise ValueError("NaN and infinite numbers cannot be stored as JSON. Fix: use None instead")
     return data
@@ -84,6 +102,7 @@ def _is_json(data: bytes) -> bool:
 
 
 def _decode_json(data: bytes | None) -> Any:
+    """Decode JSON. None stays None. Raises a ValueError that names the fix if it is not JSON."""
     if data is None:
         return None
     try:
@@ -95,6 +114,7 @@ def _decode_json(data: bytes | None) -> Any:
 
 
 def _encode_text(value: Any) -> bytes | None:
+    """Encode a key that is a string, or bytes that are valid UTF-8. Raises ValueError or TypeError for other keys."""
     if value is None:
         return None
     if isinstance(value, str):
@@ -115,5 +135,8 @@ BYTES = Serde(lambda value: value, lambda data: data)
 
 
 def with_text(keys: Serde) -> Serde:
-    """The serde of keys that are bytes, which also encodes text: bytes that a function returns are text later."""
+    """Return a serde for keys that are bytes, which also encodes strings.
+
+    It is needed because bytes that a function returns as a key are decoded as a string later.
+    """
     return Serde(lambda key: key.encode() if isinstance(key, str) else keys.encode(key), keys.decode)

@@ -10,7 +10,7 @@ The shape of such a value follows its JSON as white space, which readers that do
 from __future__ import annotations
 
 import marshal
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import lru_cache
 from itertools import chain, cycle, repeat
@@ -21,81 +21,127 @@ import orjson
 
 from redbroker.streams.values.serdes import Serde
 
-PLAIN = frozenset((str, int, float, bool, type(None)))
-NESTED = frozenset((dict, list, tuple))
+SCALAR_TYPES = frozenset((str, int, float, bool, type(None)))
+CONTAINER_TYPES = frozenset((dict, list, tuple))
 BLANKS = b" \t\n\r"
 """The digits of a number with base 4."""
 DIGITS = bytes.maketrans(BLANKS, b"0123")
 
 
-def with_shape(value: Any, data: bytes, name_of: Callable[[type], str]) -> bytes:
-    """The JSON of a value, and its shape if it has one. `name_of` returns the name of a type that needs it."""
+def append_shape(value: Any, data: bytes, get_type_name: Callable[[type], str]) -> bytes:
+    """Return `data`, the JSON of `value`, followed by white space that encodes the value's shape, if it needs one.
+
+    The shape says where tuples, enums and UUIDs were. `get_type_name` returns the name for such a type, or "" to leave
+    it out.
+    """
     if type(value) is not tuple:
-        try:  # faster than a look at each item: `marshal` refuses other types, and begins a tuple with (
-            if b"(" not in marshal.dumps(value, 2) or data.find(b"[", 1) < 0 or orjson.loads(data) == value:
+        # This is faster than a look at each item: `marshal` refuses other types, and begins a tuple with "(".
+        try:
+            may_have_tuple = b"(" in marshal.dumps(value, 2) and data.find(b"[", 1) >= 0
+            if not may_have_tuple or orjson.loads(data) == value:
                 return data
         except ValueError:
             pass
-    shape = _shape_of(value, name_of)
-    return data + _as_blanks(shape) if shape else data
+    shape = _compute_shape(value, get_type_name)
+    return data + _encode_blanks(shape) if shape else data
 
 
-def by_shape(value: Any, data: bytes, read: Callable[[str, Any], Any]) -> Any:
-    """A value as it was, from what JSON has made of `data`. `read` gets the name of a type, and its text or number."""
+def apply_trailing_shape(value: Any, data: bytes, restore_named: Callable[[str, Any], Any]) -> Any:
+    """Restore the tuples, enums and UUIDs in `value`, parsed from `data`, by the shape in the white space after it.
+
+    `restore_named` gets the name of a type and its string or number, and returns the object.
+    """
     blanks = data[len(data.rstrip()) :]
-    return _restored(value, _from_blanks(blanks), read) if len(blanks) >= 4 else value
+    if len(blanks) < 4:  # each byte of a shape takes four
+        return value
+    return _restore_shape(value, _decode_blanks(blanks), restore_named)
 
 
-def with_lists(serde: Serde) -> Serde:
-    """The serde of a topic, which sends what JSON makes of a value if it does not accept tuples, enums or UUIDs."""
+def add_json_fallback(serde: Serde) -> Serde:
+    """Return a copy of a topic's serde that tries again with lists and strings if it rejects tuples, enums or UUIDs."""
 
     def encode(value: Any) -> bytes | None:
         try:
             return serde.encode(value)
         except (TypeError, ValueError):
-            if (plain := _as_json(value)) is value:
+            simplified = _convert_to_json_types(value)
+            if simplified is value:
                 raise
-            return serde.encode(plain)
+            return serde.encode(simplified)
 
-    result = type(serde)(encode, serde.decode)
-    getattr(result, "__dict__", {}).update(getattr(serde, "__dict__", {}))
-    return result
-
-
-def _as_json(value: Any) -> Any:
-    if type(value) in NESTED:
-        return {key: _as_json(each) for key, each in value.items()} if type(value) is dict else [*map(_as_json, value)]
-    return value.value if isinstance(value, Enum) else str(value) if isinstance(value, UUID) else value
+    new_serde = type(serde)(encode, serde.decode)
+    getattr(new_serde, "__dict__", {}).update(getattr(serde, "__dict__", {}))  # such as the schema
+    return new_serde
 
 
-def _shape_of(value: Any, name_of: Callable[[type], str]) -> Any:
-    kind = type(value)
-    if kind not in NESTED:
-        return 0 if kind in PLAIN else name_of(kind) or 0
-    own = int(kind is tuple)
-    items = value.values() if kind is dict else value
-    if PLAIN.issuperset(map(type, items)):
-        return own
-    if set(map(type, items)) == {tuple} and PLAIN.issuperset(map(type, chain.from_iterable(items))):
-        return own, 1
-    shapes = list(map(_shape_of, items, repeat(name_of)))
-    return (own, *(shapes if len(set(shapes)) > 1 else shapes[:1])) if any(shapes) else own
+def _convert_to_json_types(value: Any) -> Any:
+    """Return a value with lists for its tuples, values for its enums, and strings for its UUIDs."""
+    if type(value) is dict:
+        return {key: _convert_to_json_types(item) for key, item in value.items()}
+    if type(value) in CONTAINER_TYPES:
+        return [_convert_to_json_types(item) for item in value]
+    if isinstance(value, Enum):
+        return value.value
+    return str(value) if isinstance(value, UUID) else value
 
 
-def _restored(value: Any, shape: Any, read: Callable[[str, Any], Any]) -> Any:
+def _compute_shape(value: Any, get_type_name: Callable[[type], str]) -> Any:
+    """Return the shape of a value, which is one of these:
+
+    0                    JSON keeps the value as it is
+    1                    a tuple of such values
+    a string             the name of an enum, or "UUID"
+    (is tuple, shape…)   a container, and the shape of each item; only one shape if all are equal
+    """
+    value_type = type(value)
+    if value_type in SCALAR_TYPES:
+        return 0
+    if value_type not in CONTAINER_TYPES:
+        return get_type_name(value_type) or 0
+    tuple_flag = int(value_type is tuple)
+    items = value.values() if value_type is dict else value
+    if SCALAR_TYPES.issuperset(map(type, items)):
+        return tuple_flag
+    has_only_tuples = set(map(type, items)) == {tuple}
+    if has_only_tuples and SCALAR_TYPES.issuperset(map(type, chain.from_iterable(items))):
+        return tuple_flag, 1
+    item_shapes = list(map(_compute_shape, items, repeat(get_type_name)))
+    if not any(item_shapes):
+        return tuple_flag
+    if len(set(item_shapes)) == 1:
+        return tuple_flag, item_shapes[0]
+    return tuple_flag, *item_shapes
+
+
+def _restore_shape(value: Any, shape: Any, restore_named: Callable[[str, Any], Any]) -> Any:
+    """Return a parsed JSON value with the tuples and named types that `shape` (of `_compute_shape`) describes."""
     if type(shape) is not list:
-        return tuple(value) if shape == 1 else read(shape, value) if shape else value
-    own, *shapes = shape
+        if shape == 1:
+            return tuple(value)
+        return restore_named(shape, value) if shape else value
+    is_tuple, *item_shapes = shape
     items = value.values() if type(value) is dict else value
-    new = map(tuple, items) if shapes == [1] else map(_restored, items, cycle(shapes), repeat(read))
-    return dict(zip(value, new, strict=True)) if type(value) is dict else tuple(new) if own else list(new)
+    restored_items: Iterable[Any]
+    if item_shapes == [1]:  # a faster way for tuples of scalars
+        restored_items = map(tuple, items)
+    else:
+        restored_items = map(_restore_shape, items, cycle(item_shapes), repeat(restore_named))
+    if type(value) is dict:
+        return dict(zip(value, restored_items, strict=True))
+    return tuple(restored_items) if is_tuple else list(restored_items)
 
 
 @lru_cache(256)
-def _as_blanks(shape: Any) -> bytes:
-    return bytes(BLANKS[byte >> shift & 3] for byte in orjson.dumps(shape) for shift in (6, 4, 2, 0))
+def _encode_blanks(shape: Any) -> bytes:
+    """Encode a shape as white space: each two bits of its JSON select one of the four `BLANKS`."""
+    blanks = bytearray()
+    for byte in orjson.dumps(shape):
+        blanks.extend(BLANKS[(byte >> shift) & 3] for shift in (6, 4, 2, 0))
+    return bytes(blanks)
 
 
 @lru_cache(256)
-def _from_blanks(blanks: bytes) -> Any:
-    return orjson.loads(int(blanks.translate(DIGITS), 4).to_bytes(len(blanks) // 4))
+def _decode_blanks(blanks: bytes) -> Any:
+    """Decode a shape from white space, whose characters are the digits of its JSON in base 4."""
+    number = int(blanks.translate(DIGITS), 4)
+    return orjson.loads(number.to_bytes(len(blanks) // 4))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cache, lru_cache, partial
 from typing import Any
 
@@ -30,77 +29,103 @@ class ChangedClass(StateError, ValueError):
 
 @lru_cache(1_024)
 def warn_once(message: str) -> None:
-    """Log what is the same for many values."""
+    """Log a warning, unless the same message was logged recently. Many values can have the same problem."""
     log.warning("%s", message)
 
 
 def checked(serde: Serde, name: str) -> Serde:
-    """The same serde, which raises `ChangedClass`. `name`: what the errors call a value."""
-    last: bytes | None = None  # operators often decode a value twice
+    """Return a serde whose `decode` raises `ChangedClass` if a stored value does not fit its class any more.
+
+    `name` is what the errors call the value.
+    """
+    last_checked: bytes | None = None  # operators often decode a value twice
 
     def decode(data: bytes | None) -> Any:
-        nonlocal last
+        nonlocal last_checked
         try:
             value = serde.decode(data)
         except Exception as error:
-            first = error.errors()[0] if isinstance(error, ValidationError) else None  # its text has the value
-            why = error if first is None else f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+            reason = str(error)
+            if isinstance(error, ValidationError):  # its own message would show the value
+                first_error = error.errors()[0]
+                field_path = ".".join(map(str, first_error["loc"]))
+                reason = f"{field_path}: {first_error['msg']}"
             raise ChangedClass(
-                f"A stored {name} does not fit its type any more ({why})",
+                f"A stored {name} does not fit its type any more ({reason})",
                 "give a new field a default, a renamed one its old name as an alias, and let a changed one accept its"
                 " old type, too",
             ) from None
-        if data and data != last and data[0] in b"{[":
-            _compare(serde, name, data, value)
-            last = data
+        if data and data != last_checked and data[0] in b"{[":
+            _check_lost_fields(serde, name, data, value)
+            last_checked = data
         return value
 
     return type(serde)(serde.encode, decode)
 
 
-def _compare(serde: Serde, name: str, data: bytes, value: Any) -> None:
-    """Raise if a stored field is ignored while another one gets its default."""
-    kind: Any = type(value)
+def _check_lost_fields(serde: Serde, name: str, data: bytes, value: Any) -> None:
+    """Look for fields of the stored JSON `data` that decoding it to `value` has ignored.
+
+    Raises ChangedClass if another field has got its default, because the field was probably renamed. Otherwise logs a
+    warning.
+    """
+    value_type: Any = type(value)
     try:
-        again = _writer(kind)(value)
+        encoded_again = _make_fast_encoder(value_type)(value)
     except Exception:
-        again = b""
-    if again == data:
+        encoded_again = b""
+    if encoded_again == data:
         return
-    lost: list[tuple[dict[str, Any], str]] = []
-    new: list[str] = []
-    with suppress(TypeError, ValueError):  # nothing is left to compare with
-        pairs = [(stored := from_json(data), from_json(again or serde.encode(value) or b""))]
-        for old, now in pairs:  # grows
-            if type(old) is type(now) is dict:
-                lost += [(old, field) for field in old if field not in now]
-                new += [field for field in now if field not in old]
-                pairs += [(each, now[field]) for field, each in old.items() if field in now]
-            elif type(old) is type(now) is list:
-                pairs += zip(old, now, strict=False)
-    for within, field in lost:
-        before = within[field]
-        within[field] = {"": [None]}
-        try:  # an alias or a validator may read it: then nonsense there has an effect
+    try:
+        stored = from_json(data)
+        current = from_json(encoded_again or serde.encode(value) or b"")
+    except (TypeError, ValueError):  # nothing is left to compare with
+        return
+    lost_fields, new_fields = _diff_fields(stored, current)
+    for parent, field in lost_fields:
+        # An alias or a validator may read the field. Then nonsense in it has an effect.
+        original = parent[field]
+        parent[field] = {"": [None]}
+        try:
             is_read = serde.decode(to_json(stored)) != value and serde.decode(data) == value
         except Exception:
             is_read = True
-        within[field] = before
-        if not is_read and new:
+        parent[field] = original
+        if is_read:
+            continue
+        if new_fields:
             raise ChangedClass(
-                f"A stored {name} has the field {field!r}, which its class lacks, and {new[0]!r} would get its default",
+                f"A stored {name} has the field {field!r}, which its class lacks, and {new_fields[0]!r} would get its"
+                " default",
                 f"if it is renamed, use `Annotated[…, pydantic.Field(alias={field!r})]` as its type, or"
                 f" `msgspec.field(name={field!r})`. Otherwise keep the old field",
             )
-        if not is_read:
-            warn_once(f"A stored {name} has the field {field!r}, which its class lacks. It is dropped.")
+        warn_once(f"A stored {name} has the field {field!r}, which its class lacks. It is dropped.")
+
+
+def _diff_fields(stored: Any, current: Any) -> tuple[list[tuple[dict[str, Any], str]], list[str]]:
+    """Compare two parsed JSON values at all depths.
+
+    Return the fields that only `stored` has, each with the dict that contains it, and those that only `current` has.
+    """
+    lost_fields: list[tuple[dict[str, Any], str]] = []
+    new_fields: list[str] = []
+    pairs = [(stored, current)]
+    for old, new in pairs:  # grows
+        if type(old) is type(new) is dict:
+            lost_fields += [(old, field) for field in old if field not in new]
+            new_fields += [field for field in new if field not in old]
+            pairs += [(old_value, new[field]) for field, old_value in old.items() if field in new]
+        elif type(old) is type(new) is list:
+            pairs += zip(old, new, strict=False)
+    return lost_fields, new_fields
 
 
 @cache
-def _writer(kind: Any) -> Callable[[Any], bytes]:
-    """Encodes as the serializer of a type does, but without its checks."""
-    if hasattr(kind, "__struct_fields__"):
+def _make_fast_encoder(value_type: Any) -> Callable[[Any], bytes]:
+    """Return a function that encodes a msgspec or pydantic-compatible type as its serializer does, without checks."""
+    if hasattr(value_type, "__struct_fields__"):
         import msgspec
 
         return msgspec.json.Encoder().encode
-    return partial(TypeAdapter(kind).serializer.to_json, by_alias=True, warnings=False)
+    return partial(TypeAdapter(value_type).serializer.to_json, by_alias=True, warnings=False)

@@ -18,10 +18,12 @@ TYPE_MARK = b"\xffis "
 
 
 class WindowedKey(NamedTuple, Generic[K]):
-    """A key and its window, in ms since 1970.
+    """The key of a windowed result: the key of the records, and the start and end of their window, in ms since 1970.
 
     The end of a tumbling or hopping window is exclusive. The end of a sliding window or a session is inclusive: it can
-    be the time of a record.
+    be the time of a record. In a topic, the key is the string `u42@1700000000000/1700000060000`, as `str()` returns it.
+
+    counts.to_stream().map(lambda window, count: {"user": window.key, "since_ms": window.start_ms, "count": count})
     """
 
     key: K
@@ -36,11 +38,12 @@ class WindowedSerde(Serde):
     """Encodes a `WindowedKey`. Sinks use only its key to choose the partition."""
 
     def for_others(self) -> Self:
+        """Return the serde for a topic that other applications read: without the name of the key's type."""
         return type(self)(lambda window: without_type(self.encode(window)), self.decode)
 
 
 def windowed(key: Serde) -> WindowedSerde:
-    """The serde of windowed keys, for the serde of their keys."""
+    """Return the serde of windowed keys (`key@start/end`), given the serde `key` of the keys within them."""
 
     def encode(value: Any) -> bytes | None:
         if value is None:
@@ -60,10 +63,10 @@ def windowed(key: Serde) -> WindowedSerde:
 
 
 def without_type(key: bytes | None) -> bytes | None:
-    """An encoded key as a topic has it whose keys have this type."""
+    """Remove the type name from an encoded key, if it has one. The result is what a topic with such keys has."""
     return key if key is None or not key.startswith(TYPE_MARK) else key.partition(b":")[2]
 
 
 def key_of(encoded: bytes | None) -> bytes | None:
-    """The key in an encoded `WindowedKey`."""
+    """Return the key within an encoded `WindowedKey`, without start and end."""
     return None if encoded is None else encoded[: encoded.rindex(b"@")]

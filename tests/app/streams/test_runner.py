@@ -89,7 +89,7 @@ async def test_tasks_that_wait_long_for_another_ask_rarely_and_continue_soon(mon
     go = asyncio.Event()
     counts = list[int]()
     asked = list[str]()
-    find = Upstream._find
+    find = Upstream._load_progress
 
     async def finds(upstream: Upstream, topic: str, reached: Any) -> Any:
         asked.extend({topic} - reached.keys())
@@ -100,7 +100,7 @@ async def test_tasks_that_wait_long_for_another_ask_rarely_and_continue_soon(mon
             await go.wait()
         return value
 
-    monkeypatch.setattr(Upstream, "_find", finds)
+    monkeypatch.setattr(Upstream, "_load_progress", finds)
     app.stream("in", partitions=2).map_async(slow).group_by(lambda _: "all").count().to_stream().peek(counts.append)
     async with app.test():
         for partition in 0, 1:

@@ -75,7 +75,7 @@ async def test_only_the_record_that_fails_has_an_error_and_each_has_one_span(exp
 
 async def test_without_a_provider_no_record_is_looked_at_and_headers_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
-    monkeypatch.delattr(StreamSpans, "around")
+    monkeypatch.delattr(StreamSpans, "trace_batch")
     app = RedBroker(application_id="shop")
     app.stream("numbers", partitions=1).to("results")
     assert await results_of(app, (1, in_trace(1))) == [in_trace(1)]

@@ -23,6 +23,7 @@ from redbroker.streams.failures import Failures
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
 from redbroker.streams.stream import Flow
+from redbroker.streams.tasks.committer import Committer
 from redbroker.streams.tasks.task import Task
 from redbroker.streams.values.serdes import JSON, TEXT
 
@@ -53,7 +54,7 @@ class Driver:
         self._prepared = ""
         self._tasks: dict[str, Task] = {}  # by topic
         self._shared = any(each.operation == "global_join" for each in app.topology.nodes)  # tasks read each other
-        flow._add("capture", lambda task: Capture(self._found))
+        flow._add_node("capture", lambda task: Capture(self._found))
 
     def failures(self) -> Failures:
         """What happens to records that fail."""
@@ -71,9 +72,9 @@ class Driver:
             task = Task(self._engine, name, subtopology, 0, Clock(), self.failures())
             await task.open("test", lambda topic: True)
             task.time.limit_ms = math.inf  # the driver runs all tasks one after another
-            task.outputs.add = self._deliver  # type: ignore[method-assign]
-            task._store = self._store_later  # type: ignore[method-assign]
-            await task._advance()  # what is due may be only in Redis
+            task.context.outputs.add = self._deliver  # type: ignore[method-assign]
+            task._committer.begin_commit = self._store_later  # type: ignore[method-assign]
+            await task._processor.advance()  # what is due may be only in Redis
             self._tasks |= dict.fromkeys((source.topic for source in subtopology.sources), task)
 
     async def send(self, topic: str, records: Iterable[Sequence[Any]]) -> list[Output]:
@@ -81,8 +82,8 @@ class Driver:
         batch = [self._record(topic, TEXT.encode(key), JSON.encode(value), time_ms) for key, value, time_ms in records]
         await self._process(topic, batch)
         if self._shared:
-            await Task._store(self._tasks[topic])
-            await self._tasks[topic].commits.until_stored()
+            await Committer.begin_commit(self._tasks[topic]._committer)
+            await self._tasks[topic].commits.wait_until_stored()
         while self._internal:
             record = self._internal.popleft()
             await self._process(record.topic, [record])
@@ -93,15 +94,15 @@ class Driver:
     async def commit(self) -> None:
         """Store the state of all tasks, and close them."""
         for task in set(self._tasks.values()):
-            await Task._store(task)
+            await Committer.begin_commit(task._committer)
             await task.close()
 
     async def _process(self, topic: str, records: Sequence[ConsumerRecord]) -> None:
         task = self._tasks[topic]
         source = task.inputs.by_topic[topic]
         source.add(records)
-        await task._process([(source, source.take(len(records), math.inf))])
-        await task._advance()
+        await task._processor.process([(source, source.take(len(records), math.inf))])
+        await task._processor.advance()
 
     async def _store_later(self) -> None:
         """A commit for each record would take most of the time."""

@@ -19,7 +19,7 @@ from typing import Any
 
 import orjson
 
-from redbroker.streams.timestamps import time_text
+from redbroker.streams.timestamps import format_time
 from redbroker.wire.records import Record
 from tests.streams.model.cases import BEHIND, FAR_AHEAD, UNREADABLE, Case
 from tests.streams.model.parts import ALONE, STREAMS, Groups, Join, Lookup, Part, Rows, Written
@@ -170,7 +170,7 @@ def judge_late(case: Case, seen: Seen, records: Sequence[Written], late: Sequenc
         assert named, f"no warning names one of {ahead}"
     if ahead and late:
         if len(ahead) > 1:  # a task stores only the last record that has moved its time; others have only their time
-            named |= {warning for warning in about_late for each in ahead if time_text(each.time_ms) in warning}
+            named |= {warning for warning in about_late for each in ahead if format_time(each.time_ms) in warning}
         assert any("too late" in each for each in named), f"no warning of late records names one of {ahead}"
 
 

@@ -123,8 +123,11 @@ def test_the_records_of_a_key_are_stored_as_before() -> None:
     """Each has its time, whether it has no partner yet, its size and its value."""
     stored = bytes.fromhex("00000000000007d0 01 00000001 32" + "00000000000003e8 00 00000002 3130")
     records = KeyRecords(stored)
-    assert [(time_ms, records.value(at)) for time_ms, at in records.between(0, 5000)] == [(1000, b"10"), (2000, b"2")]
-    assert [records.take_alone(at) for _, at in records.between(0, 5000)] == [False, True]
+    assert [(time_ms, records.get_value(at)) for time_ms, at in records.find_between(0, 5000)] == [
+        (1000, b"10"),
+        (2000, b"2"),
+    ]
+    assert [records.clear_unmatched_flag(at) for _, at in records.find_between(0, 5000)] == [False, True]
     records.add(bytes.fromhex("00000000000005dc 01 00000000"), 1500)
-    assert [time_ms for time_ms, _ in records.between(1001, 2000)] == [1500, 2000]
+    assert [time_ms for time_ms, _ in records.find_between(1001, 2000)] == [1500, 2000]
     assert records.data == stored.replace(b"\x01", b"\x00", 1) + bytes.fromhex("00000000000005dc 01 00000000")

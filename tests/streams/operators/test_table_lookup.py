@@ -62,7 +62,7 @@ async def test_deleted_rows_leave_nothing_when_their_history_has_passed(app: Red
     await driver.start()
     await driver.send("users", [("a", "Ann", 0), ("a", None, 5)])
     assert await driver.send("orders", [("a", 1, 4), ("a", 2, 5)]) == [("a", [1, "Ann"], 4)]
-    history = driver._tasks["users"].store("users-history")
+    history = driver._tasks["users"].context.state.get_store("users-history")
     assert history.get(b"=a") is not None
     await driver.send("orders", [("b", 3, 5 + 3_600_000)])
     assert history.get(b"=a") is None

@@ -11,11 +11,11 @@ from tests.support.streams import send_together
 def test_the_limit_is_shared_by_all_stores() -> None:
     limit = CacheLimit(1_000_000)
     values: dict[bytes, bytes | None] = {b"%08d" % number: b"x" * 12 for number in range(3_000)}
-    assert not limit.exceeded([values])  # 600,000 bytes
-    limit.stores = 2
-    assert limit.exceeded([values])
-    assert limit.exceeded([{b"": b""}, values, {}])
-    assert not limit.exceeded([dict(list(values.items())[:1_000])])
+    assert not limit.is_exceeded([values])  # 600,000 bytes
+    limit.store_count = 2
+    assert limit.is_exceeded([values])
+    assert limit.is_exceeded([{b"": b""}, values, {}])
+    assert not limit.is_exceeded([dict(list(values.items())[:1_000])])
 
 
 async def test_a_store_counts_rightly_with_a_small_cache() -> None:
@@ -27,5 +27,5 @@ async def test_a_store_counts_rightly_with_a_small_cache() -> None:
             await send_together(t, "in", [(str(number), 1, 1) for number in range(1_500)])
         assert instance_of(app).streams is not None
         [task] = instance_of(app).streams.tasks.values()
-        assert len(task.store("counts").values) < 1_500
+        assert len(task.context.state.get_store("counts").values) < 1_500
         assert await t.sent("out") == [1] * 1_500 + [2] * 1_500 + [3] * 1_500

@@ -15,6 +15,7 @@ from redbroker.engine.streams.stored_task import Changes, StateReads, StoredTask
 from redbroker.streams.failures import Failures
 from redbroker.streams.stores import parts
 from redbroker.streams.stores.store import TIME
+from redbroker.streams.tasks.committer import Committer
 from redbroker.streams.tasks.task import Task
 from tests.streams.kafka.driver import Driver, Output
 from tests.support.streams import with_own_times
@@ -31,7 +32,7 @@ SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20
 @pytest.fixture
 def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     """A few records need several levels."""
-    for name, value in ("WHOLE_BYTES", 100), ("PART_BYTES", 50), ("FEW", 2):
+    for name, value in ("WHOLE_BYTES", 100), ("PART_BYTES", 50), ("UNDIVIDED_ENTRIES_MAX", 2):
         monkeypatch.setattr(parts, name, value)
 
 
@@ -236,8 +237,9 @@ async def test_a_further_record_reads_and_writes_little(
         for is_warm in False, True:
             traffic.clear()
             found = await driver.send(topic, [("a", "y", time_ms)])
-            await Task._store(task := driver._tasks[topic])
-            await task.commits.until_stored()
+            task = driver._tasks[topic]
+            await Committer.begin_commit(task._committer)
+            await task.commits.wait_until_stored()
             assert (0 if is_warm else 1000) <= sum(traffic) < 30_000
         await driver.commit()
     assert ["x" * 500, "y"] in [sorted(value) for _, value, _ in found]

@@ -17,8 +17,8 @@ from tests.support.servers import Server
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(module, "FIRST", 2)
-    monkeypatch.setattr(module, "KNOWN_MAX", 8)
+    monkeypatch.setattr(module, "FIRST_READ_COUNT", 2)
+    monkeypatch.setattr(module, "CACHED_TIMERS_MAX", 8)
     dice = random.Random(seed)
     model = dict[bytes, int]()
     now_ms = 0
@@ -49,7 +49,7 @@ async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, 
             now_ms += dice.choice([0, 0, 1, 4, 10])
             most = dice.choice([1, 3, 100])
             due = sorted((time_ms, member) for member, time_ms in model.items() if time_ms <= now_ms)[:most]
-            assert await timers.due(now_ms, most) == due
+            assert await timers.pop_due(now_ms, most) == due
             for _, member in due:
                 del model[member]
             timers.accept()

@@ -7,6 +7,7 @@ import pytest
 from redbroker import RedBroker
 from redbroker.engine import Engine
 from redbroker.streams.stores.window_store import WindowStore
+from redbroker.streams.tasks.committer import Committer
 from redbroker.streams.tasks.task import Task
 from tests.streams.kafka.driver import Driver
 
@@ -22,24 +23,24 @@ async def test_a_deleted_window_can_begin_again(app: RedBroker, engine: Engine, 
     async def start() -> tuple[Task, WindowStore]:
         await driver.start()
         task = driver._tasks["a"]
-        return task, task.windows("w")
+        return task, task.context.state.get_windows("w")
 
     task, store = await start()
     await driver.send("a", [("key", 1, 500)])
     (await store.load(1000, [b"old"])).put(b"old", b"1")
-    store.set_end(1000, 2000)
-    task._accept()
+    store.set_due_time(1000, 2000)
+    task._processor._accept()
     await driver.commit()
 
     task, store = await start()
     assert await value_of(store, b"old") == b"1"
     store.drop(1000)
     if not same_batch:
-        task._accept()
+        task._processor._accept()
     assert await value_of(store, b"old") is None
-    store.window(1000).put(b"new", b"2")
-    task._accept()
-    await Task._store(task)
+    store.get_window(1000).put(b"new", b"2")
+    task._processor._accept()
+    await Committer.begin_commit(task._committer)
     assert await value_of(store, b"old") is None
     assert await value_of(store, b"new") == b"2"
     await driver.commit()
@@ -52,11 +53,11 @@ async def test_a_batch_that_fails_deletes_no_window(app: RedBroker, engine: Engi
     driver = Driver(engine, app, app.stream("a").group_by_key().count())
     await driver.start()
     task = driver._tasks["a"]
-    store = task.windows("w")
+    store = task.context.state.get_windows("w")
     (await store.load(1000, [b"old"])).put(b"old", b"1")
-    task._accept()
+    task._processor._accept()
     store.drop(1000)
     (await store.load(1000, [b"old"])).put(b"old", b"2")
     store.drop(1000)
-    task._roll_back()
+    task.context.state.roll_back()
     assert await value_of(store, b"old") == b"1"

@@ -14,7 +14,7 @@ from redbroker.streams.operator import Operator
 from redbroker.streams.stream_time import StreamTime
 from redbroker.streams.tasks.inputs import Input, Inputs
 from redbroker.streams.tasks.sorted_input import SortedInput
-from redbroker.streams.timestamps import in_ms_since_1970
+from redbroker.streams.timestamps import convert_to_epoch_ms
 from redbroker.streams.topology import Node, Source
 from redbroker.streams.values.serdes import JSON, TEXT
 
@@ -44,7 +44,7 @@ def add(to: Input, times_ms: Sequence[int]) -> None:
 def all_of(inputs: Inputs, most: int = 100) -> list[tuple[str, int]]:
     """The order in which a task processes what is there."""
     order = []
-    while found := inputs.next(most):
+    while found := inputs.take_run(most):
         source, records = found
         assert 0 < len(records) <= most
         order += [(source.source.topic, record.timestamp_ms) for record in records]
@@ -73,7 +73,7 @@ def test_a_topic_with_more_in_its_log_is_waited_for() -> None:
     add(found.by_topic["users"], [4, 6])
     assert all_of(found) == [("users", 4), ("orders", 5), ("users", 6)]
     lagging.add("orders")
-    assert found.next(10) is None
+    assert found.take_run(10) is None
 
 
 def test_an_empty_topic_does_not_stop_the_others() -> None:
@@ -101,14 +101,14 @@ def test_the_size_of_batches_does_not_change_the_order(seed: int) -> None:
 def test_live_records_wait_if_the_tasks_upstream_cannot_be_read() -> None:
     """For example during a failover. One of these tasks may have earlier records."""
     now_ms, node = 10_000, Node("sales", "source", (), lambda task: Operator())
-    source = SortedInput(Source("sales", node, TEXT, JSON, internal=True, awaited=True), Operator(), None)
+    source = SortedInput(Source("sales", node, TEXT, JSON, internal=True, is_awaited=True), Operator(), None)
     found = Inputs([source], lambda topic: True, StreamTime({}, internal=True), lambda: now_ms)
     found.live_until_ms = now_ms + 2_000  # set by `Upstream`
     add(source, [10_000])
     assert all_of(found) == [("sales", 10_000)]
     now_ms += 2_001
     add(source, [12_001])
-    assert found.next(1) is None
+    assert found.take_run(1) is None
 
 
 def test_a_timestamp_can_be_a_datetime_with_a_time_zone() -> None:
@@ -117,10 +117,10 @@ def test_a_timestamp_can_be_a_datetime_with_a_time_zone() -> None:
 
     assert all_of(inputs(timestamp=at, orders=[5], users=[3])) == [("orders", 5), ("users", 3)]
     rome = datetime(2026, 1, 1, 1, 0, 0, 7_999, tzinfo=timezone(timedelta(hours=1)))
-    assert in_ms_since_1970([rome, 5, "6"]) == [1_767_225_600_007, 5, 6]
+    assert convert_to_epoch_ms([rome, 5, "6"]) == [1_767_225_600_007, 5, 6]
 
 
 @pytest.mark.parametrize("time", [datetime(2026, 1, 1), "2026-01-01T00:00:00Z", None])
 def test_another_timestamp_is_refused_with_the_fix(time: Any) -> None:
     with pytest.raises(TypeError, match=r"returned .*Fix: return ms since 1970, or a datetime with a time zone"):
-        in_ms_since_1970([time])
+        convert_to_epoch_ms([time])

@@ -32,7 +32,7 @@ from redbroker.client.clock import Clock
 from redbroker.engine.log.log import Append, Read
 from redbroker.settings.config import Settings
 from redbroker.streams.outputs import ahead
-from redbroker.streams.tasks import task
+from redbroker.streams.tasks import input_buffer
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.apps import instance_of
 from tests.support.stream_models import END, FLOWS, WITHIN_MS, Event
@@ -211,7 +211,7 @@ def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> No
     expected = Counter(orjson.dumps(each).decode() for each in FLOWS[case.topology][1]([*case.events, *ends]))
     with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         patch.setattr(ahead, "AHEAD_RECORDS", case.most)
-        patch.setattr(task, "BUFFERED_RECORDS", case.most)
+        patch.setattr(input_buffer, "BUFFERED_RECORDS", case.most)
         found = runner.run(results(case))
     assert without_end(found) == without_end(expected)
 

@@ -112,9 +112,9 @@ class Batches(Driver):
         while task := next((each for each in tasks if len(each.inputs)), None):
             if most == 1:
                 task._pipeline.mixed = None
-            while runs := task._next_runs(most):
-                await task._process(runs)
-            await task._advance()
+            while runs := task._take_runs(most):
+                await task._processor.process(runs)
+            await task._processor.advance()
             while self._internal:
                 record = self._internal.popleft()
                 self._tasks[record.topic].add(record.topic, [record])
@@ -157,7 +157,7 @@ async def test_the_results_and_counts_are_those_of_one_record_at_a_time(
     name: str, seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if "fails" not in name:  # a batch that fails is divided until it has one record, which would hide a fault
-        monkeypatch.delattr("redbroker.streams.tasks.task.divided")
+        monkeypatch.delattr("redbroker.streams.tasks.processor.split_runs")
     for seed in (*seeds, 7) if name == "final windows" else seeds:  # there, one topic closes two windows
         expected = await results_of(APPS[name], seed, 1)
         assert expected[0]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from redbroker import RedBroker
 from redbroker.base.types import ConsumerRecord
-from redbroker.streams.stream_time import StreamTime, with_time
+from redbroker.streams.stream_time import StreamTime, add_time_headers
 from redbroker.streams.tasks.inputs import Inputs
 from redbroker.streams.tasks.sorted_input import SortedInput
 from redbroker.streams.topology import Source
@@ -18,7 +18,7 @@ from tests.support.apps import instance_of
 from tests.support.waiting import until
 
 NONE: Any = None
-SOURCE = Source("t", NONE, NONE, NONE, internal=True, awaited=True)
+SOURCE = Source("t", NONE, NONE, NONE, internal=True, is_awaited=True)
 STEPS = st.tuples(st.sampled_from(["read", "take", "begin", "commit", "restart"]), st.integers(1, 9))
 
 
@@ -42,7 +42,7 @@ class Reader:
     def begin(self, limit_ms: int) -> None:
         """Begin to process some records before a time. More can arrive meanwhile, and the task can be closed."""
         self.time.limit_ms = limit_ms
-        if not self.begun and (found := self.inputs.next(3)):
+        if not self.begun and (found := self.inputs.take_run(3)):
             self.begun = found[1]
 
     def take(self, limit_ms: int) -> None:
@@ -52,7 +52,7 @@ class Reader:
             assert each.offset not in self.done
             self.done.add(each.offset)
         if self.begun:
-            self.source.done(self.begun)
+            self.source.mark_done(self.begun)
         self.begun = ()
 
 
@@ -65,7 +65,7 @@ def test_each_record_is_processed_once(times_ms: list[int], steps: list[tuple[st
     task = Reader(log, *committed)
     for step, number in steps:
         if step == "commit" and task.source.offset is not None:
-            committed = task.source.offset, task.source.order(), frozenset(task.done)
+            committed = task.source.offset, task.source.encode_order(), frozenset(task.done)
         elif step == "restart":
             task = Reader(log, *committed)
         elif step != "commit":
@@ -82,9 +82,9 @@ def test_a_closed_task_ends_at_the_first_record_that_waits() -> None:
     task = Reader(log, None, "", frozenset())
     task.read(4)
     task.take(2)
-    assert task.source.close()
+    assert task.source.make_offset_exact()
     assert task.source.offset == 1
-    assert not task.source.close()
+    assert not task.source.make_offset_exact()
 
 
 def test_an_earlier_version_continues_at_the_offset_alone() -> None:
@@ -93,12 +93,12 @@ def test_an_earlier_version_continues_at_the_offset_alone() -> None:
     task.read(5)
     task.take(5)
     assert task.done == {1, 3}
-    left = task.source.left_out()
+    left = task.source.take_overtaken()
     assert [each.offset for each in left] == [2, 0]
-    task.source.done(left)
-    task.source.close()
+    task.source.mark_done(left)
+    task.source.make_offset_exact()
     assert task.source.offset == 4
-    again = Reader(log, 4, task.source.order(), frozenset(range(4)))
+    again = Reader(log, 4, task.source.encode_order(), frozenset(range(4)))
     again.read(5)
     again.take(100)
     assert again.done == set(range(5))
@@ -107,7 +107,7 @@ def test_an_earlier_version_continues_at_the_offset_alone() -> None:
 def test_no_window_closes_while_one_of_its_records_waits_behind_a_later_one() -> None:
     sent = [(5, 5), (3, 5), (4, 4)]  # own time, and place; the last record has another sender
     log = [
-        ConsumerRecord("t", 0, offset, own, None, b"", with_time((), own, own, place))
+        ConsumerRecord("t", 0, offset, own, None, b"", add_time_headers((), own, own, place))
         for offset, (own, place) in enumerate(sent)
     ]
     task = Reader(log, None, "", frozenset())
@@ -116,7 +116,7 @@ def test_no_window_closes_while_one_of_its_records_waits_behind_a_later_one() ->
     assert task.done == {2}
     task.time.limit_ms = 9
     task.time.held_ms = task.inputs.held_ms
-    assert task.time.of_internal_records([4, 5, 3], [log[each].headers for each in (2, 0, 1)]) == [4, 5, 3]
+    assert task.time.observe_internal_records([4, 5, 3], [log[each].headers for each in (2, 0, 1)]) == [4, 5, 3]
     assert task.time.advance() == 3
     task.take(9)
     task.time.held_ms = task.inputs.held_ms
@@ -132,9 +132,9 @@ async def test_a_task_continues_if_a_failover_has_lost_records_that_it_had_read(
             each
             for task in instance_of(app).streams.tasks.values()
             for each in task.inputs.by_topic.values()
-            if each.source.awaited
+            if each.source.is_awaited
         ]
-        source._repeated = 5  # as after a commit with five records, which the log does not have
+        source._catch_up_end = 5  # as after a commit with five records, which the log does not have
         await t.send("in", 1, key="k")
         assert await t.sent("out") == [b"1"]
 
@@ -145,8 +145,8 @@ async def test_the_stored_epoch_is_not_that_of_a_record_which_was_sorted_last() 
     app.stream("in", partitions=1).repartition().to("out")
     async with app.test() as t:
         assert instance_of(app).streams is not None
-        [task] = [each for each in instance_of(app).streams.tasks.values() if each.awaited]
-        [topic] = task.awaited
+        [task] = [each for each in instance_of(app).streams.tasks.values() if each.awaited_topics]
+        [topic] = task.awaited_topics
         task.time.limit_ms = 100
         task.add(
             topic,

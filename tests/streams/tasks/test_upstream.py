@@ -18,7 +18,7 @@ from redbroker.engine.keys import TaskKeys
 from redbroker.engine.log.log import Append
 from redbroker.settings.config import Settings
 from redbroker.streams.outputs.ahead import AHEAD_RECORDS
-from redbroker.streams.tasks.upstream import STUCK_S, Progress, Upstream
+from redbroker.streams.tasks.upstream import STUCK_S, CatchUpTracker, Upstream
 from redbroker.wire.records import Record, build_batch
 from tests.support.apps import instance_of
 from tests.support.servers import Server
@@ -29,24 +29,24 @@ HOUR_MS = 3_600_000
 
 def test_a_busy_task_has_caught_up_with_what_was_there_before() -> None:
     """It is never at its end. The results of commit 8 are in its outbox until commit 9."""
-    task = Progress()
-    task.look(10, [50], [70], commit=7, delivered=6)
+    task = CatchUpTracker()
+    task.observe(10, [50], [70], commit=7, delivered=6)
     assert task.caught_up_s == -math.inf
-    task.look(11, [75], [90], commit=8, delivered=7)
+    task.observe(11, [75], [90], commit=8, delivered=7)
     assert task.caught_up_s == -math.inf
-    task.look(12, [80], [95], commit=9, delivered=8)
+    task.observe(12, [80], [95], commit=9, delivered=8)
     assert task.caught_up_s == 10
-    task.look(13, [94], [99], commit=10, delivered=math.inf)  # nothing is in its outbox
+    task.observe(13, [94], [99], commit=10, delivered=math.inf)  # nothing is in its outbox
     assert task.caught_up_s == 10
-    task.look(14, [99], [99], commit=11, delivered=math.inf)
+    task.observe(14, [99], [99], commit=11, delivered=math.inf)
     assert task.caught_up_s == 14
 
 
 def test_a_stuck_task_is_named_once() -> None:
-    task = Progress()
-    task.look(0, [5], [9], commit=1, delivered=0)
+    task = CatchUpTracker()
+    task.observe(0, [5], [9], commit=1, delivered=0)
     assert [task.is_stuck(now_s) for now_s in (0, 1, STUCK_S, 2 * STUCK_S)] == [False, False, True, False]
-    task.look(50, [6], [9], commit=2, delivered=0)
+    task.observe(50, [6], [9], commit=2, delivered=0)
     assert [task.is_stuck(now_s) for now_s in (50, 50 + STUCK_S)] == [False, True]
 
 
@@ -58,15 +58,15 @@ async def test_a_task_is_behind_until_its_results_are_sent() -> None:
         keys = TaskKeys("rb", "app", "orders", 0)
         topic = await engine.topics.ensure("orders", 1)
         upstream = Upstream(engine, "app", app.topology.subtopologies(), lambda: 0)
-        assert (await upstream._find("app-by-order", {})).slowest_ms() == math.inf  # there are no records
+        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == math.inf  # there are no records
 
         await engine.log.append([Append.of(topic, 0, build_batch([Record(0, 7, b"k", b"v")]))], acks=1, timeout_ms=1000)
-        assert (await upstream._find("app-by-order", {})).slowest_ms() == -1
+        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == -1
         await call(keys.task, "HSET", keys.task, "in orders", 1, "sent app-by-order", 5)
         await call(keys.outbox, "RPUSH", keys.outbox, "the result")
-        assert (await upstream._find("app-by-order", {})).slowest_ms() == 5
+        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == 5
         await call(keys.outbox, "DEL", keys.outbox)
-        assert (await upstream._find("app-by-order", {})).slowest_ms() == math.inf
+        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == math.inf
 
 
 async def test_a_replay_closes_no_window_early() -> None:

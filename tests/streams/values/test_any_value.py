@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker import Context, KafkaError, RedBroker
-from redbroker.streams.values.any_value import ANY, decode_value, with_content_types
+from redbroker.streams.values.any_value import ANY, decode_value, mark_plain_text
 from redbroker.streams.values.serdes import TEXT
 
 MARKED = [("content-type", b"text/plain")]
@@ -37,7 +37,7 @@ TEXTS = [
 def sent(value: Any, headers: Any = ()) -> Any:
     """What a stream reads after `to` has written a value."""
     data = TEXT.encode(value) if isinstance(value, str) else ANY.encode(value)
-    [headers] = with_content_types([value], [data], [headers])
+    [headers] = mark_plain_text([value], [data], [headers])
     return decode_value(ANY, data, headers)
 
 
@@ -56,10 +56,10 @@ def test_json_comes_back_also_if_it_was_made_of_marked_text(value: Any) -> None:
 
 
 def test_only_text_that_would_change_gets_a_header() -> None:
-    headers = with_content_types(["to be", "42", 42], [b"to be", b"42", b"42"], [(), (), ()])
+    headers = mark_plain_text(["to be", "42", 42], [b"to be", b"42", b"42"], [(), (), ()])
     assert list(headers) == [(), MARKED, ()]
-    assert with_content_types(["42"], [b'"42"'], [()]) == [()]  # a topic whose text is JSON
-    assert with_content_types(['"a" b'], [b'"a" b'], [()]) == [()]
+    assert mark_plain_text(["42"], [b'"42"'], [()]) == [()]  # a topic whose text is JSON
+    assert mark_plain_text(['"a" b'], [b'"a" b'], [()]) == [()]
 
 
 @pytest.mark.parametrize(

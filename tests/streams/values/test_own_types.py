@@ -63,7 +63,7 @@ def of(*functions: Callable[..., Any], declared: tuple[Any, ...] = ()) -> Types:
     """The types of an app with these functions."""
     types = Types(cached_serializer)
     types.declare(*declared)
-    types.values_of(*functions)
+    types.register_value_functions(*functions)
     return types
 
 
@@ -99,7 +99,7 @@ def hit(name: str) -> Hit:
 )
 def test_a_value_comes_back_as_what_it_was_in_another_process(value: Any, function: Any) -> None:
     stored = of(function).value.encode(value)
-    found = Types(cached_serializer).values_of(function).decode(stored)
+    found = Types(cached_serializer).register_value_functions(function).decode(stored)
     assert found == value
     assert type(found) is type(value)
 

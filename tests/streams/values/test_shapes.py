@@ -35,7 +35,7 @@ def values(*more: Any) -> st.SearchStrategy[Any]:
 
 
 TYPES = Types(cached_serializer)
-TYPES.values_of(lambda: (Genre, Level))
+TYPES.register_value_functions(lambda: (Genre, Level))
 
 
 @given(values(date(2026, 1, 1), frozenset([1])))
@@ -52,7 +52,7 @@ def test_other_readers_get_plain_json(value: Any) -> None:
 
 def test_an_enum_that_cannot_come_back_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     other = Types(cached_serializer)
-    other.values_of(len)
+    other.register_value_functions(len)
     assert other.state.decode(TYPES.state.encode([Genre.JAZZ])) == ["jazz"]
     assert other.state.encode(Level.HIGH) == b"2"
     assert "A stored Genre is read as its value" in caplog.text

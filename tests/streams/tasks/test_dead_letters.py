@@ -12,7 +12,7 @@ from redbroker.app.retries import history_of
 from redbroker.app.testing.app_test import AppTest
 from redbroker.operations.dead_letters.resending import Resending, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
-from redbroker.streams.tasks.letters import Letters
+from redbroker.streams.tasks.dead_letters import DeadLetters
 from tests.streams.tasks.test_left_out import sums
 from tests.streams.tasks.test_pipeline import final_results, results_of_timers, timers
 from tests.support.streams import send_together
@@ -87,13 +87,13 @@ async def test_a_row_that_is_sent_again_counts_once(app: RedBroker) -> None:
 
 
 async def test_a_row_that_retention_has_deleted_is_readable(app: RedBroker, monkeypatch: pytest.MonkeyPatch) -> None:
-    read = Letters._read
+    read = DeadLetters._read_records
 
-    async def after_retention(self: Letters, name: str, *place: int) -> Any:
+    async def after_retention(self: DeadLetters, name: str, *place: int, **limits: int) -> Any:
         await t.engine.log.trim([(t.engine.topics.all()[name], 0, 1)])
-        return await read(self, name, *place)
+        return await read(self, name, *place, **limits)
 
-    monkeypatch.setattr(Letters, "_read", after_retention)
+    monkeypatch.setattr(DeadLetters, "_read_records", after_retention)
     sums(app.table("orders", partitions=1, dlq="dead"))
     async with app.test() as t:
         await t.send("orders", {"city": "Rome"}, key="1")

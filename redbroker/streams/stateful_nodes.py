@@ -1,0 +1,346 @@
+"""Finds the stateful nodes of a topology again in another version of it: stores, internal topics, and joins of tables.
+
+A given name shows which is which. A number does not: `count-1` can be `count-2` now, or `spend`. Then the operations
+around it do. What is found keeps its name in Redis. So nothing is moved, and processes of both versions use the same
+state.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from hashlib import blake2b
+from typing import NamedTuple
+
+from redbroker.streams.changes import find_broken_rule
+from redbroker.streams.description import Application, Operation, StatefulNode, SubtopologyDescription
+
+NUMBERED = re.compile(r"(count|reduce|aggregate|process|table|table_lookup|(foreign-)?join|repartition)-\d+(-\w+)?")
+KEY_MAKING_OPERATIONS = ("source", "select_key", "group_by", "refer")
+
+
+class Likeness(NamedTuple):
+    """A sign that two nodes are the same one.
+
+    get_sign   returns what must be equal in both. A false value means that the node has no such sign
+    is_weak    it is not enough for a store that the application has named
+    """
+
+    get_sign: Callable[[StatefulNode], object]
+    is_weak: bool = False
+
+
+LIKENESSES = (
+    Likeness(lambda node: (node.before, node.ends)),
+    Likeness(lambda node: any(node.ends) and node.ends, is_weak=True),
+    Likeness(lambda node: node.before),
+    Likeness(lambda node: [node.keys]),
+    Likeness(lambda node: True, is_weak=True),
+)
+"""The best sign comes first."""
+
+
+def is_numbered(node: StatefulNode) -> bool:
+    """Return whether a node has a generated name such as `count-1`, because the application has not named it."""
+    return NUMBERED.fullmatch(node.name) is not None
+
+
+# --- describing --------------------------------------------------------------------------------------------------
+
+
+def list_stateful_nodes(app: Application, other: Application) -> list[StatefulNode]:
+    """Describe the stateful nodes of `app` for a comparison with `other`, in the order of their declaration.
+
+    The hashes of functions count only if both descriptions come from the same version of Python.
+    """
+    graph = _Graph(app, other)
+    sortable = []
+    for part in app.parts:
+        for operation in part.operations:
+            is_topic = graph.is_internal_sink(operation)
+            if is_topic or operation.stores or operation.operation in ("join", "table_lookup"):
+                node = graph.describe_node(operation, part)
+                tie_breaker = (len(node.name), node.name) if is_topic else ()  # for descriptions without `place`
+                sortable.append(((operation.place, tie_breaker), node))
+    sortable.sort(key=lambda pair: pair[0])
+    return [node for _, node in sortable]
+
+
+class _Graph:
+    """The operations of an application by name, connected also through its internal topics."""
+
+    def __init__(self, app: Application, other: Application) -> None:
+        self._internal_topics = {topic for part in app.parts for topic in part.internal}
+        self._operations = {operation.name: operation for operation in app.operations()}
+        self._sinks: dict[str | None, str] = {}  # by internal topic
+        for name, operation in self._operations.items():
+            if operation.operation == "sink" and operation.topic in self._internal_topics:
+                self._sinks[operation.topic] = name
+        self._parents: dict[str, list[str]] = {}
+        for name, operation in self._operations.items():
+            if not operation.parents and operation.topic in self._sinks:
+                self._parents[name] = [self._sinks[operation.topic]]
+            else:
+                self._parents[name] = operation.parents
+        self._children: dict[str, list[str]] = {}
+        for name in self._operations:
+            self._children[name] = [child for child in self._operations if name in self._parents[child]]
+        all_operations = [*self._operations.values(), *other.operations()]
+        python_versions = {operation.code.partition(" ")[0] for operation in all_operations}
+        self._compares_code = len(python_versions) == 1
+
+    def is_internal_sink(self, operation: Operation) -> bool:
+        """Return whether an operation writes an internal topic."""
+        return operation.name in self._sinks.values()
+
+    def describe_node(self, operation: Operation, part: SubtopologyDescription) -> StatefulNode:
+        """Describe a stateful operation of the subtopology `part`, with what comes before and after it."""
+        first_parent = self._operations[operation.parents[0]] if operation.parents else operation
+        upstream = self._collect(operation.name, self._parents)
+        downstream = self._collect(operation.name, self._children)
+        operation_type = operation.operation
+        form = []
+        if self.is_internal_sink(operation):
+            kind = "topic"
+            name = operation.name.removesuffix("-sink")
+            stored_as = str(operation.topic)
+            if first_parent.operation in ("group_by", "refer", "answer"):
+                operation_type = first_parent.operation
+        elif operation.stores:
+            kind = "store"
+            stored_as = operation.stores[0]
+            name = operation.named or stored_as
+            store = part.stores[stored_as]
+            form = [part.name, store.window, store.key, store.value]
+        else:
+            kind = "rows" if operation.operation == "join" else "store"
+            name = operation.named or operation.name
+            stored_as = name
+            form = [part.name]
+        key_makers = [step for step in upstream if step.operation in KEY_MAKING_OPERATIONS or step is operation]
+        sides = []
+        for parent in operation.parents:
+            side_steps = self._describe_steps(self._collect(parent, self._parents))
+            sides.append((self._find_origins(parent), _hash_steps(side_steps)))
+        derived_arguments = {
+            "timestamp": {step.topic: step.arguments.get("timestamp") for step in upstream if not step.parents},
+            "feeds_windows": any("grace" in step.arguments for step in downstream if step is not operation),
+        }
+        is_table_of_topic = operation.operation == "table" and len(upstream) == 2  # itself and its source
+        return StatefulNode(
+            kind=kind,
+            name=name,
+            origins=self._find_origins(operation.name),
+            stored_as=stored_as,
+            has_state=bool(operation.stores),
+            operation=operation_type,
+            form=form,
+            is_whole=operation.operation == "answer" or is_table_of_topic,
+            before=self._describe_steps(upstream),
+            after=self._describe_steps(downstream),
+            ends=list_destinations(downstream),
+            rows=self._find_grouped_stores(first_parent),
+            keys=_hash_steps(self._describe_steps(key_makers)) if self._compares_code else "",
+            sides=sides,
+            arguments=operation.arguments | derived_arguments,
+        )
+
+    def _collect(self, name: str, edges: Mapping[str, list[str]]) -> list[Operation]:
+        """Return an operation and all that `edges` lead to from it, without the two ends of internal topics."""
+        names = [name]
+        for current in names:  # grows
+            names += [neighbour for neighbour in edges[current] if neighbour not in names]
+        operations = [self._operations[reached] for reached in names]
+        return [operation for operation in operations if operation.topic not in self._internal_topics]
+
+    def _describe_steps(self, operations: Iterable[Operation]) -> list[str]:
+        """Return one string per operation, sorted, that stays the same if the operation gets another name."""
+        steps = []
+        for operation in operations:
+            source_topic = "" if operation.parents else operation.topic
+            code = operation.code if self._compares_code else ""
+            branch_index = ""
+            if operation.operation == "branch":
+                siblings = self._children[operation.parents[0]]
+                branch_index = str(siblings.index(operation.name))
+            steps.append(f"{operation.operation} {source_topic} {code} {branch_index}")
+        return sorted(steps)
+
+    def _find_origins(self, name: str) -> list[str]:
+        """Return the topics of the application whose records reach an operation, sorted."""
+        upstream = self._collect(name, self._parents)
+        return sorted(str(operation.topic) for operation in upstream if not operation.parents)
+
+    def _find_grouped_stores(self, source: Operation) -> list[str]:
+        """Return the stores that have the rows of a grouped table, if `source` reads its changes. Otherwise none."""
+        if source.topic not in self._sinks:
+            return []
+        sink = self._sinks[source.topic]
+        sender = self._parents[sink][0]
+        if self._operations[sender].operation != "group_by":
+            return []
+        parents_until_stores = {
+            name: [] if operation.stores else self._parents[name] for name, operation in self._operations.items()
+        }
+        upstream = self._collect(sender, parents_until_stores)
+        return [operation.named or operation.stores[0] for operation in upstream if operation.stores]
+
+
+def _hash_steps(steps: list[str]) -> str:
+    """Return a short hash of described operations. It is stored, so it must stay the same in all versions."""
+    return blake2b(repr(steps).encode(), digest_size=6).hexdigest()
+
+
+def list_destinations(operations: Iterable[Operation]) -> list[str]:
+    """Return the topics and stores that these operations write, sorted. All with generated names count as one: ""."""
+    names = set()
+    for operation in operations:
+        if operation.operation == "sink":
+            name = operation.topic
+        else:
+            name = operation.named or next(iter(operation.stores), None)
+        if name:
+            names.add("" if NUMBERED.fullmatch(name) else name)
+    return sorted(names)
+
+
+# --- matching ----------------------------------------------------------------------------------------------------
+
+
+def has_other_records(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether an internal topic has another purpose: another sender, or other records for other destinations."""
+    is_changed = old.keys != new.keys if "" in old.ends else old.before != new.before
+    return old.operation != new.operation or (is_changed and set(old.ends).isdisjoint(new.ends))
+
+
+def match_nodes(
+    used: list[StatefulNode], unused: list[StatefulNode], current: list[StatefulNode]
+) -> list[tuple[StatefulNode | None, StatefulNode]]:
+    """Return (old node or None, node) for each node of the `current` topology, and set its `stored_as` and `rivals`.
+
+    `used` are the nodes of the previous topology, and `unused` those that only earlier ones had. Given names decide
+    first, then the operations around a node, and last generated names.
+    """
+    matches = _Matches(current)
+    matches.match_by_name([*used, *unused], lambda old, new: not is_numbered(new))
+    for likeness in LIKENESSES:
+        matches.match_by_likeness(used, likeness)
+    for node in matches.select_unmatched(current):
+        node.rivals = _find_rivals(node, matches.select_unmatched(used), matches.select_unmatched(current))
+    matches.match_by_name(
+        used, lambda old, new: not has_other_records(old, new) if new.kind == "topic" else old.has_state
+    )
+    matches.match_by_name(unused, lambda old, new: old.keys == new.keys or "" in (old.keys, new.keys))
+    pairs = [(matches.get_old(node), node) for node in current]
+    _assign_stored_names(pairs, taken={(node.kind, node.stored_as) for node in (*used, *unused)})
+    return pairs
+
+
+class _Matches:
+    """Which old node each node of the current topology is. Nodes can be equal, so they are known by their `id`."""
+
+    def __init__(self, current: list[StatefulNode]) -> None:
+        self._current = current
+        self._old_by_id: dict[int, StatefulNode] = {}
+
+    def get_old(self, node: StatefulNode) -> StatefulNode | None:
+        """Return the old node that a current one was matched with, if any."""
+        return self._old_by_id.get(id(node))
+
+    def select_unmatched(self, nodes: list[StatefulNode]) -> list[StatefulNode]:
+        """Return those of some old or current nodes that are in no match yet."""
+        matched_ids = {*self._old_by_id, *map(id, self._old_by_id.values())}
+        return [node for node in nodes if id(node) not in matched_ids]
+
+    def match_by_name(self, old_nodes: list[StatefulNode], fits: Callable[[StatefulNode, StatefulNode], bool]) -> None:
+        """Match each remaining node with the first free old one of its kind and name for which `fits(old, new)`."""
+        for new in self.select_unmatched(self._current):
+            for old in self.select_unmatched(old_nodes):
+                if (old.kind, old.name) == (new.kind, new.name) and fits(old, new):
+                    self._old_by_id[id(new)] = old
+                    break
+
+    def match_by_likeness(self, old_nodes: list[StatefulNode], likeness: Likeness) -> None:
+        """Match the remaining nodes that look alike, where there are as many old as current ones.
+
+        They are paired by name if both have the same names, and otherwise in the order of their declaration.
+        """
+        old_groups = _group_by_likeness(self.select_unmatched(old_nodes), likeness)
+        new_groups = _group_by_likeness(self.select_unmatched(self._current), likeness)
+        for description, old_group in old_groups.items():
+            new_group = new_groups.get(description, [])
+            if len(old_group) != len(new_group):
+                continue
+            if {node.name for node in old_group} == {node.name for node in new_group}:
+                old_group.sort(key=lambda node: node.name)
+                new_group.sort(key=lambda node: node.name)
+            for old, new in zip(old_group, new_group, strict=True):
+                if _continues_state(old, new):
+                    self._old_by_id[id(new)] = old
+
+
+def _group_by_likeness(nodes: list[StatefulNode], likeness: Likeness) -> dict[str, list[StatefulNode]]:
+    """Group nodes by kind, operation, form, origins and one sign.
+
+    Nodes for which the sign does not count are omitted.
+    """
+    groups: defaultdict[str, list[StatefulNode]] = defaultdict(list)
+    for node in nodes:
+        sign = likeness.get_sign(node)
+        is_named_store = node.kind == "store" and not is_numbered(node)
+        if sign and not (likeness.is_weak and is_named_store):
+            groups[repr((node.kind, node.operation, node.form, node.origins, sign))].append(node)
+    return groups
+
+
+def _assign_stored_names(pairs: list[tuple[StatefulNode | None, StatefulNode]], taken: set[tuple[str, str]]) -> None:
+    """Set `stored_as` of each current node: to that of its old node, or to a name whose (kind, name) is not `taken`."""
+    for old, new in pairs:
+        if old is not None:
+            new.stored_as = old.stored_as
+        else:
+            preferred_name = new.stored_as
+            suffix = 1
+            while (new.kind, new.stored_as) in taken:
+                suffix += 1
+                new.stored_as = f"{preferred_name}-{suffix}"
+        taken.add((new.kind, new.stored_as))
+
+
+def may_be_renamed(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether `old`, a store with a generated name, may have been named `new`, together with other changes."""
+    old_key_steps = [step for step in old.before if step.startswith(KEY_MAKING_OPERATIONS)]
+    new_key_steps = [step for step in new.before if step.startswith(KEY_MAKING_OPERATIONS)]
+    is_alike = old.operation == new.operation and old.form[1:] == new.form[1:] and old_key_steps == new_key_steps
+    has_got_name = is_numbered(old) and not is_numbered(new)
+    return is_alike and old.has_state and has_got_name and find_broken_rule(old, new) is None
+
+
+def _continues_state(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether `new` continues with what `old`, which looks alike, has stored.
+
+    A store that gets another given name begins anew, unless it is correct only with all records of its topics.
+    """
+    if new.kind != "store":
+        return new.kind == "rows" or not has_other_records(old, new)
+    if is_numbered(old) and is_numbered(new):
+        return True
+    return (is_numbered(old) or is_numbered(new) or new.is_whole) and find_broken_rule(old, new) is None
+
+
+def _find_rivals(new: StatefulNode, old_nodes: list[StatefulNode], current_nodes: list[StatefulNode]) -> list[str]:
+    """Return the names of the old nodes that `new` may have been, if generated names can have shifted.
+
+    That is so if `new` has a generated name, and there are now more or fewer such nodes like it with state.
+    """
+
+    def is_rival(node: StatefulNode) -> bool:
+        is_alike = (node.kind, node.operation, node.form[:1]) == (new.kind, new.operation, new.form[:1])
+        leads_to_state = node.has_state or (node.kind == "topic" and "" in node.ends)
+        shares_origin = not set(node.origins).isdisjoint(new.origins)
+        return is_alike and is_numbered(node) and leads_to_state and shares_origin
+
+    old_names = [node.name for node in old_nodes if is_rival(node)]
+    current_names = [node.name for node in current_nodes if is_rival(node)]
+    return old_names if new.name in current_names and len(old_names) != len(current_names) else []

@@ -1,0 +1,103 @@
+"""All state of one task. Its parts accept, undo and store their changes together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from redbroker.streams.stores.history import History
+from redbroker.streams.stores.references import References
+from redbroker.streams.stores.store import Store
+from redbroker.streams.stores.timers import Timers
+from redbroker.streams.stores.window_store import WindowStore
+
+if TYPE_CHECKING:
+    from redbroker.engine.keys import TaskKeys
+    from redbroker.engine.streams.stored_task import StateReads
+    from redbroker.streams.stores.state import State
+    from redbroker.streams.stream_time import StreamTime
+
+
+Part = TypeVar("Part", Store, Timers, WindowStore, References)
+
+
+class TaskState:
+    """Creates the stores, timers and windows of a task at their first use. Operators with the same name share one.
+
+    parts    everything that a commit stores, by Redis key. The task's `Commits` has the same dict
+    is_new   the task has never committed, so Redis has nothing to read
+    """
+
+    def __init__(
+        self, reads: StateReads, keys: TaskKeys, parts: dict[bytes, State], time: StreamTime, *, is_new: bool
+    ) -> None:
+        self._reads = reads
+        self._keys = keys
+        self._parts = parts
+        self._time = time
+        self._is_new = is_new
+        self._histories: dict[str, History] = {}  # by store
+        self._time_before_batch: tuple[int, int] | None = None  # `now_ms` and `seen_ms`
+
+    def get_store(self, name: str) -> Store:
+        """Return the key-value store with this name."""
+        key = self._keys.store(name)
+        return self._get_or_create(Store, key, lambda: Store(self._reads, key, is_new=self._is_new))
+
+    def get_timers(self, name: str) -> Timers:
+        """Return the timers of a store that are due by the stream time."""
+        key = self._keys.timers(name)
+        return self._get_or_create(Timers, key, lambda: Timers(self._reads, key, is_new=self._is_new))
+
+    def get_clock_timers(self, name: str) -> Timers:
+        """Return the timers of a store that are due by the clock."""
+        key = self._keys.clock_timers(name)
+        return self._get_or_create(Timers, key, lambda: Timers(self._reads, key, is_new=self._is_new))
+
+    def get_windows(self, name: str) -> WindowStore:
+        """Return the time windows of a store."""
+        get_redis_key = partial(self._keys.window, name)
+        timers = self.get_timers(name)
+        create = partial(WindowStore, self._reads, get_redis_key, timers, self._time.seen_ms)
+        return self._get_or_create(WindowStore, self._keys.store(name), create)
+
+    def get_references(self, name: str) -> References:
+        """Return the store of a foreign-key join that knows which rows refer to each foreign key."""
+        get_redis_key = partial(self._keys.references, name)
+        return self._get_or_create(References, get_redis_key(b""), lambda: References(self._reads, get_redis_key))
+
+    def get_history(self, name: str, kept_ms: int) -> History:
+        """Return the earlier values of a store, which are kept for `kept_ms`."""
+        if name not in self._histories:
+            self._histories[name] = History(self.get_store(f"{name}-history"), kept_ms, self._time)
+        return self._histories[name]
+
+    def _get_or_create(self, part_type: type[Part], key: bytes, create: Callable[[], Part]) -> Part:
+        """Return the part of the state with this Redis key. At the first call, it is created and joins the commits."""
+        part = self._parts.get(key)
+        if part is None:
+            part = create()
+            self._parts[key] = part
+        assert isinstance(part, part_type)
+        return part
+
+    # --- batches -------------------------------------------------------------------------------------------------
+
+    def begin_batch(self) -> None:
+        """Remember the stream time, so that `roll_back` can restore it."""
+        self._time_before_batch = self._time.now_ms, self._time.seen_ms
+
+    def accept(self) -> None:
+        """Keep all changes since the last `accept` or `roll_back`, so that the next commit stores them."""
+        self._time_before_batch = None
+        for part in self._parts.values():
+            part.accept()
+
+    def roll_back(self) -> None:
+        """Undo all changes that are not accepted, and restore the stream time of `begin_batch`."""
+        if self._time_before_batch is not None:
+            self._time.now_ms, self._time.seen_ms = self._time_before_batch
+            self._time_before_batch = None
+        for part in self._parts.values():
+            part.roll_back()

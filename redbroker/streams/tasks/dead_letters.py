@@ -1,0 +1,293 @@
+"""Makes dead letters of what has failed in a task, or skips it, and counts both.
+
+A dead letter has the record as its producer wrote it. So records take their position in the log along through internal
+topics, and the record is read again if something fails there. Without such a record, the dead letter has a string or
+JSON.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Protocol
+
+from pydantic_core import to_json
+
+from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import KEPT, RESUME
+from redbroker.base.types import ConsumerRecord
+from redbroker.engine.log.log import Read
+from redbroker.streams.context import TaskContext
+from redbroker.streams.failures import Failures
+from redbroker.streams.marks import MARKS, ORIGIN, remove_marks
+from redbroker.streams.values.any_value import decode_value
+from redbroker.streams.values.windowed_key import WindowedKey
+from redbroker.wire.records import iter_records, read_header
+
+if TYPE_CHECKING:
+    from redbroker.streams.records import Headers, Records
+    from redbroker.streams.tasks.inputs import Input, Inputs, Run
+    from redbroker.streams.tasks.left_out import FailedResult
+    from redbroker.streams.topology import Node, Source, Subtopology
+
+
+VALUE_BYTES_MAX = 1 << 20
+SEARCH_DEPTHS = (100, 10_000)
+SEARCHED_BYTES = 8 << 20
+"""Among so many of the last records of its partition, one that a join has stored is looked for."""
+REPORTED_MAX = 10_000
+ANY_VALUE = object()
+KEPT_HEADERS: Headers = [(KEPT, b"it may have other results, or still wait in a join, so results could come twice")]
+
+
+class DeadLetterContext(TaskContext, Protocol):
+    """What dead letters need of their task."""
+
+    inputs: Inputs
+    subtopology: Subtopology
+
+
+class DeadLetters:
+    """Handles the failures of one task as its sources say. Each method that reports one raises if the app must stop."""
+
+    def __init__(self, task: DeadLetterContext, failures: Failures) -> None:
+        self._task = task
+        self._failures = failures
+        self._reported: set[tuple[str, int, int]] = set()  # stored records that have a dead letter
+
+    async def report_record(
+        self, source: Source, record: ConsumerRecord, error: Exception, *, is_kept: bool = False
+    ) -> None:
+        """Skip a failed record that the task has read, or make a dead letter of it. Raises if the app must stop.
+
+        For a record of an internal topic, the dead letter has the producer's original if that can be found. `is_kept`
+        says that a join has stored the record all the same, so that sending it again could repeat results.
+        """
+        origins = self._find_origins(source.node)
+        extra_headers = KEPT_HEADERS if is_kept else ()
+        original = await self._load_original(record, origins) if source.internal else None
+        if original is not None:
+            if not is_kept and self._failures.may_repeat_effects(source):
+                extra_headers = self._build_resume_headers(source, record, origins)
+            record = original
+        elif source.has_row_changes:
+            value = _extract_row(source, record)
+            row_record = None
+            if value is None:  # in a foreign-key join, a row without a partner is the wrong one
+                row_record = await self._search_record(origins, source.key.decode(record.key), ANY_VALUE)
+            if row_record is None:
+                key = (record.key or b"").decode(errors="replace")
+                self.report_result(source.node, key, value, error)
+                return
+            record = row_record
+        elif source.internal:
+            record = record._replace(headers=remove_marks(record.headers))
+        self._handle(source.node.name, origins, record, error, extra_headers)
+
+    def _build_resume_headers(self, source: Source, record: ConsumerRecord, origins: Sequence[Source]) -> Headers:
+        """Return the headers with which a dead letter is sent again to the internal topic where `record` has failed.
+
+        So the operations before that topic do not get it twice. If that is not possible, return `KEPT_HEADERS`.
+        """
+        # What is sent again gets the time of the clock. A window needs the one that is in the value.
+        needs_time = self._task.subtopology.reaches_windows(source) and any(origin.timestamp for origin in origins)
+        if source.has_row_changes or needs_time or len(record.value or b"") > VALUE_BYTES_MAX:
+            return KEPT_HEADERS
+        return list(zip(RESUME, (source.topic.encode(), record.key, record.value), strict=True))
+
+    async def report_left_out(
+        self, results: Sequence[FailedResult], cause: tuple[Source, ConsumerRecord] | None
+    ) -> None:
+        """Skip results that were left out, or make dead letters of the records to blame. Raises if the app must stop.
+
+        `cause` is the record that was processed, with its source; None if the results were due by time.
+        """
+        for node, key, value, error, side in results:
+            is_kept = node.row_serdes is None and cause is not None
+            if side is not None:
+                await self._report_stored_value(node, side, key, value, error, is_kept=is_kept)
+            elif cause is not None and (node.operation == "join" or not node.parents):
+                source, record = cause
+                is_stream_in_join = bool(node.parents) and not source.is_table
+                await self.report_record(source, record, error, is_kept=is_kept or is_stream_in_join)
+            else:
+                self.report_result(node, key, value, error)
+
+    async def _report_stored_value(
+        self, node: Node, side: int, key: Any, value: Any, error: Exception, *, is_kept: bool
+    ) -> None:
+        """Report a wrong value that a join has stored on side 0 or 1: as its original record, if that is found."""
+        parent = node.parents[0] if side == 0 else node.parents[-1]
+        origins = self._find_origins(parent)
+        record = await self._search_record(origins, key, value)
+        if any(origin.on_failure == "raise" for origin in origins):  # nothing can stop before a stored record
+            continuing_origins = [origin for origin in self._find_origins(node) if origin.on_failure != "raise"]
+            origins = continuing_origins or origins
+        if record is None:
+            self.report_result(node, key, value, error, origins)
+        else:
+            self._handle(node.name, origins, record, error, extra_headers=KEPT_HEADERS if is_kept else ())
+
+    def report_result(self, node: Node, key: Any, value: Any, error: Exception, origins: Sequence[Source] = ()) -> None:
+        """Skip a failed value that no producer wrote, or make a dead letter of it. Raises if the app must stop.
+
+        Its "topic" is `<application>:<operation>`, a name that no topic can have. `origins` decide what happens; by
+        default all sources before the node.
+        """
+        task = self._task
+        record = ConsumerRecord(
+            topic=f"{task.application_id}:{node.name}",
+            partition=task.partition,
+            offset=0,
+            timestamp_ms=max(0, task.time.now_ms),
+            key=_encode_readably(key),
+            value=_encode_readably(value),
+        )
+        origins = origins or self._find_origins(node)
+        self._handle(node.name, origins, record, error, extra_headers=(), name=f"The result of {key}")
+
+    def _handle(
+        self,
+        operation: str,
+        origins: Sequence[Source],
+        record: ConsumerRecord,
+        error: Exception,
+        extra_headers: Headers,
+        name: str = "",
+    ) -> None:
+        """Let `Failures` decide about a record, count the outcome, and add any dead letter to the task's outputs.
+
+        A record that stays stored can fail with each partner. It gets one dead letter; later failures count as skipped.
+        """
+        dead_letter = self._failures.handle(origins, record, error, name)
+        is_kept = extra_headers is KEPT_HEADERS
+        if any(origin.topic == record.topic and (origin.is_table or is_kept) for origin in origins):
+            if len(self._reported) >= REPORTED_MAX:
+                self._reported.clear()
+            position = record.topic, record.partition, record.offset
+            if position in self._reported:
+                dead_letter = None
+            self._reported.add(position)
+        self._task.counts.add(operation, "skipped" if dead_letter is None else "dead")
+        if dead_letter is not None:
+            outputs = self._task.outputs
+            headers = [*dead_letter.headers, *extra_headers]
+            partition = outputs.get_partitioner(dead_letter.topic)(record.key)
+            outputs.add(
+                dead_letter.topic,
+                partitions=[partition],
+                keys=[record.key],
+                values=[record.value],
+                times_ms=[dead_letter.time_ms],
+                headers=[headers],
+            )
+
+    def _find_origins(self, node: Node) -> list[Source]:
+        """Return the sources of the application whose records can reach a node, also through internal topics."""
+        return [source for source in self._failures.find_upstream(node).values() if source is not None]
+
+    async def _load_original(self, record: ConsumerRecord, origins: Sequence[Source]) -> ConsumerRecord | None:
+        """Read the record that has caused one in an internal topic, by its `ORIGIN` header.
+
+        None if it is gone or unknown.
+        """
+        with suppress(ValueError):  # there is no mark
+            topic, *numbers = (dict(record.headers).get(ORIGIN) or b"").decode().split("/")
+            partition, offset, time_ms = map(int, numbers)
+            if any(origin.topic == topic for origin in origins):
+                for candidate in await self._read_records(topic, partition, offset, max_bytes=1):
+                    if (candidate.offset, candidate.timestamp_ms) == (offset, time_ms):
+                        return candidate
+        return None
+
+    async def _search_record(self, origins: Sequence[Source], key: Any, value: Any) -> ConsumerRecord | None:
+        """Return the last recently processed record with this key and value in the task's topics among `origins`.
+
+        `ANY_VALUE` matches all values. Return None if there is none. A search is needed because joins store no offsets,
+        to save memory.
+        """
+        for source in origins:
+            task_input = self._task.inputs.by_topic.get(source.topic)
+            if task_input is None:
+                continue
+            end = task_input.offset or 0
+            for depth in SEARCH_DEPTHS:
+                records = await self._read_records(source.topic, self._task.partition, end - depth, SEARCHED_BYTES)
+                for record in records[::-1]:
+                    with suppress(Exception):  # it has failed before
+                        if record.offset >= end or source.key.decode(record.key) != key:
+                            continue
+                        if value is ANY_VALUE or decode_value(source.value, record.value, record.headers) == value:
+                            return record
+        return None
+
+    async def _read_records(self, name: str, partition: int, offset: int, max_bytes: int) -> list[ConsumerRecord]:
+        """Read the records of whole batches from an offset on, or from the start of the log if that is later.
+
+        Raises an error that a later attempt may not have. After other errors, the result is empty.
+        """
+        log = self._task.engine.log
+        topic = self._task.engine.topics.get(name)
+        if topic is None or not 0 <= partition < topic.partitions:
+            return []
+        [bounds] = await log.bounds([(topic, partition)])
+        start = offset if isinstance(bounds, KafkaError) else max(offset, bounds.log_start_offset)
+        [read] = await log.read([Read(topic, partition, start, max_bytes)], max_bytes=max_bytes)
+        if isinstance(read, KafkaError):
+            if read.retriable:
+                raise read
+            return []
+        records: list[ConsumerRecord] = []
+        for stored in read.batches:
+            with suppress(KafkaError):  # a broken batch
+                offset_shift = stored.base_offset - read_header(stored.batch).base_offset
+                for record in iter_records(stored.batch):
+                    log_offset = record.offset + offset_shift
+                    records.append(ConsumerRecord(name, partition, log_offset, *record[1:]))
+        return records
+
+
+def add_origin_marks(runs: Sequence[Run], order: Sequence[Input], batch: Records) -> Records:
+    """Return a decoded batch in which each record has a header that says where it was first read.
+
+    `order` has the input of each record. Records of internal topics get the marks back that they came with. Decoding
+    has removed all marks, also those of producers.
+    """
+    raw_records: dict[Input, Iterator[ConsumerRecord]] = {}
+    for task_input in set(order):
+        raw_records[task_input] = chain(*[records for run_input, records in runs if run_input is task_input])
+    header_column: list[Headers] = []
+    for headers, task_input in zip(batch.headers, order, strict=True):
+        record = next(raw_records[task_input])
+        if task_input.source.internal:
+            marks = [header for header in record.headers if header[0] in MARKS]
+            header_column.append((*headers, *marks))
+        else:
+            origin = f"{record.topic}/{record.partition}/{record.offset}/{record.timestamp_ms}"
+            header_column.append((*headers, (ORIGIN, origin.encode())))
+    return batch._replace(headers=header_column)
+
+
+def _extract_row(source: Source, record: ConsumerRecord) -> Any:
+    """Return the row in a change of a group, or in a message of a foreign-key join.
+
+    Its bytes if it cannot be decoded.
+    """
+    with suppress(Exception):
+        message = source.value.decode(record.value)
+        if len(message) > 2:  # of a foreign-key join: the row is last
+            return message[-1]
+        new_row, old_row = message
+        return old_row if new_row is None else new_row
+    return record.value
+
+
+def _encode_readably(value: Any) -> bytes | None:
+    """Encode any key or value so that people can read it: as a string, JSON or its `repr`. A long one is cut off."""
+    if value is not None and not isinstance(value, bytes):
+        try:
+            value = str(value).encode() if isinstance(value, str | WindowedKey) else to_json(value, fallback=repr)
+        except ValueError:
+            value = repr(value).encode()
+    return None if value is None else bytes(value[:VALUE_BYTES_MAX])

@@ -1,0 +1,57 @@
+"""What the operators of a running task share, and the classes that drive them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from redbroker.streams.batch_size import BatchSize
+from redbroker.streams.tasks.dead_letters import DeadLetters
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.streams.stored_task import StateReads
+    from redbroker.streams.counts import Counts
+    from redbroker.streams.failures import Failures
+    from redbroker.streams.outputs.outputs import Outputs
+    from redbroker.streams.stores.task_state import TaskState
+    from redbroker.streams.stream_time import StreamTime
+    from redbroker.streams.tasks.inputs import Inputs
+    from redbroker.streams.tasks.left_out import LeftOut
+    from redbroker.streams.topology import Subtopology
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class OperatorContext:
+    """The `TaskContext` of an open task.
+
+    clock_ms    the time of the clock. It stays the same while the task processes a batch, or what is due
+    has_marks   records have headers that only RedBroker may see: `MARKS`
+    inputs      set after the operators are created, because each input has the operator of its topic
+    """
+
+    engine: Engine
+    application_id: str
+    subtopology: Subtopology
+    partition: int
+    failures: Failures
+    state: TaskState
+    reads: StateReads
+    time: StreamTime
+    outputs: Outputs
+    counts: Counts
+    left_out: LeftOut
+    clock_ms: int
+    batch: BatchSize = field(default_factory=BatchSize)
+    has_marks: bool = field(init=False)
+    dead_letters: DeadLetters = field(init=False)
+    inputs: Inputs = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.has_marks = self.failures.continues
+        self.dead_letters = DeadLetters(self, self.failures)
+
+    def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
+        """Skip a failed timer or make a dead letter of it, as the sources say. Raises if the app must stop."""
+        node = next(node for node in self.subtopology.nodes if store in node.stores)
+        self.dead_letters.report_result(node, key, state, error)
