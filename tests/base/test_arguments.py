@@ -73,7 +73,7 @@ async def look_up(value: Any) -> Any: ...
         (lambda: app().stream("clicks", dlq="my dlq"), "'my dlq' contains characters"),
         (lambda: grouped().windowed_by(tumbling(MINUTE), late="my late"), "'my late' contains characters"),
         (lambda: app().stream("clicks").repartition(name="by user"), "'shop-by user' contains characters"),
-        (lambda: grouped().count(store=5), "store=5 is not a text"),
+        (lambda: grouped().count(store=5), "store=5 is not a string"),
         (lambda: subscribe(dlq=True), "dlq is an object of bool, but it must be the name of a topic"),
         (lambda: subscribe(to="my results"), "'my results' contains characters"),
         (lambda: subscribe(group=""), "A group id is 1 to"),
