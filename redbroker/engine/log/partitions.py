@@ -24,7 +24,6 @@ from redbroker.wire.records import new_tuple, read_headers
 
 if TYPE_CHECKING:
     from redbroker.engine.log.recent import Slice
-    from redbroker.engine.log.timestamps import TimedOffset
     from redbroker.engine.log.watermark import Watermark
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
@@ -84,6 +83,14 @@ class StoredBatch(NamedTuple):
     base_offset: int
     next_offset: int
     """The offset after the last record."""
+    leader_epoch: int
+
+
+class TimedOffset(NamedTuple):
+    """The offset of a record, its timestamp in milliseconds, and the leader epoch in which it was written."""
+
+    offset: int
+    timestamp: int
     leader_epoch: int
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 
-from redbroker.engine.log.partitions import parse_entry, parse_last_offset
-from redbroker.engine.log.timestamps import TimedOffset, find_first_at_or_after, find_latest_record
+from redbroker.engine.log.partitions import TimedOffset, parse_entry, parse_last_offset
+from redbroker.engine.log.timestamps import find_first_at_or_after, find_latest_record
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:

@@ -3,20 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.engine.log.partitions import StoredBatch, TimedOffset
 from redbroker.wire.records import iter_records, read_header
-
-if TYPE_CHECKING:
-    from redbroker.engine.log.partitions import StoredBatch
-
-
-class TimedOffset(NamedTuple):
-    """The offset of a record, its timestamp in milliseconds, and the leader epoch in which it was written."""
-
-    offset: int
-    timestamp: int
-    leader_epoch: int
 
 
 def find_first_at_or_after(stored: StoredBatch, timestamp: int, log_start_offset: int) -> TimedOffset | None:

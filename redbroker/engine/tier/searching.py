@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.log.partitions import StoredBatch, TierRecords, split
-from redbroker.engine.log.timestamps import TimedOffset, find_first_at_or_after, find_latest_record
+from redbroker.engine.log.partitions import StoredBatch, TierRecords, TimedOffset, split
+from redbroker.engine.log.timestamps import find_first_at_or_after, find_latest_record
 from redbroker.engine.tier.listing import load_objects
 
 if TYPE_CHECKING:
