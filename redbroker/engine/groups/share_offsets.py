@@ -49,9 +49,8 @@ class ShareOffsets:
         Returns an error or None for each partition.
         """
         if await self._groups.get(name) is not None:
-            await self._require_empty_group(
-                name
-            )  # without a member, `handle` does not find a group that only has offsets
+            # Without a member, `handle` does not find a group that only has offsets.
+            await self._require_empty_group(name)
         topic_names = frozenset(topic.name for topic, _ in offsets)
         await self._groups.handle(name, ChangeOffsets(moved=topic_names))
         errors: list[KafkaError | None] = []

@@ -74,9 +74,8 @@ class ListCopy(Follower):
         if is_full_read_due or journal_has_gap or len(entries) != size:
             entries = await self._read_all()
         with self._moving_to(position):
-            if (
-                entries is not self._entries and entries != self._entries
-            ):  # callers compare the object to notice changes
+            # Callers compare the object to notice changes.
+            if entries is not self._entries and entries != self._entries:
                 self._entries = entries
 
     async def _read_all(self) -> dict[str, bytes]:

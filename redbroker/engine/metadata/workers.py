@@ -96,9 +96,7 @@ class Workers:
         self._heartbeat_s = 0.0  # when Redis last replied to a heartbeat
         self._hindered_until_s = 0.0
         self._live = Rendezvous(())
-        self._live_by_listener: dict[
-            str, tuple[Sequence[Worker], Rendezvous]
-        ] = {}  # by listener, with all live workers then
+        self._live_by_listener: dict[str, tuple[Sequence[Worker], Rendezvous]] = {}  # with all live workers then
         self._led_cache: dict[tuple[int, str, int], list[int]] = {}  # by node id, topic and its number of partitions
         self._levels_cache: tuple[Sequence[Worker] | None, Levels] = (None, ())  # with the live workers then
         self._listed: dict[int, Worker] = {}  # what Redis has at `_version`
@@ -504,9 +502,8 @@ class Workers:
         self._listed.update((worker.node_id, worker) for worker in _unpack_readable(workers))
         live_by_id = dict(self._listed)
         if self._own_worker is not None and not self._replaced:
-            live_by_id[self._own_worker.node_id] = (
-                self._own_worker
-            )  # this worker is alive, even if another one has removed it
+            # This worker is alive, even if another one has removed it.
+            live_by_id[self._own_worker.node_id] = self._own_worker
         if tuple(sorted(live_by_id.values())) != self._live.workers:
             self._set_live(live_by_id.values())
 

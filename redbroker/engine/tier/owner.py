@@ -126,7 +126,7 @@ class Owner:
     async def compare(self) -> int:
         """Compare the token in the bucket with those in Redis, and replace it if it is time.
 
-        Return `OWNED`, or another result that `reason` explains. Nothing is logged, and `ownership` does not change.
+        Return `OWNED`, or another result that `reason` explains. Nothing is logged, and `owned` does not change.
         Raises StorageError if Redis has another cluster id than this process.
         """
         new_token = create_owner_token() if self._replaces_token() else ""
