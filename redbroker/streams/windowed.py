@@ -176,8 +176,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a function has other parameters, if sessions lack `merge`,
         or if the name is taken.
 
-        orders.group_by_key().windowed_by(tumbling("1h")).aggregate(lambda: 0, lambda order, total: total +
-        order["cents"])
+        orders.group_by_key().windowed_by(tumbling("1h")).aggregate(
+            lambda: 0, lambda order, total: total + order["cents"]
+        )
         """
         if merge is None and isinstance(self._windows, SessionWindows):
             raise wrong("sessions can become one. Fix: pass merge=, a function that returns the aggregate of two")

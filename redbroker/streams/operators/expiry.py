@@ -24,7 +24,7 @@ class Expiring(Operator):
 
     A record for an expired row begins a new one. So a batch is split there: the results do not depend on batches.
 
-    Each row has one timer. It is moved only when it is due, and not with each update
+    Each row has one timer. It is moved only when it is due, and not with each update.
     """
 
     def __init__(

@@ -51,7 +51,7 @@ Run = tuple["Input", Sequence["ConsumerRecord"]]
 class Interleaved(list[Run]):
     """The records of several topics, as one run for each.
 
-    `encode_order` has the topic of the first record, the second, …
+    `order` has the input of the first record, the second, …
     """
 
     order: Sequence[Input]

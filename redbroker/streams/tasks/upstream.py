@@ -102,7 +102,7 @@ class CatchUpTracker:
         self.caught_up_s = -math.inf
         self._target_set_s = -math.inf
         self._target_ends: Sequence[int] = ()
-        self._target_commit: int | None = 0  # that has processed the records before `ends`
+        self._target_commit: int | None = 0  # that has processed the records before `_target_ends`
         self._offsets: Sequence[int] = ()
         self._stuck_since_s: float | None = None  # since when it is the slowest one, and has processed nothing
 
