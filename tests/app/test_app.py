@@ -225,6 +225,17 @@ async def test_an_app_sends_only_after_a_start_that_has_succeeded(
 # --- errors before the start -----------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    ("keyword", "hint"),
+    [("topik", "."), ("handlr", "."), ("grop", "; did you mean group?"), ("batch_wat", "; did you mean batch_wait?")],
+)
+def test_subscribe_suggests_only_keywords_that_it_accepts(keyword: str, hint: str) -> None:
+    orders = RedBroker().topic("orders", value=Order)
+    with pytest.raises(SettingsError) as raised:
+        orders.subscribe(group="g", **{keyword: 1})(print)  # type: ignore[call-overload]
+    assert str(raised.value) == f"{keyword} is not a setting of a subscription{hint}"
+
+
 def test_invalid_arguments_are_rejected() -> None:
     app = RedBroker("redis://localhost:1")
     orders = app.topic("orders", value=Order)

@@ -140,7 +140,7 @@ class Subscription:
 
     def _check_settings(self) -> None:
         """Raise SettingsError for a wrong setting of the consumer. For a misspelt name, it suggests arguments, too."""
-        argument_names = {"topic", "group", "handler", "batch", "batch_wait", *self.options}
+        argument_names = {"group", "batch", "batch_wait", *self.options}
         configure(SubscriptionConfig, None, None, self.settings, shared=True, arguments=argument_names)
 
     def check_handler(self) -> str | None:
