@@ -184,8 +184,8 @@ class RedBroker(StreamSources):
         To replace JSON, pass either `value_serializer` and `value_deserializer`, or `value_schema`. The arguments that
         begin with `key_` do this for keys. See docs/guides/schemas.md.
 
-        Raises ValueError if the name is invalid or already declared. Raises TypeError if a type cannot be encoded, or
-        if keys or values have both a schema and serializers.
+        Raises `KafkaError` if the name is invalid, and ValueError if it is already declared. Raises TypeError if a type
+        cannot be encoded, or if keys or values have both a schema and serializers.
         """
         topic = TypedTopic[K, V](
             self._declared,
@@ -233,7 +233,7 @@ class RedBroker(StreamSources):
         drain_s      how long running jobs of these functions may continue when the app stops
 
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
-        queue, and ValueError or TypeError if an argument is invalid.
+        queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
         """
         lock_ms = in_ms("lock", lock, least_ms=LOCK_MS_MIN)
         keep_ms = in_ms("keep", keep)

@@ -102,9 +102,8 @@ class RedisStore:
             other_job = await self._load_other_job(id, stored_id)
         if self._changes.belongs_to_queue(other_job):
             return stored_id
-        return second_id(
-            stored_id, self._queue
-        )  # a job of another queue has this id, so the state is under another one
+        # A job of another queue has this id, so the state is under another one.
+        return second_id(stored_id, self._queue)
 
     async def _load_other_job(self, new_job_id: str, stored_id: str) -> StoredJob | None:
         """Load the state of the job `stored_id`, which has the unique key. Return None if that is the new job."""

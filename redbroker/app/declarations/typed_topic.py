@@ -309,7 +309,8 @@ class TypedTopic(Generic[K, V]):
         cancelled, and do not delay the end of the process.
 
         The decorator raises ValueError or TypeError for an invalid option or handler, ValueError if the group has a
-        handler for this topic already, `SettingsError` for a wrong setting, and RuntimeError if the app is running.
+        handler for this topic already, `SettingsError` for a wrong setting, `KafkaError` for an invalid name of a group
+        or topic, and RuntimeError if the app is running.
 
         - A second parameter without annotation and default gets the `Context`, too. A handler that needs more
           arguments, or is a generator, is rejected.

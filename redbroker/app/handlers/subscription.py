@@ -49,7 +49,7 @@ class SubscribeOptions(TypedDict, total=False):
 
 
 class Subscription:
-    """A handler and how it is called. The constructor raises ValueError, TypeError or SettingsError for a wrong option.
+    """A handler and how it is called. The constructor raises ValueError, TypeError or KafkaError for a wrong option.
 
     options   all options as the user has passed them, or their defaults. Attributes have the durations as numbers
     settings  of the consumer

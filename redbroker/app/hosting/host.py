@@ -41,12 +41,11 @@ class Host:
 
     @property
     def connection(self) -> Connection:
-        """That of the instance that starts, runs or stops. Otherwise that of the next one."""
+        """The connection of the instance that starts, runs or stops. Otherwise the one for the next instance."""
         return self._connection if self.calls.claimed_loop is None else self.instance.connection
 
     @connection.setter
     def connection(self, connection: Connection) -> None:
-        """The connection of the instance that starts, runs or stops. Otherwise the one for the next instance."""
         self._connection = connection
 
     def new_instance(self, queues: Collection[str] | None = None) -> Instance:

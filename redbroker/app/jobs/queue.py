@@ -263,7 +263,7 @@ class Queue(Generic[V]):
 
         key, headers  the key and the headers of the job's record. Its function finds them in `Job`
         delay, at     when the job can start: after a duration such as "30s", or at a time with a time zone
-        unique        store nothing if an unfinished job has this string as its key, and the same priority
+        unique        store nothing if an unfinished job has the same `unique` string and the same priority
         priority      high, normal or low, if the queue has priorities
         result        store the state of the job and what it returns, for `SentJob` and `app.job(id)`. They are kept
                       for an hour after its end, or for a duration such as "1d"

@@ -123,9 +123,8 @@ class WaitingJobs:
             return await store.schedule(topic, unique, timetable, batch)
 
         while not await repeated(store_schedule, self._timeout_s):  # noqa: ASYNC110
-            await asyncio.sleep(
-                random.uniform(0, BACKOFF_S)
-            )  # another process may store it, too, with its own priority
+            # Another process may store it, too, with its own priority.
+            await asyncio.sleep(random.uniform(0, BACKOFF_S))
 
     async def cancel(self, unique: str) -> bool:
         """Cancel the waiting jobs and the schedules with this key, in all priorities. Return whether there was one."""

@@ -116,9 +116,8 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> byt
     if origin.offset < 0:  # a direct call of a job function
         return secrets.token_bytes()
     event_id = dict(event.record.headers).get(HEADER) or b""
-    if not event_id.startswith(
-        (f"{topic}/".encode(), f"{origin.topic}/".encode())
-    ):  # a recreated topic has other times
+    if not event_id.startswith((f"{topic}/".encode(), f"{origin.topic}/".encode())):
+        # A recreated topic has the same offsets again, but other times.
         event_id = f"{origin.topic}/{origin.partition}/{origin.offset}/{origin.timestamp_ms}".encode()
     parts = {"key": record.key, "value": record.value}
     schemas = declared.topics[topic].schemas if topic in declared.topics else ()

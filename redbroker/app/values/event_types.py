@@ -116,9 +116,8 @@ class EventTypes:
         tag = None
         if isinstance(fields, dict):
             tag = next((fields[key] for key in self._tag_keys if key in fields), None)
-        if type(tag) not in map(
-            type, self._members_by_name
-        ):  # an unknown tag is valid if it has the type of a known one
+        # An unknown tag is valid if it has the type of a known one.
+        if type(tag) not in map(type, self._members_by_name):
             raise ValueError(f"it does not name its type in the field {self._tag_keys[0]!r}")
         return tag
 

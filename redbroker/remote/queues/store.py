@@ -193,9 +193,8 @@ class RemoteStore:
                     raise
             if result is not None or waited_s >= timeout_s:
                 return result
-            await sleep_until_next_poll(
-                min(waited_s, 4 * remaining_s)
-            )  # it sleeps up to a quarter, so not past the end
+            # It sleeps up to a quarter of this time, so not past the end.
+            await sleep_until_next_poll(min(waited_s, 4 * remaining_s))
 
     async def wait_for_cancel(self, job_id: str) -> None:
         """Poll until a job should be cancelled. Errors are ignored."""
