@@ -30,7 +30,7 @@ class Assignment:
     """Adds and removes entries of `partitions`.
 
     commit_finished   commits the finished records of partitions; awaited before they are removed
-    on_change     called after each change
+    on_change         called after each change
     """
 
     def __init__(

@@ -129,7 +129,7 @@ def _parse_duration_ms(policy: str) -> int | None:
 def validate_topics(topics: Collection[str]) -> tuple[str, ...]:
     """Return the names without duplicates.
 
-    Raises INVALID_TOPIC_EXCEPTION for an invalid name, and TypeError for no `str`.
+    Raises INVALID_TOPIC_EXCEPTION for an invalid name, and TypeError unless `topics` is a collection of strings.
     """
     if isinstance(topics, str):
         raise TypeError(f"Topics must be a list. Fix: subscribe([{topics!r}]).")

@@ -80,9 +80,7 @@ class Subscriber(Owner):
         self.channels: set[bytes] = set()
         self._listener = listener
         self._timeout_s = timeout_s
-        self._unconfirmed: deque[tuple[bytes, bytes]] = (
-            deque()
-        )  # command and channel, until the reply  # command and channel of each request without a reply
+        self._unconfirmed: deque[tuple[bytes, bytes]] = deque()  # command and channel, until the reply
         self._connection: MessageConnection | None = None
         self._timer: asyncio.TimerHandle | None = None
 
