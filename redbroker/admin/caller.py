@@ -1,4 +1,4 @@
-"""Who asks or changes something: a command or an app, a visitor of the console, or a client of the Kafka port."""
+"""Who asks or changes something: a command or an app, a user of the console, or a client of the Kafka port."""
 
 from __future__ import annotations
 
@@ -15,32 +15,36 @@ if TYPE_CHECKING:
 
 
 class Caller:
-    """It has all permissions and no audit log. That is right through the Kafka port, where the worker has both."""
+    """The one who asks or changes something. Subclasses check its permissions, and write its audit log.
+
+    This base class has all permissions and no audit log. That suits calls through the Kafka port, where the worker
+    does both.
+    """
 
     __slots__ = ()
 
-    has_notes = False
-    """Whether the scripts that change topics, users, ACLs and quotas store the audit line, too."""
+    is_audited_by_scripts = False
+    """Whether the Lua scripts that change topics, users, ACLs and quotas store the audit line of this caller, too."""
 
     def sees_topic(self, name: str) -> bool:
-        """Whether the caller may know a topic."""
+        """Return whether the caller may know of a topic."""
         return True
 
     def sees_group(self, name: str) -> bool:
-        """Whether the caller may know a group or a stream application."""
+        """Return whether the caller may know of a group or a stream application."""
         return True
 
     def require_change(self, permission: Permission, name: str) -> None:
-        """Raise unless the caller may make a change that needs this right."""
+        """Raise unless the caller may make a change that needs this permission on the resource `name`."""
 
     async def write_line(self, change: str, details: dict[str, str]) -> None:
-        """Write to the audit log."""
+        """Write a line about a change to the audit log."""
 
     async def changed(self, change: str, *, failure: KafkaError | None = None, **details: str) -> None:
-        """Log a change, for example `changed("delete group", group="billing")`. Never pass a record or a password.
+        """Write a change to the audit log, such as `"delete group", group="billing"`. Never pass a record or password.
 
-        If it may be stored in spite of a `failure`, for example because the connection to Redis was lost, the line has
-        the error. After another failure, nothing has changed, and there is no line.
+        If the change may be stored in spite of a `failure`, for example because the connection to Redis was lost, the
+        line has the error. After another failure, nothing has changed, and no line is written.
         """
         if failure is None:
             await self.write_line(change, details)
@@ -49,17 +53,23 @@ class Caller:
 
     @asynccontextmanager
     async def changing(self, change: str, **subject: str) -> AsyncIterator[dict[str, str]]:
-        """Log the change that the block makes. It may add results to the fields, or clear them if nothing has changed.
+        """Write the change that the block makes to the audit log, when the block ends.
 
-        After an error, there is only a line if the change may be stored, or has a result already. It has the error.
+        The block gets the fields of the line. It may add its results, or clear them if nothing has changed: then no
+        line is written. After an error, a line is only written if the change may be stored in spite of it, or if the
+        block has changed the fields already. That line has the error.
         """
         fields = dict(subject)
         try:
             yield fields
         except (Exception, asyncio.CancelledError) as error:
-            rejected = not error.may_be_done if isinstance(error, KafkaError) else isinstance(error, UsageError)
-            if not rejected or fields != subject:
-                reason = error.message if isinstance(error, KafkaError) else type(error).__name__
+            if isinstance(error, KafkaError):
+                may_be_stored = error.may_be_done
+                reason = error.message
+            else:
+                may_be_stored = not isinstance(error, UsageError)
+                reason = type(error).__name__
+            if may_be_stored or fields != subject:
                 await self.write_line(change, fields | {"error": reason})
             raise
         if fields:
@@ -67,16 +77,19 @@ class Caller:
 
     @asynccontextmanager
     async def trying(self, change: str, **subject: str) -> AsyncIterator[None]:
-        """The same only after an error. After a success, call `changed` for each part that has changed."""
+        """Write to the audit log only if the block fails, and its change may be stored in spite of that.
+
+        After a success, the caller must log each part that has changed.
+        """
         async with self.changing(change, **subject) as fields:
             yield
             fields.clear()
 
 
 class ThisProcess(Caller):
-    """A command or an app with the password of Redis. It leaves notes, which a worker writes to its audit log."""
+    """A command or an app with the password of Redis. It stores audit lines in Redis, and a worker logs them."""
 
-    has_notes = True
+    is_audited_by_scripts = True
 
     def __init__(self, changes: Changes) -> None:
         self._changes = changes

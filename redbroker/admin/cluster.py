@@ -1,17 +1,19 @@
 """What administration needs of a cluster. There are two ways to one: `OverRedis` and `ThroughPort`.
 
-The changes here check no guards: use the functions of topics.py, groups.py and queues.py.
+The changes here do not check whether they would damage data: use the functions of topics.py, groups.py and queues.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
+    from redbroker.admin.reports import PartitionRange
+    from redbroker.admin.reports.catalog import Report, Result
     from redbroker.base.errors import KafkaError
     from redbroker.base.types import TopicPartition
     from redbroker.engine.groups.group_list import ListedGroup
@@ -36,9 +38,9 @@ class RefusedError(UsageError):
 class MovedMeanwhileError(UsageError):
     """A plan no longer fits, because another process has committed an offset."""
 
-    def __init__(self, at: TopicPartition) -> None:
+    def __init__(self, partition: TopicPartition) -> None:
         super().__init__(
-            f"Another process has committed an offset of {at} meanwhile. So nothing was moved; plan again."
+            f"Another process has committed an offset of {partition} meanwhile. So nothing was moved; plan again."
         )
 
 
@@ -54,24 +56,27 @@ class Cluster(Protocol):
     def security(self) -> ClusterSecurity:
         """The users, ACLs and quotas."""
 
-    async def report(
-        self, kind: str, name: str = "", ranges: Sequence[tuple[int, int, int]] = (), **options: str
-    ) -> Any:
-        """One of the reports in `reports/index.py`, about a topic, group, queue or transactional id."""
+    async def load_report(
+        self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
+    ) -> Result:
+        """Return a report of `reports/catalog.py` about the topic, group, queue or transactional id `name`."""
 
     # --- topics ---------------------------------------------------------------------------------------------------
 
     def topics(self) -> Mapping[str, Topic]:
-        """The topics by name, as they were last read. Only those from `find_topic` are sure to have their configs."""
+        """Return the topics by name, as they were last read. Only those from `find_topic` surely have their configs."""
 
     async def reload_topics(self) -> None:
         """Read the topics again."""
 
     async def find_topic(self, name: str) -> Topic | None:
-        """A topic, also a new one. Raises TOPIC_AUTHORIZATION_FAILED if the caller may not know whether it exists."""
+        """Return a topic, also one that was created since the topics were read, or None if it does not exist.
 
-    def default_config(self, name: str) -> str:
-        """The value of a config for a new topic. If that is hidden, one that limits nothing."""
+        Raises TOPIC_AUTHORIZATION_FAILED if the caller may not know whether it exists.
+        """
+
+    def get_default_config(self, name: str) -> str:
+        """Return the value of a config for a new topic. If the caller may not know it, one that limits nothing."""
 
     async def create_topic(
         self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
@@ -79,63 +84,63 @@ class Cluster(Protocol):
         """Create a topic. Its number of partitions is 0 if that is the default, and the caller may not know it."""
 
     async def ensure_topic(self, name: str) -> Topic:
-        """A topic. If there is none, create it with the defaults."""
+        """Return a topic. If it does not exist, create it with the defaults."""
 
     async def delete_topic(self, name: str) -> None:
         """Delete a topic with its records."""
 
     async def add_partitions(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
-        """Raise the number of partitions."""
+        """Increase the number of partitions of a topic to `to`, and return the changed topic."""
 
     async def alter_configs(
         self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
     ) -> Topic:
-        """Remove the configs of a topic in `unset`, then add those in `put`."""
+        """Remove the configs of a topic in `unset`, then set those in `put`. Return the changed topic."""
 
     # --- records --------------------------------------------------------------------------------------------------
 
     def is_readable(self, name: str) -> bool:
-        """Whether `read` can return the records of a topic."""
+        """Return whether the caller may `read` the records of a topic."""
 
     async def require_readable(self, name: str) -> None:
-        """Raise unless a topic `is_readable`. Otherwise, an empty one would hide this."""
+        """Raise unless the caller may read a topic. An empty topic is never read, so reading alone would not fail."""
 
-    async def bounds(
+    async def load_bounds(
         self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
-        """Where the logs start and end."""
+        """Return where the log of each of these partitions starts and ends."""
 
     async def find_time(
         self, topic: Topic, partitions: Iterable[int], time_ms: int
     ) -> Sequence[tuple[int, ...] | KafkaError | None]:
-        """The offset and time of the first record at or after a time. None if there is none."""
+        """Return for each partition the offset and the time of its first record at or after `time_ms`, or None."""
 
-    async def count(self, topic: Topic, ranges: Sequence[tuple[int, int, int]]) -> list[int]:
-        """The records that consumers receive in each (partition, start, end). If it cannot be read, its offsets."""
+    async def count_records(self, topic: Topic, ranges: Sequence[PartitionRange]) -> list[int]:
+        """Count the records that consumers receive in each range. If one cannot be read, count its offsets."""
 
     async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]:
-        """The batches from some offsets of one topic on."""
+        """Read batches of one topic, from the offset of each read on."""
 
     async def wait(self, reads: Sequence[tuple[Read, ReadResult]], timeout_s: float) -> None:
-        """Wait for records after these results. It may end earlier."""
+        """Wait until there are records after these results, or for `timeout_s`. It may return earlier."""
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
         """Delete the records before an offset of each partition. Returns the new log start offsets."""
 
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
-        """Cancel the jobs that wait outside of partitions, of any queue or of this one. Returns their number."""
+        """Cancel the delayed jobs of these partitions, and return their number. With `queue`, only of that queue."""
         return 0
 
     # --- groups and transactions ----------------------------------------------------------------------------------
 
     async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
-        """All groups, or those of some types."""
+        """List all groups, or only those of these types."""
 
-    async def applications(self) -> Collection[str]:
-        """The ids of the stream applications. Only Redis lists them."""
+    async def list_applications(self) -> Collection[str]:
+        """Return the ids of the stream applications. Through the Kafka port there are none: only Redis lists them."""
 
     async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
-        """Delete groups without members, and their offsets."""
+        """Delete groups without members, and their offsets. Return the error of each group, or None."""
 
     async def move_offsets(
         self,
@@ -147,14 +152,14 @@ class Cluster(Protocol):
     ) -> None:
         """Set offsets of a group without members. Those of a `share` group change one after another.
 
-        `planned` has the offsets that a person has seen, if any. Over Redis, a script compares them, and this raises
-        `MovedMeanwhileError`. Kafka's requests and share groups cannot do that.
+        `planned` is empty, or has the committed offsets that a person has seen before confirming the change. Over
+        Redis, `MovedMeanwhileError` is raised if they differ now. Kafka's requests and share groups cannot check that.
         """
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        """Change a queue, or one of its jobs. Returns `no queue`, `unchanged`, or a `Changed` of `jobs/changes.py`.
+        """Change a queue, or one of its jobs. Return the outcome.
 
-        The outcome of `empty` is the number of jobs.
+        That is `no queue`, `unchanged`, or a `Changed` of `jobs/changes.py`. For `empty`, it is the number of jobs.
         """
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
@@ -164,8 +169,8 @@ class Cluster(Protocol):
 class ClusterSecurity(Protocol):
     """The users, ACLs and quotas of a cluster."""
 
-    async def users(self) -> dict[str, list[Mechanism]]:
-        """The users with their mechanisms."""
+    async def load_users(self) -> dict[str, list[Mechanism]]:
+        """Return each user with the mechanisms for which it has a password."""
 
     async def set_password(self, name: str, password: str, mechanisms: Collection[Mechanism]) -> None:
         """Give a user this password for these mechanisms, and none for the others."""
@@ -173,8 +178,8 @@ class ClusterSecurity(Protocol):
     async def delete_users(self, names: Collection[str]) -> None:
         """Delete users."""
 
-    async def acls(self) -> list[AclBinding]:
-        """All ACLs that this version can read."""
+    async def load_acls(self) -> list[AclBinding]:
+        """Return all ACLs that this version can read."""
 
     async def add_acls(self, acls: Collection[AclBinding]) -> None:
         """Add ACLs."""
@@ -182,8 +187,8 @@ class ClusterSecurity(Protocol):
     async def remove_acls(self, acls: Collection[AclBinding]) -> None:
         """Remove exactly these ACLs."""
 
-    async def quotas(self) -> Quotas:
-        """All quotas."""
+    async def load_quotas(self) -> Quotas:
+        """Return all quotas."""
 
     async def change_quotas(self, entity: QuotaEntity, values: Mapping[str, float | None]) -> None:
         """Set quotas of an entity. None removes one."""

@@ -1,6 +1,7 @@
 """Counts the records of a topic as consumers receive them.
 
-Offsets alone say too much: transaction markers have some, and so have the records of aborted transactions.
+The difference of two offsets is too large: transaction markers have offsets, and so do the records of aborted
+transactions.
 """
 
 from __future__ import annotations
@@ -13,9 +14,13 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-async def records_between(
+async def count_records_between(
     cluster: Cluster, topic: Topic, starts: Mapping[int, int], ends: Mapping[int, int]
 ) -> dict[int, int]:
-    """The number of records in each partition from its start to its end. If it cannot be read, that of offsets."""
-    ranges = [(number, start, ends[number]) for number, start in starts.items()]
-    return dict(zip(starts, await cluster.count(topic, ranges), strict=True))
+    """Count the records of each partition in `starts`, from its offset there up to its offset in `ends`.
+
+    For a partition that cannot be read, the result is the number of offsets.
+    """
+    ranges = [(partition, start, ends[partition]) for partition, start in starts.items()]
+    counts = await cluster.count_records(topic, ranges)
+    return dict(zip(starts, counts, strict=True))

@@ -1,34 +1,67 @@
-"""Says what a change of a topic or group does to jobs, retries and the state of streams. Every tool asks here first."""
+"""Says what a change of a topic or group does to jobs, retries and the state of streams. Every tool asks here first.
+
+"Work" is what a queue, group or stream application, its owner, still has to do in a topic (`reports/work.py`).
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Collection, Mapping
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.admin.groups import offsets_of
+from redbroker.admin.groups import load_offsets
 from redbroker.admin.lookups import find_topic
-from redbroker.admin.positions import Position, resolve
+from redbroker.admin.positions import Position, resolve_position
+from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queues import topic_names
-from redbroker.admin.topics import deletion_warnings
+from redbroker.admin.topics import load_deletion_warnings
 from redbroker.base.errors import KafkaError
 from redbroker.base.units import counted
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.work import WorkKind, WorkRow
     from redbroker.base.types import TopicPartition
     from redbroker.engine.metadata.topic import Topic
 
 Change = Literal["delete topic", "trim", "configure", "add partitions", "delete group", "seek"]
-END = 2**53
-WORDS = {
-    "jobs": ("Queue", "unfinished job"),
-    "letters": ("Queue", "dead letter"),
-    "retries": ("Group", "unfinished retry record"),
-    "source": ("The stream application", "unread record"),
-    "internal": ("The stream application", "unread record"),
+GROUP_CHANGES = ("seek", "delete group")
+
+BEYOND_LOG_END = 2**53
+"""An offset that no log reaches."""
+UNLIMITED = -1
+"""Kafka's value of retention.ms and retention.bytes for no limit."""
+
+
+class _Words(NamedTuple):
+    """What sentences call the owner of some work, and one record of it that is not done."""
+
+    owner: str
+    record: str
+
+
+WORDS: Mapping[WorkKind, _Words] = {
+    "jobs": _Words("Queue", "unfinished job"),
+    "letters": _Words("Queue", "dead letter"),
+    "retries": _Words("Group", "unfinished retry record"),
+    "source": _Words("The stream application", "unread record"),
+    "internal": _Words("The stream application", "unread record"),
 }
-HIDDEN = "A queue, group or application that you may not see can lose work in {}."
+HIDDEN_OWNER = "A queue, group or application that you may not see can lose work in {}."
+
+
+class _Impact(NamedTuple):
+    """What a change does to the work of one owner in one topic."""
+
+    lost: int
+    """Records that are not done, and are deleted or skipped."""
+    repeated: int
+    """Records that are done, and are handled again."""
+    lost_delayed: int
+    kept_delayed: int
+    """Delayed jobs that the change should remove, but cannot through the Kafka port."""
+    schedules: int
+    """Schedules that are deleted with their topic, or stay although it is emptied."""
 
 
 async def effects(
@@ -40,120 +73,219 @@ async def effects(
     emptied: Collection[TopicPartition] = (),
     after: Topic | None = None,
 ) -> list[str]:
-    """The sentences for a change of the topic or group with this name. An error becomes one, and prevents no change.
+    """Return sentences about what a change of the topic or group `name` would do to jobs, retries and streams.
 
-    `offsets` are those of a trim or seek, and `emptied` its partitions with "end". `after` has the new configs,
-    if they are known.
+    A `KafkaError` becomes the last sentence, so that it prevents no change.
+
+    `offsets` are the targets of a trim or seek, and `emptied` are its partitions whose target is "end". For
+    "configure", `after` is the topic with its new configs, if they are known.
     """
-    found: list[str] = []
+    sentences: list[str] = []
     try:
-        if change == "delete topic":
-            found += await deletion_warnings(cluster, name)
         if change == "add partitions":
-            readers = [each["id"] for each in await cluster.report("topic.applications", name) if each["has_state"]]
-            return [f"Keys leave their state, so the stream application {each} needs a reset." for each in readers]
-        if offsets is not None:
-            names = {at.topic for at in offsets}
-        elif change == "delete group":
-            names = {at.topic for at in await offsets_of(cluster, name)} | {*topic_names(cluster.topics(), name)}
-        else:
-            names = {name}
-        for each in sorted(names & cluster.topics().keys()):
-            topic = await find_topic(cluster, each)
-            cut = {at.partition: offset for at, offset in (offsets or {}).items() if at.topic == each}
-            ends = [at.partition for at in emptied if at.topic == each]
+            return await _describe_added_partitions(cluster, name)
+        if change == "delete topic":
+            sentences += await load_deletion_warnings(cluster, name)
+        for topic_name in await _list_affected_topics(cluster, change, name, offsets):
+            topic = await find_topic(cluster, topic_name)
             if change == "configure":
-                found += [sentence async for sentence in _of_configs(cluster, topic, after)]
+                descriptions = _describe_config_change(cluster, topic, after)
             else:
-                found += [sentence async for sentence in _of_topic(cluster, change, name, topic, cut, ends)]
+                targets = {key.partition: offset for key, offset in (offsets or {}).items() if key.topic == topic_name}
+                emptied_partitions = [key.partition for key in emptied if key.topic == topic_name]
+                descriptions = _describe_lost_work(cluster, change, name, topic, targets, emptied_partitions)
+            sentences += [sentence async for sentence in descriptions]
     except KafkaError as error:
-        found.append(f"It is unknown what this does to jobs or streams: {error.message}")
-    return found
+        sentences.append(f"It is unknown what this does to jobs or streams: {error.message}")
+    return sentences
 
 
-async def work_in(
-    cluster: Cluster, topic: Topic, spans: Mapping[int, tuple[int, int]] | None = None
-) -> dict[tuple[str, str | None], Any]:
-    """The report `topic.work` by kind and owner, which is None if it is hidden. Without `spans`, of the whole topic."""
-    spans = dict.fromkeys(range(topic.partitions), (0, END)) if spans is None else spans
-    found = await cluster.report("topic.work", topic.name, [(number, *span) for number, span in spans.items()])
-    sees = cluster.caller.sees_group
-    return {(each["kind"], each["owner"] if each["owner"] and sees(each["owner"]) else None): each for each in found}
+async def load_work(
+    cluster: Cluster, topic: Topic, ranges: Mapping[int, tuple[int, int]] | None = None
+) -> dict[tuple[WorkKind, str | None], WorkRow]:
+    """Return the work in a topic by (kind, owner). The owner is None if the caller may not see it.
+
+    `ranges` has the start and end offset of each partition whose records are counted. None means the whole topic.
+    """
+    if ranges is None:
+        ranges = dict.fromkeys(range(topic.partitions), (0, BEYOND_LOG_END))
+    partition_ranges = [(partition, start, end) for partition, (start, end) in ranges.items()]
+    work = {}
+    for row in await cluster.load_report(catalog.TOPIC_WORK, topic.name, partition_ranges):
+        owner = row["owner"]
+        visible_owner = owner if owner and cluster.caller.sees_group(owner) else None
+        work[row["kind"], visible_owner] = row
+    return work
 
 
-async def _of_topic(
-    cluster: Cluster, change: Change, name: str, topic: Topic, cut: Mapping[int, int], emptied: Collection[int]
+async def _describe_added_partitions(cluster: Cluster, topic_name: str) -> list[str]:
+    """Return a sentence for each stream application that has state for the partitions of a topic."""
+    readers = await cluster.load_report(catalog.TOPIC_APPLICATIONS, topic_name)
+    return [
+        f"Keys leave their state, so the stream application {reader['id']} needs a reset."
+        for reader in readers
+        if reader["has_state"]
+    ]
+
+
+async def _list_affected_topics(
+    cluster: Cluster, change: Change, name: str, offsets: Mapping[TopicPartition, int] | None
+) -> list[str]:
+    """Return the existing topics whose work a change of the topic or group `name` touches, sorted by name."""
+    if offsets is not None:
+        names = {partition.topic for partition in offsets}
+    elif change == "delete group":
+        names = {partition.topic for partition in await load_offsets(cluster, name)}
+        names.update(topic_names(cluster.topics(), name))  # a queue may have no offsets yet
+    else:
+        names = {name}
+    return sorted(names & cluster.topics().keys())
+
+
+async def _describe_lost_work(
+    cluster: Cluster, change: Change, name: str, topic: Topic, targets: Mapping[int, int], emptied: Collection[int]
 ) -> AsyncIterator[str]:
-    of_group = change in ("seek", "delete group")
-    before = {number: (0, to) for number, to in cut.items()}
-    for (kind, owner), work in (await work_in(cluster, topic, before or None)).items():
-        if of_group and (kind, owner) == ("source", name):
+    """Yield sentences about the work in one topic that a deletion, trim or seek loses or repeats.
+
+    `targets` has the offset of each partition for a trim or seek, and is empty for a deletion. A change of the group
+    `name` touches only the jobs and retries of this group.
+    """
+    is_group_change = change in GROUP_CHANGES
+    ranges_before_targets = {partition: (0, offset) for partition, offset in targets.items()}
+    all_work = await load_work(cluster, topic, ranges_before_targets or None)
+    for (kind, owner), work in all_work.items():
+        if is_group_change and kind == "source" and owner == name:
             yield f"The stream application {name} ignores this: its offsets of {topic.name} are stored with its state."
-        if of_group and (owner != name or kind not in ("jobs", "retries")):
+        if is_group_change and (owner != name or kind not in ("jobs", "retries")):
             continue
         if owner is None:
-            yield HIDDEN.format(topic.name)
+            yield HIDDEN_OWNER.format(topic.name)
             continue
-        who = f"{WORDS[kind][0]} {owner}"
-        noun = WORDS[kind][1]
-        lost = work["open"]
-        again = 0
-        if change == "seek":
-            rest = await work_in(cluster, topic, {number: (to, END) for number, to in cut.items()})
-            again = rest[kind, owner]["done"]
-        elif change == "delete group" and not (kind == "jobs" and work["begins_at_end"]):
-            lost = 0
-            again = work["done"]
-        outside = work if change == "delete topic" else {"delayed": 0, "schedules": 0}
-        if emptied and kind == "jobs":
-            outside = (await work_in(cluster, topic, dict.fromkeys(emptied, (0, 0))))[kind, owner]
-        delayed = outside["delayed"] if change == "delete topic" or cluster.removes_delayed else 0
-        if lost + delayed:
-            yield f"{who} {'skips' if of_group else 'loses'} {_some(lost, delayed, noun, topic)}."
-        if outside["delayed"] > delayed:
-            kept = _some(outside["delayed"], 0, "delayed job", topic)
-            fix = f"queue empty {owner}"
-            yield f"{who} keeps {kept}, which Kafka's requests cannot remove. Fix: redbroker {fix}"
-        if outside["schedules"]:
-            yield f"{who} {'keeps' if cut else 'loses'} {_some(outside['schedules'], 0, 'schedule', topic)}."
-        if change == "delete group" and kind == "jobs" and not work["begins_at_end"]:
-            also = f", and up to {work['cancelled']:,} cancelled ones" if work["cancelled"] else ""
-            jobs = _some(again, 0, "finished job", topic)
-            yield f"The workers of {owner} run all jobs again that are still in the topic: {jobs}{also}."
-        elif again:
-            yield f"{who} runs {_some(again, 0, noun.removeprefix('un'), topic)} again."
-        if kind == "internal":
-            yield f"{topic.name} belongs to the state of {owner}, whose results can be wrong until it is reset."
+        impact = await _measure_impact(cluster, change, topic, work, targets, emptied)
+        for sentence in _describe_impact(change, topic, work, impact, keeps_schedules=bool(targets)):
+            yield sentence
 
 
-async def _of_configs(cluster: Cluster, topic: Topic, after: Topic | None) -> AsyncIterator[str]:
+async def _measure_impact(
+    cluster: Cluster, change: Change, topic: Topic, work: WorkRow, targets: Mapping[int, int], emptied: Collection[int]
+) -> _Impact:
+    """Count what a change does to the work of one visible owner.
+
+    `work` is counted before the `targets` of a trim or seek, and otherwise in the whole topic.
+    """
+    kind = work["kind"]
+    work_key = (kind, work["owner"])
+    lost = work["open"]
+    repeated = 0
+    if change == "seek":
+        ranges_after_targets = {partition: (offset, BEYOND_LOG_END) for partition, offset in targets.items()}
+        work_after_targets = await load_work(cluster, topic, ranges_after_targets)
+        repeated = work_after_targets[work_key]["done"]
+    elif change == "delete group" and not (kind == "jobs" and work["begins_at_end"]):  # it begins at the start again
+        lost = 0
+        repeated = work["done"]
+
+    # Delayed jobs and schedules wait outside of the log. They only matter if it is deleted or emptied.
+    delayed = 0
+    schedules = 0
+    if emptied and kind == "jobs":
+        empty_ranges = dict.fromkeys(emptied, (0, 0))
+        work_outside_log = await load_work(cluster, topic, empty_ranges)
+        delayed = work_outside_log[work_key]["delayed"]
+        schedules = work_outside_log[work_key]["schedules"]
+    elif change == "delete topic":
+        delayed = work["delayed"]
+        schedules = work["schedules"]
+    lost_delayed = delayed if change == "delete topic" or cluster.removes_delayed else 0
+    return _Impact(lost, repeated, lost_delayed, kept_delayed=delayed - lost_delayed, schedules=schedules)
+
+
+def _describe_impact(
+    change: Change, topic: Topic, work: WorkRow, impact: _Impact, *, keeps_schedules: bool
+) -> Iterator[str]:
+    """Yield a sentence for each thing that the owner of `work` loses, keeps or handles again."""
+    kind = work["kind"]
+    owner = work["owner"]
+    subject = f"{WORDS[kind].owner} {owner}"
+    noun = WORDS[kind].record
+    if impact.lost + impact.lost_delayed:
+        verb = "skips" if change in GROUP_CHANGES else "loses"
+        yield f"{subject} {verb} {_format_count(impact.lost, noun, topic, delayed=impact.lost_delayed)}."
+    if impact.kept_delayed > 0:
+        kept_jobs = _format_count(impact.kept_delayed, "delayed job", topic)
+        yield f"{subject} keeps {kept_jobs}, which Kafka's requests cannot remove. Fix: redbroker queue empty {owner}"
+    if impact.schedules:
+        verb = "keeps" if keeps_schedules else "loses"
+        yield f"{subject} {verb} {_format_count(impact.schedules, 'schedule', topic)}."
+    if change == "delete group" and kind == "jobs" and not work["begins_at_end"]:
+        jobs = _format_count(impact.repeated, "finished job", topic)
+        if work["cancelled"]:
+            jobs += f", and up to {work['cancelled']:,} cancelled ones"
+        yield f"The workers of {owner} run all jobs again that are still in the topic: {jobs}."
+    elif impact.repeated:
+        finished_noun = noun.removeprefix("un")  # "unfinished job" becomes "finished job"
+        yield f"{subject} runs {_format_count(impact.repeated, finished_noun, topic)} again."
+    if kind == "internal":
+        yield f"{topic.name} belongs to the state of {owner}, whose results can be wrong until it is reset."
+
+
+async def _describe_config_change(cluster: Cluster, topic: Topic, after: Topic | None) -> AsyncIterator[str]:
+    """Yield sentences about the work that a new retention limit, or compaction, would delete from a topic.
+
+    `after` is the topic with its new configs. If they are not known (None), each owner gets a general warning.
+    """
     is_unknown = after is None
     after = after or topic
-    (old_ms, old_bytes), (time_ms, nbytes) = (
-        (each.retention_ms, each.retention_bytes) if each.deleting else (-1, -1) for each in (topic, after)
-    )
-    by_time = time_ms not in (-1, old_ms)
-    by_size = nbytes not in (-1, old_bytes)
-    by_key = after.compacted and not topic.compacted
-    for (kind, owner), work in (
-        await work_in(cluster, topic) if is_unknown or by_time or by_size or by_key else {}
-    ).items():
+    old_retention_ms, old_retention_bytes = _get_retention(topic)
+    retention_ms, retention_bytes = _get_retention(after)
+    has_new_time_limit = retention_ms not in (UNLIMITED, old_retention_ms)
+    has_new_size_limit = retention_bytes not in (UNLIMITED, old_retention_bytes)
+    begins_compaction = after.compacted and not topic.compacted
+    if not (is_unknown or has_new_time_limit or has_new_size_limit or begins_compaction):
+        return
+    all_work = await load_work(cluster, topic)
+    for (kind, owner), work in all_work.items():
         if owner is None:
-            yield HIDDEN.format(topic.name)
+            yield HIDDEN_OWNER.format(topic.name)
             continue
-        has = f"{WORDS[kind][0]} {owner} has {_some(work['open'], work['delayed'], WORDS[kind][1], topic)}."
+        records = _format_count(work["open"], WORDS[kind].record, topic, delayed=work["delayed"])
+        backlog = f"{WORDS[kind].owner} {owner} has {records}."
         if is_unknown:
-            yield f"{has} Retention and compaction delete these, too."
-        if by_time:
-            limit = Position("time", max(0, time.time_ns() // 1_000_000 - time_ms))
-            cut = await resolve(cluster, topic, limit, range(topic.partitions))
-            old = (await work_in(cluster, topic, {number: (0, to) for number, to in cut.items()}))[kind, owner]["open"]
-            yield f"{has} retention.ms={time_ms} deletes {old:,} of them now, and later each one that waits so long."
-        if by_size:
-            yield f"{has} retention.bytes={nbytes} deletes the oldest ones whenever a partition is larger."
-        if by_key:
-            yield f"{has} Compaction deletes each one whose key comes again{', and no app starts' * (kind == 'jobs')}."
+            yield f"{backlog} Retention and compaction delete these, too."
+        if has_new_time_limit:
+            expired_work = await _load_work_older_than(cluster, topic, retention_ms)
+            expired_count = expired_work[kind, owner]["open"]
+            yield (
+                f"{backlog} retention.ms={retention_ms} deletes {expired_count:,} of them now, and later each one that"
+                " waits so long."
+            )
+        if has_new_size_limit:
+            yield f"{backlog} retention.bytes={retention_bytes} deletes the oldest ones whenever a partition is larger."
+        if begins_compaction:
+            about_apps = ", and no app starts" if kind == "jobs" else ""
+            yield f"{backlog} Compaction deletes each one whose key comes again{about_apps}."
 
 
-def _some(count: int, delayed: int, noun: str, topic: Topic) -> str:
-    return f"{counted(count + delayed, noun)} of {topic.name}" + f", {delayed:,} of them delayed" * bool(delayed)
+def _get_retention(topic: Topic) -> tuple[int, int]:
+    """Return retention.ms and retention.bytes. Both are `UNLIMITED` if the cleanup policy deletes nothing."""
+    if not topic.deleting:
+        return UNLIMITED, UNLIMITED
+    return topic.retention_ms, topic.retention_bytes
+
+
+async def _load_work_older_than(
+    cluster: Cluster, topic: Topic, age_ms: int
+) -> dict[tuple[WorkKind, str | None], WorkRow]:
+    """Return the work in those records of a topic that are older than `age_ms`, by (kind, owner)."""
+    now_ms = time.time_ns() // 1_000_000
+    limit = Position("time", max(0, now_ms - age_ms))
+    ends = await resolve_position(cluster, topic, limit, range(topic.partitions))
+    return await load_work(cluster, topic, {partition: (0, end) for partition, end in ends.items()})
+
+
+def _format_count(count: int, noun: str, topic: Topic, *, delayed: int = 0) -> str:
+    """Return for example `5 unfinished jobs of mails, 2 of them delayed` for `count` 3 and `delayed` 2."""
+    description = f"{counted(count + delayed, noun)} of {topic.name}"
+    if delayed:
+        description += f", {delayed:,} of them delayed"
+    return description

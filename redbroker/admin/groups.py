@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.cluster import MovedMeanwhileError, RefusedError
-from redbroker.admin.lookups import find_topic, quoted
-from redbroker.admin.positions import Place, PlaceError, Position, exact_offsets, resolve
+from redbroker.admin.lookups import find_topic, quote_name
+from redbroker.admin.positions import Place, PlaceError, Position, exact_offsets, resolve_position
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.base.retry_topics import retry_stems
 from redbroker.base.types import TopicPartition
@@ -17,179 +18,247 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
-    from redbroker.admin.reports.groups import Snapshot
+    from redbroker.admin.reports.groups import GroupOffsets, GroupSnapshot
 
 Move = TypedDict("Move", {"topic": str, "partition": int, "from": int | None, "to": int, "change": int | None})
-"""A row of a plan. `change` is the number of offsets that are skipped, or if it is negative, read again. `from` and
-`change` are None without a committed offset."""
+"""How a plan moves the offset of one partition.
+
+`change` is the number of offsets that are skipped, or if it is negative, read again. `from` and `change` are None
+without a committed offset.
+"""
 
 
-async def offsets_of(cluster: Cluster, name: str) -> Mapping[TopicPartition, int]:
-    """Where a group continues in each partition that it has begun to read. Raises GROUP_ID_NOT_FOUND."""
-    if (found := await cluster.report("group.offsets", name)) is None:
-        raise await not_found(cluster, name)
-    return _by_partition(found)
+async def load_offsets(cluster: Cluster, name: str) -> Mapping[TopicPartition, int]:
+    """Return where a group continues in each partition that it has begun to read. Raises GROUP_ID_NOT_FOUND."""
+    report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
+    if report is None:
+        raise await build_not_found_error(cluster, name)
+    return _index_by_partition(report)
 
 
-def _by_partition(found: Mapping[str, Any] | None) -> dict[TopicPartition, int]:
-    return {TopicPartition(topic, number): offset for topic, number, offset in (found["offsets"] if found else ())}
+def _index_by_partition(report: GroupOffsets | None) -> dict[TopicPartition, int]:
+    """Return the offsets in a report by their partitions. A group that does not exist (None) has none."""
+    if report is None:
+        return {}
+    return {TopicPartition(topic, partition): offset for topic, partition, offset in report["offsets"]}
 
 
-async def not_found(cluster: Cluster, name: str) -> KafkaError:
-    """GROUP_ID_NOT_FOUND, with a similar name that the caller sees."""
-    names = [each.name for each in await cluster.groups() if cluster.caller.sees_group(each.name)]
-    meant = did_you_mean(name, names, "; `redbroker group list` shows all groups.")
-    return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no group {quoted(name)}{meant}")
+def _is_share_group(report: GroupOffsets | None) -> bool:
+    return report is not None and report["share"]
 
 
-async def snapshot(cluster: Cluster, name: str) -> Snapshot:
-    """The current state of a group. Raises GROUP_ID_NOT_FOUND, with a similar name if there is one."""
-    seen: Snapshot | None = await cluster.report("group.snapshot", name)
-    if seen is None:
-        raise await not_found(cluster, name)
-    return seen
+async def build_not_found_error(cluster: Cluster, name: str) -> KafkaError:
+    """Return GROUP_ID_NOT_FOUND for a group. Its message suggests a similar name that the caller sees."""
+    groups = await cluster.groups()
+    visible_names = [group.name for group in groups if cluster.caller.sees_group(group.name)]
+    suggestion = did_you_mean(name, visible_names, "; `redbroker group list` shows all groups.")
+    return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no group {quote_name(name)}{suggestion}")
+
+
+async def snapshot(cluster: Cluster, name: str) -> GroupSnapshot:
+    """Load the current state of a group. Raises GROUP_ID_NOT_FOUND, with a similar name if there is one."""
+    report = await cluster.load_report(catalog.GROUP_SNAPSHOT, name)
+    if report is None:
+        raise await build_not_found_error(cluster, name)
+    return report
 
 
 # --- changes ------------------------------------------------------------------------------------------------------
 
 
-async def require_no_streams(cluster: Cluster, name: str, instead: str) -> None:
-    """Raise `RefusedError` if a group belongs to a stream application: its offsets are stored with its state."""
-    if await cluster.report("group.is_application", name):
+async def require_no_streams(cluster: Cluster, name: str, fix_command: str) -> None:
+    """Raise `RefusedError` if a group belongs to a stream application: its offsets are stored with its state.
+
+    The message recommends `redbroker <fix_command>` instead.
+    """
+    if await cluster.load_report(catalog.GROUP_IS_APPLICATION, name):
         raise RefusedError(
-            f"{name} is a stream application, whose offsets belong to its state; fix: redbroker {instead}"
+            f"{name} is a stream application, whose offsets belong to its state; fix: redbroker {fix_command}"
         )
 
 
-def retry_topics(cluster: Cluster, name: str, topics: Collection[str]) -> set[str]:
-    """Return those of the topics in which the apps of a group retry records.
+def select_retry_topics(cluster: Cluster, name: str, topics: Collection[str]) -> set[str]:
+    """Return those of the topics in which the apps of the group `name` retry records.
 
     If such a topic is read again, its records are handled again, in addition to those of the topic they came from.
     """
-    stems = {stem for each in cluster.topics() for stem in retry_stems(each, name)}
-    return {each for each in topics if re.sub(r"\.retry-[0-9]+$", "", each) in stems - {each}}
+    # A retry topic is called STEM.retry-N, and its stem is made of the original topic and the group.
+    stems = {stem for topic in cluster.topics() for stem in retry_stems(topic, name)}
+    retry_topics = set()
+    for topic in topics:
+        stem = re.sub(r"\.retry-[0-9]+$", "", topic)
+        if stem != topic and stem in stems:
+            retry_topics.add(topic)
+    return retry_topics
 
 
-async def internal_topics(cluster: Cluster, name: str) -> list[str]:
-    """Return the repartition topics and changelogs of a streams group that exist. They have its state."""
-    found = await cluster.report("group.offsets", name) or {}
-    return [each for each in found.get("internal", ()) if cluster.topics().get(each)]
+async def load_internal_topics(cluster: Cluster, name: str) -> list[str]:
+    """Return the existing repartition topics and changelogs of a streams group. They have its state."""
+    report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
+    if report is None:
+        return []
+    return [topic for topic in report.get("internal", ()) if cluster.topics().get(topic)]
 
 
-async def selected(cluster: Cluster, name: str, words: Collection[str]) -> tuple[dict[str, list[int]], list[str]]:
-    """Topic -> partitions to move, and the retry topics that are left out.
+async def select_partitions(
+    cluster: Cluster, name: str, selectors: Collection[str]
+) -> tuple[dict[str, list[int]], list[str]]:
+    """Return the partitions whose offsets a seek of a group moves, by topic, and the retry topics that it leaves out.
 
-    `words` are `TOPIC` or `TOPIC:PARTITION`. Without them, these are the partitions with a committed offset whose topic
-    exists. Retry topics are only included if they are named. So are the internal topics of a streams group, whose
-    records would count twice.
+    `selectors` are the values of `--topic`: `TOPIC` or `TOPIC:PARTITION`. Without any, the group's own partitions are
+    selected. Raises `UsageError` if it has none.
     """
-    found: defaultdict[str, set[int]] = defaultdict(set)
-    for word in words:
-        topic_name, colon, index = word.rpartition(":")
-        if colon and not index.isdecimal():
-            raise UsageError(f"--topic takes TOPIC or TOPIC:PARTITION, not {word!r}")
-        topic = await find_topic(cluster, topic_name or word)
-        found[topic.name] |= {int(index)} if colon else set(range(topic.partitions))
-    left_out: set[str] = set()
-    if not words:
-        committed = await offsets_of(cluster, name)
-        left_out = retry_topics(cluster, name, {each for each, _ in committed})
-        skipped = left_out.union(await internal_topics(cluster, name))
-        for each, partition in committed:
-            if cluster.topics().get(each) and each not in skipped:
-                found[each].add(partition)
-        if (await cluster.report("group.offsets", name) or {}).get("share") and name in cluster.topics():
-            for row in (await snapshot(cluster, name))["partitions"]:  # of a queue, also where no job has run yet
-                found[row["topic"]].add(row["partition"])
-        if not found:
+    if selectors:
+        partitions = await _parse_selectors(cluster, selectors)
+        retry_topics: set[str] = set()
+    else:
+        partitions, retry_topics = await _find_partitions_of_group(cluster, name)
+        if not partitions:
             raise UsageError(f"group {name} has no committed offsets; fix: name topics with --topic")
-    return {each: sorted(found[each]) for each in sorted(found)}, sorted(left_out)
+    sorted_partitions = {topic: sorted(partitions[topic]) for topic in sorted(partitions)}
+    return sorted_partitions, sorted(retry_topics)
+
+
+async def _parse_selectors(cluster: Cluster, selectors: Iterable[str]) -> dict[str, set[int]]:
+    """Return topic -> partitions for strings such as `orders` (all its partitions) and `orders:3`."""
+    partitions: defaultdict[str, set[int]] = defaultdict(set)
+    for selector in selectors:
+        topic_name, colon, partition = selector.rpartition(":")
+        if colon and not partition.isdecimal():
+            raise UsageError(f"--topic takes TOPIC or TOPIC:PARTITION, not {selector!r}")
+        topic = await find_topic(cluster, topic_name or selector)
+        if colon:
+            partitions[topic.name].add(int(partition))
+        else:
+            partitions[topic.name].update(range(topic.partitions))
+    return partitions
+
+
+async def _find_partitions_of_group(cluster: Cluster, name: str) -> tuple[dict[str, set[int]], set[str]]:
+    """Return the partitions of existing topics in which a group has committed an offset, and its retry topics.
+
+    The partitions leave out retry topics and the internal topics of a streams group, whose records would count twice.
+    For a queue, they include those in which no job has run yet.
+    """
+    offsets = await load_offsets(cluster, name)
+    retry_topics = select_retry_topics(cluster, name, {topic for topic, _ in offsets})
+    skipped_topics = retry_topics.union(await load_internal_topics(cluster, name))
+    partitions: defaultdict[str, set[int]] = defaultdict(set)
+    for topic, partition in offsets:
+        if cluster.topics().get(topic) and topic not in skipped_topics:
+            partitions[topic].add(partition)
+    report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
+    is_queue = _is_share_group(report) and name in cluster.topics()
+    if is_queue:
+        group = await snapshot(cluster, name)
+        for row in group["partitions"]:
+            partitions[row["topic"]].add(row["partition"])
+    return partitions, retry_topics
 
 
 async def plan_seek(
     cluster: Cluster, name: str, position: Position, partitions: Mapping[str, Sequence[int]]
 ) -> list[Move]:
-    """Return a row for each of the partitions of a group; for a shift, only with a committed offset. Changes nothing.
+    """Return how a group's offset in each of these partitions would move to a position. This changes nothing.
 
-    Raises NON_EMPTY_GROUP if the group has members, because they would overwrite the new offsets.
+    A shift leaves out the partitions without a committed offset. Raises NON_EMPTY_GROUP if the group has members,
+    because they would overwrite the new offsets.
     """
-    await cluster.report("group.require_empty", name)
-    committed = _by_partition(await cluster.report("group.offsets", name))
-    rows: list[Move] = []
-    for each, numbers in partitions.items():
-        topic = cluster.topics()[each]
-        before = {at.partition: offset for at, offset in committed.items() if at.topic == each}
-        wanted = [number for number in numbers if number in before or position.kind != "shift"]
-        starts = await resolve(cluster, topic, Position("start"), wanted)
-        for number, offset in (await resolve(cluster, topic, position, wanted, before)).items():
-            old = before.get(number)
-            change = None if old is None else offset - max(old, starts[number])
-            rows.append({"topic": each, "partition": number, "from": old, "to": offset, "change": change})
-    return rows
+    await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
+    committed = _index_by_partition(await cluster.load_report(catalog.GROUP_OFFSETS, name))
+    moves: list[Move] = []
+    for topic_name, topic_partitions in partitions.items():
+        topic = cluster.topics()[topic_name]
+        old_offsets = {key.partition: offset for key, offset in committed.items() if key.topic == topic_name}
+        if position.kind == "shift":
+            topic_partitions = [partition for partition in topic_partitions if partition in old_offsets]
+        log_starts = await resolve_position(cluster, topic, Position("start"), topic_partitions)
+        new_offsets = await resolve_position(cluster, topic, position, topic_partitions, current=old_offsets)
+        for partition, new_offset in new_offsets.items():
+            old_offset = old_offsets.get(partition)
+            change = None
+            if old_offset is not None:
+                change = new_offset - max(old_offset, log_starts[partition])  # deleted records are not skipped now
+            moves.append(
+                {"topic": topic_name, "partition": partition, "from": old_offset, "to": new_offset, "change": change}
+            )
+    return moves
 
 
-def targets_of(plan: Iterable[Move]) -> dict[TopicPartition, int]:
-    """The new offsets of a plan."""
-    return {TopicPartition(row["topic"], row["partition"]): row["to"] for row in plan}
+def get_target_offsets(plan: Iterable[Move]) -> dict[TopicPartition, int]:
+    """Return the new offset of each partition in a plan."""
+    return {TopicPartition(move["topic"], move["partition"]): move["to"] for move in plan}
 
 
-async def carry_out(cluster: Cluster, name: str, plan: Collection[Move], *, empties: bool = False) -> None:
-    """Commit the offsets of a plan: all of them, or none. A repeated call changes nothing.
+async def apply_plan(cluster: Cluster, name: str, plan: Collection[Move], *, remove_delayed: bool = False) -> None:
+    """Commit the offsets of a plan for a group: all of them, or none. A repeated call changes nothing.
 
     Raises `UsageError` if the plan no longer fits: another process has committed an offset, or retention has deleted
-    the record. `empties`: the plan is for "end", so a queue also loses its delayed jobs.
+    the record. Set `remove_delayed` for a plan that moves to the end: then a queue also loses its delayed jobs.
     """
-    offsets = targets_of(plan)
-    planned = {TopicPartition(row["topic"], row["partition"]): row["from"] for row in plan}
-    await _require_movable(cluster, name, offsets)
+    new_offsets = get_target_offsets(plan)
+    old_offsets = {TopicPartition(move["topic"], move["partition"]): move["from"] for move in plan}
+    await _require_movable(cluster, name, new_offsets)
     try:
-        await exact_offsets(cluster, offsets)
+        await exact_offsets(cluster, new_offsets)  # only checks that the logs still have them
     except PlaceError as error:
         raise UsageError(f"{error.message} So nothing was moved; plan again.") from None
-    found = await cluster.report("group.offsets", name)
-    committed = _by_partition(found)
-    for at, to in offsets.items():
-        if committed.get(at) not in (planned[at], to):
-            raise MovedMeanwhileError(at)
-    await cluster.move_offsets(name, offsets, planned, share=bool(found and found["share"]))
-    await cluster.remove_delayed(offsets if empties else (), name)
+    report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
+    committed = _index_by_partition(report)
+    for partition, new_offset in new_offsets.items():
+        if committed.get(partition) not in (old_offsets[partition], new_offset):
+            raise MovedMeanwhileError(partition)
+    await cluster.move_offsets(name, new_offsets, planned=old_offsets, share=_is_share_group(report))
+    await cluster.remove_delayed(new_offsets if remove_delayed else (), queue=name)
 
 
 async def seek(
-    cluster: Cluster, name: str, places: Mapping[TopicPartition, Place], *, force: bool = False
+    cluster: Cluster, name: str, positions: Mapping[TopicPartition, Place], *, force: bool = False
 ) -> dict[TopicPartition, int]:
-    """Commit offsets without a plan, and return them. Raises NON_EMPTY_GROUP if the group has members."""
-    await _require_movable(cluster, name, places, force=force)
-    await cluster.report("group.require_empty", name)
-    offsets = await exact_offsets(cluster, places)
-    found = await cluster.report("group.offsets", name)
-    await cluster.move_offsets(name, offsets, {}, share=bool(found and found["share"]))
-    await cluster.remove_delayed([at for at, place in places.items() if place == "end"], name)
+    """Commit offsets for a group without a plan, and return them. Raises NON_EMPTY_GROUP if the group has members.
+
+    A queue also loses the delayed jobs of the partitions whose position is "end".
+    """
+    await _require_movable(cluster, name, positions, force=force)
+    await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
+    offsets = await exact_offsets(cluster, positions)
+    report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
+    await cluster.move_offsets(name, offsets, planned={}, share=_is_share_group(report))
+    emptied = [partition for partition, position in positions.items() if position == "end"]
+    await cluster.remove_delayed(emptied, queue=name)
     return offsets
 
 
 async def _require_movable(
     cluster: Cluster, name: str, partitions: Iterable[TopicPartition], *, force: bool = False
 ) -> None:
+    """Raise unless the caller may read the group and these topics. Without `force`, refuse a stream application."""
     cluster.caller.require_change(Permission.READ_GROUP, name)
     if not force:
         await require_no_streams(cluster, name, f"streams reset {name} --to start")
-    for topic in {at.topic for at in partitions}:
+    for topic in {partition.topic for partition in partitions}:
         cluster.caller.require_change(Permission.READ_TOPIC, topic)
 
 
 async def require_deletable(cluster: Cluster, name: str, *, force: bool = False) -> None:
-    """Raise if a group has members, or belongs to a stream application."""
+    """Raise if the caller may not delete a group, or it has members. Without `force`, refuse a stream application."""
     cluster.caller.require_change(Permission.DELETE_GROUP, name)
     if not force:
         await require_no_streams(cluster, name, f"streams delete {name}")
-    await cluster.report("group.require_empty", name)
+    await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
 
 
 async def delete_groups(cluster: Cluster, names: Sequence[str], *, force: bool = False) -> None:
-    """Delete groups with their offsets. If all are deletable, the first error is raised after the others are gone."""
+    """Delete groups with their offsets. All are checked first, so if one is refused, none is deleted.
+
+    If the deletion itself fails for some groups, the others are deleted, and then the first error is raised.
+    """
     for name in names:
         await require_deletable(cluster, name, force=force)
-    for name, error in zip(names, await cluster.delete_groups(names), strict=True):
-        if error is not None:
-            raise await not_found(cluster, name) if error.code is ErrorCode.GROUP_ID_NOT_FOUND else error
+    errors = await cluster.delete_groups(names)
+    for name, error in zip(names, errors, strict=True):
+        if error is None:
+            continue
+        if error.code is ErrorCode.GROUP_ID_NOT_FOUND:
+            raise await build_not_found_error(cluster, name)
+        raise error

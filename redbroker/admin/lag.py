@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from redbroker.admin.groups import not_found
+from redbroker.admin.groups import build_not_found_error
+from redbroker.admin.reports import catalog
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.lag import LagRow
 
 
-async def lag_rows(cluster: Cluster, names: list[str]) -> list[dict[str, Any]]:
-    """The current lag; raises GROUP_ID_NOT_FOUND if a named group does not exist.
+async def load_lag_rows(cluster: Cluster, names: list[str]) -> list[LagRow]:
+    """Return the current lag of these groups, the largest first. Raises GROUP_ID_NOT_FOUND if one does not exist.
 
-    Without names, a group that cannot be read has a row with the error.
+    Without names, return the lag of all groups. Then a group that cannot be read has a row with the error.
     """
-    rows: list[dict[str, Any]] = [] if names else await cluster.report("groups.lag")
+    rows = [] if names else await cluster.load_report(catalog.ALL_GROUPS_LAG)
     for name in names:
-        if (found := await cluster.report("group.lag", name)) is None:
-            raise await not_found(cluster, name)
-        rows += found
-    return sorted(rows, key=by_lag)
+        group_rows = await cluster.load_report(catalog.GROUP_LAG, name)
+        if group_rows is None:
+            raise await build_not_found_error(cluster, name)
+        rows += group_rows
+    return sorted(rows, key=rank_by_lag)
 
 
-def by_lag(row: Mapping[str, Any]) -> Any:
-    """Sort rows that cannot be read first, then by lag."""
-    return row["lag"] is not None, -(row["lag"] or 0), row["group"], row["topic"] or ""
+def rank_by_lag(row: LagRow) -> tuple[bool, int, str, str]:
+    """Return a sort key that puts rows with an unknown lag first, then the largest lag, then group and topic names."""
+    is_known = row["lag"] is not None
+    return is_known, -(row["lag"] or 0), row["group"], row["topic"] or ""

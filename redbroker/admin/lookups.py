@@ -11,21 +11,32 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-def topic_named(cluster: Cluster, name: str) -> Topic:
-    """The topic as it was last read. Raises UNKNOWN_TOPIC_OR_PARTITION, with a similar name that the caller sees."""
+def get_topic(cluster: Cluster, name: str) -> Topic:
+    """Return a topic as it was last read, without a request.
+
+    Raises UNKNOWN_TOPIC_OR_PARTITION, whose message suggests a similar name that the caller sees.
+    """
     topics = cluster.topics()
     if name not in topics:
-        visible = filter(cluster.caller.sees_topic, topics)
-        meant = did_you_mean(name, visible, "; `redbroker topic list` shows all topics.")
-        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {quoted(name)}{meant}")
+        visible_names = filter(cluster.caller.sees_topic, topics)
+        suggestion = did_you_mean(name, visible_names, "; `redbroker topic list` shows all topics.")
+        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {quote_name(name)}{suggestion}")
     return topics[name]
 
 
 async def find_topic(cluster: Cluster, name: str) -> Topic:
-    """The same, also for a new one. Through the Kafka port, a hidden one raises TOPIC_AUTHORIZATION_FAILED."""
-    return await cluster.find_topic(name) or topic_named(cluster, name)
+    """Return a topic, also one that was just created. Raises UNKNOWN_TOPIC_OR_PARTITION, with a similar name.
+
+    Through the Kafka port, a topic that the caller may not see raises TOPIC_AUTHORIZATION_FAILED.
+    """
+    if topic := await cluster.find_topic(name):
+        return topic
+    return get_topic(cluster, name)  # for its error
 
 
-def quoted(name: str) -> str:
-    """Return a name as errors show it. One with spaces has quotes, because a link could contain a whole sentence."""
+def quote_name(name: str) -> str:
+    """Return a name for an error message: in quotes if it has spaces.
+
+    A name can come from a link, and could otherwise add a whole sentence to the message.
+    """
     return f'"{name}"' if " " in f"{name}" else name

@@ -10,12 +10,13 @@ from datetime import datetime, tzinfo
 SKEW_MS = 60_000
 """How far the clock of the machine that wrote a time can be ahead."""
 
-PER_MS = {16: 1_000, 19: 1_000_000}
-"""Digits of a time since 1970 in microseconds and in nanoseconds, and how many of them are a millisecond."""
+SECONDS_DIGITS = 10
+UNITS_PER_MS = {16: 1_000, 19: 1_000_000}
+"""How many units make a millisecond, by the digits of a time since 1970: 16 for microseconds, 19 for nanoseconds."""
 
 
-def moment_ms(word: str, zone: tzinfo | None = None) -> int:
-    """Return milliseconds since 1970. Raises ValueError if the word is not a time.
+def parse_time_ms(word: str, zone: tzinfo | None = None) -> int:
+    """Parse a time, and return it in milliseconds since 1970. Raises ValueError if the word is not a time.
 
     It is an ISO time, such as `2026-01-31T12:00` or `20260131120000`, in `zone` (default: local time) if it has none;
     or a time since 1970 in seconds, milliseconds, microseconds or nanoseconds. No log holds records of January 1970, so
@@ -23,30 +24,38 @@ def moment_ms(word: str, zone: tzinfo | None = None) -> int:
     """
     word = word.strip()
     if compact := re.fullmatch(r"(20\d{6})(\d{4}|\d{6})", word, re.ASCII):
-        with suppress(ValueError):
-            return _iso_ms(f"{compact[1]}T{compact[2]}", zone)
+        date, time_of_day = compact.groups()
+        with suppress(ValueError):  # then it is a number that only looks like a date
+            return _parse_iso_ms(f"{date}T{time_of_day}", zone)
     if number := re.fullmatch(r"(\d{10,16}|\d{19})(?:\.(\d{1,9}))?", word, re.ASCII):
         digits = number[1]
         fraction = number[2] or ""
-        return int(digits + f"{fraction:0<3}"[:3]) if len(digits) == 10 else int(digits) // PER_MS.get(len(digits), 1)
-    return _iso_ms(word, zone)
+        if len(digits) == SECONDS_DIGITS:
+            milliseconds = fraction.ljust(3, "0")[:3]
+            return int(digits + milliseconds)
+        return int(digits) // UNITS_PER_MS.get(len(digits), 1)
+    return _parse_iso_ms(word, zone)
 
 
-def _iso_ms(word: str, zone: tzinfo | None) -> int:
+def _parse_iso_ms(word: str, zone: tzinfo | None) -> int:
+    """Return an ISO time as milliseconds since 1970. It is in `zone` if it names none. Raises ValueError."""
     moment = datetime.fromisoformat(word)
+    if not moment.tzinfo:
+        moment = moment.replace(tzinfo=zone)
     try:
-        return int((moment if moment.tzinfo else moment.replace(tzinfo=zone)).timestamp() * 1_000)
+        return int(moment.timestamp() * 1_000)
     except (OverflowError, OSError) as error:  # the year 1
         raise ValueError(str(error)) from None
 
 
 def is_future(time_ms: int) -> bool:
-    """Whether this time has not come yet, for every clock that is nearly right."""
-    return time_ms > time.time_ns() // 1_000_000 + SKEW_MS
+    """Return whether a time has not come yet, also by a clock that is `SKEW_MS` ahead."""
+    now_ms = time.time_ns() // 1_000_000
+    return time_ms > now_ms + SKEW_MS
 
 
-def moment_text(time_ms: int) -> str:
-    """Return `2026-01-31 12:00:00`, in local time."""
+def format_time(time_ms: int) -> str:
+    """Format milliseconds since 1970 as `2026-01-31 12:00:00`, in local time."""
     try:
         return datetime.fromtimestamp(time_ms / 1_000).isoformat(" ", "seconds")
     except (ValueError, OverflowError, OSError):  # after the year 9999, for example because a client sent microseconds

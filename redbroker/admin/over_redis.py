@@ -7,17 +7,17 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from redbroker.admin.caller import Caller, ThisProcess
 from redbroker.admin.cluster import Cluster, MovedMeanwhileError, QueueChange
-from redbroker.admin.lookups import topic_named
+from redbroker.admin.lookups import get_topic
 from redbroker.admin.reports import Question, queues
-from redbroker.admin.reports.applications import applications_of
+from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.index import REPORTS
-from redbroker.admin.reports.topics import records_in_ranges
-from redbroker.admin.reports.transactions import finish
-from redbroker.admin.reports.work import queue_with
+from redbroker.admin.reports.topics import count_records_in_ranges
+from redbroker.admin.reports.transactions import wait_until_finished
+from redbroker.admin.reports.work import find_queue_of_topic
 from redbroker.admin.security import StoredSecurity
 from redbroker.base.errors import KafkaError, raised
 from redbroker.base.types import TopicPartition, split_into_chunks
@@ -27,6 +27,8 @@ from redbroker.engine.metadata.configs import PAUSED, queue_of
 from redbroker.machines.share_group import ShareGroup
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports import PartitionRange
+    from redbroker.admin.reports.catalog import Report, Result
     from redbroker.engine import Engine
     from redbroker.engine.groups.group_list import ListedGroup
     from redbroker.engine.log.log import Bounds, Read, ReadResult
@@ -37,11 +39,13 @@ log = logging.getLogger(__name__)
 
 TRIMMED_AT_ONCE = 1_000
 JOB_CHANGE_S = 10.0
-"""For so long, a call to Redis is repeated. A command waits twice as long for a worker."""
+"""For so long, a call to Redis that changes a job is repeated. A command waits twice as long for a worker."""
+NO_OFFSET = -1
+"""Kafka's committed offset of a partition without a commit."""
 
 
 class OverRedis(Cluster):
-    """The default `caller` is this process."""
+    """A `Cluster` that uses the engine directly. Changes are logged for `caller`, by default for this process."""
 
     removes_delayed = True
 
@@ -54,10 +58,11 @@ class OverRedis(Cluster):
     def security(self) -> StoredSecurity:
         return StoredSecurity(self.engine.security, self.caller)
 
-    async def report(
-        self, kind: str, name: str = "", ranges: Sequence[tuple[int, int, int]] = (), **options: str
-    ) -> Any:
-        return await REPORTS[kind](self.engine, Question(name, ranges, options=options))
+    async def load_report(
+        self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
+    ) -> Result:
+        build = REPORTS[report.name]
+        return cast("Result", await build(self.engine, Question(name, ranges, options=options)))
 
     # --- topics ---------------------------------------------------------------------------------------------------
 
@@ -68,53 +73,65 @@ class OverRedis(Cluster):
         await self.engine.topics.reload()
 
     async def find_topic(self, name: str) -> Topic | None:
-        is_text = isinstance(name, str) and name.isascii()  # Redis would also find bytes, and the cache would keep them
-        return await self.engine.topics.find(name) if is_text else None
+        if not (isinstance(name, str) and name.isascii()):  # Redis would also find bytes, and the cache would keep them
+            return None
+        return await self.engine.topics.find(name)
 
-    def default_config(self, name: str) -> str:
+    def get_default_config(self, name: str) -> str:
         return self.engine.topics.default(name)
 
     async def create_topic(
         self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
     ) -> Topic:
-        count = self.settings.num_partitions if partitions in (None, -1) else partitions
-        async with self._changing_topic("create topic", name, validate_only, partitions=str(count)):
+        count = self.settings.num_partitions if partitions in (None, -1) else partitions  # -1 is Kafka's "default"
+        async with self._audit_topic_change("create topic", name, validate_only, partitions=str(count)):
             return await self.engine.topics.create(name, partitions, configs, validate_only=validate_only)
 
     async def ensure_topic(self, name: str) -> Topic:
-        creating = partial(self._changing_topic, "create topic", name, partitions=str(self.settings.num_partitions))
-        return await self.engine.topics.ensure(name, creating=creating)
+        default_count = str(self.settings.num_partitions)
+        audit_creation = partial(self._audit_topic_change, "create topic", name, partitions=default_count)
+        return await self.engine.topics.ensure(name, creating=audit_creation)
 
     async def delete_topic(self, name: str) -> None:
+        """Delete a topic with its records. If it has the jobs of a queue, the unfinished ones get the result `lost`.
+
+        If it was the last thing left of a queue, the configs of that queue are deleted, too.
+        """
         from redbroker.jobs.removed import end_results, unfinished_ids
 
-        owner = None
-        ids = list[str]()
-        with suppress(KafkaError):  # then they expire later
-            if (topic := self.engine.topics.get(name)) and (owner := await queue_with(self.engine, name)):
-                ids = await unfinished_ids(self.engine, topic, owner)
-        async with self._changing_topic("delete topic", name):
+        queue = None
+        job_ids: list[str] = []
+        with suppress(KafkaError):  # then the results of its jobs expire later
+            if topic := self.engine.topics.get(name):
+                queue = await find_queue_of_topic(self.engine, name)
+                if queue:
+                    job_ids = await unfinished_ids(self.engine, topic, queue)
+        async with self._audit_topic_change("delete topic", name):
             await self.engine.topics.delete(name)
         with suppress(KafkaError):
-            await end_results(self.engine, owner or "", ids, "lost")
-        for queue in {name, queue_of(name)}:
-            await self._forget_queue(queue)
+            await end_results(self.engine, queue or "", job_ids, "lost")
+        for possible_queue in {name, queue_of(name)}:
+            await self._delete_configs_if_queue_is_gone(possible_queue)
 
     async def add_partitions(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
-        async with self._changing_topic("add partitions", name, validate_only, partitions=str(to)):
+        async with self._audit_topic_change("add partitions", name, validate_only, partitions=str(to)):
             return await self.engine.topics.grow(name, to, validate_only=validate_only)
 
     async def alter_configs(
         self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
     ) -> Topic:
-        changes = assignments(dict.fromkeys(unset) | dict(put))
-        async with self._changing_topic("change configs", name, validate_only, **changes):
+        audit_fields = assignments(dict.fromkeys(unset) | dict(put))
+        async with self._audit_topic_change("change configs", name, validate_only, **audit_fields):
             return await self.engine.topics.configure(name, put, unset, validate_only=validate_only)
 
-    def _changing_topic(
+    def _audit_topic_change(
         self, change: str, name: str, validate_only: bool = False, /, **details: str
     ) -> AbstractAsyncContextManager[object]:
-        if validate_only or self.caller.has_notes:
+        """Return a context that writes the change of a topic to the audit log.
+
+        It writes nothing if the change is only validated, or if the script that makes it stores the line itself.
+        """
+        if validate_only or self.caller.is_audited_by_scripts:
             return nullcontext()
         return self.caller.changing(change, topic=name, **details)
 
@@ -124,92 +141,114 @@ class OverRedis(Cluster):
         return True
 
     async def require_readable(self, name: str) -> None:
-        """Redis hides nothing."""
+        """Do nothing: with the password of Redis, every topic can be read."""
 
-    async def bounds(
+    async def load_bounds(
         self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
-        return await self.engine.log.bounds([(topic, number) for number in partitions], fail_fast=fail_fast)
+        return await self.engine.log.bounds([(topic, partition) for partition in partitions], fail_fast=fail_fast)
 
     async def find_time(
         self, topic: Topic, partitions: Iterable[int], time_ms: int
     ) -> Sequence[tuple[int, ...] | KafkaError | None]:
-        return await self.engine.log.find_time([(topic, number, time_ms) for number in partitions])
+        return await self.engine.log.find_time([(topic, partition, time_ms) for partition in partitions])
 
-    async def count(self, topic: Topic, ranges: Sequence[tuple[int, int, int]]) -> list[int]:
-        return await records_in_ranges(self.engine, topic, ranges)
+    async def count_records(self, topic: Topic, ranges: Sequence[PartitionRange]) -> list[int]:
+        return await count_records_in_ranges(self.engine, topic, ranges)
 
     async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]:
         return await self.engine.log.read(reads, max_bytes=max_bytes)
 
     async def wait(self, reads: Sequence[tuple[Read, ReadResult]], timeout_s: float) -> None:
-        await self.engine.log.wait(reads, 1, timeout_s)
+        missing_bytes = 1  # any new record ends the wait
+        await self.engine.log.wait(reads, missing_bytes, timeout_s)
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
-        bounds = zip(before, await self.bounds(topic, before), strict=True)
-        starts = {number: each.log_start_offset for number, each in bounds if not isinstance(each, KafkaError)}
-        return await self.trim([(topic, *each) for each in before.items()], starts)
+        results = await self.load_bounds(topic, before)
+        old_starts = {}
+        for partition, bounds in zip(before, results, strict=True):
+            if not isinstance(bounds, KafkaError):
+                old_starts[partition] = bounds.log_start_offset
+        targets = [(topic, partition, offset) for partition, offset in before.items()]
+        return await self.trim(targets, old_starts)
 
     async def trim(
-        self, wanted: Sequence[tuple[Topic, int, int]], starts: Mapping[int, int] | None = None
+        self, targets: Sequence[tuple[Topic, int, int]], old_starts: Mapping[int, int] | None = None
     ) -> list[int | KafkaError]:
-        """The same for (topic, partition, offset). With the `starts` of one topic, the line says how many are gone."""
-        results = [
-            each for some in split_into_chunks(wanted, TRIMMED_AT_ONCE) for each in await self.engine.log.trim(some)
-        ]
-        trimmed = defaultdict[str, dict[TopicPartition, int]](dict)
-        unsure = defaultdict[str, list[Any]](list)
-        for (topic, number, _), result in zip(wanted, results, strict=True):
+        """Delete the records before each (topic, partition, offset). Return the new log start offsets, or the errors.
+
+        Each topic gets a line in the audit log. If all targets are of one topic, `old_starts` can have its log start
+        offsets by partition. Then the line also says how many records were deleted.
+        """
+        results: list[int | KafkaError] = []
+        for chunk in split_into_chunks(targets, TRIMMED_AT_ONCE):
+            results += await self.engine.log.trim(chunk)
+        new_starts = defaultdict[str, dict[TopicPartition, int]](dict)
+        perhaps_trimmed = defaultdict[str, list[str]](list)
+        first_errors: dict[str, KafkaError] = {}
+        for (topic, partition, _), result in zip(targets, results, strict=True):
             if not isinstance(result, KafkaError):
-                trimmed[topic.name][TopicPartition(topic.name, number)] = result
+                new_starts[topic.name][TopicPartition(topic.name, partition)] = result
             elif result.may_be_done:
-                unsure[topic.name].append((f"{topic.name}:{number}", result))
-        for name, offsets in trimmed.items():
+                perhaps_trimmed[topic.name].append(f"{topic.name}:{partition}")
+                first_errors.setdefault(topic.name, result)
+        for name, offsets in new_starts.items():
             details = {"before": places(offsets)}
-            if starts is not None:
-                details["messages"] = str(sum(to - starts.get(at.partition, to) for at, to in offsets.items()))
+            if old_starts is not None:
+                deleted = [start - old_starts.get(partition, start) for (_, partition), start in offsets.items()]
+                details["messages"] = str(sum(deleted))
             await self.caller.changed("delete messages", failure=None, topic=name, **details)
-        for name, errors in unsure.items():
-            partitions = " ".join(place for place, _ in errors)
-            await self.caller.changed("delete messages", failure=errors[0][1], topic=name, partitions=partitions)
+        for name, partition_names in perhaps_trimmed.items():
+            partitions = " ".join(partition_names)
+            await self.caller.changed("delete messages", failure=first_errors[name], topic=name, partitions=partitions)
         return results
 
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
+        partitions_by_topic = defaultdict[str, list[int]](list)
+        for name, partition in sorted(partitions):
+            partitions_by_topic[name].append(partition)
+        removed_count = 0
+        for name, topic_partitions in partitions_by_topic.items():
+            owning_queue = await find_queue_of_topic(self.engine, name)
+            if owning_queue is None or (queue and queue != owning_queue):
+                continue
+            removed_count += await self._remove_delayed_of_topic(owning_queue, get_topic(self, name), topic_partitions)
+        return removed_count
+
+    async def _remove_delayed_of_topic(self, queue: str, topic: Topic, partitions: Iterable[int]) -> int:
+        """Cancel the delayed jobs in these partitions, and return their number. If there are any, log the change."""
         from redbroker.jobs.changes import QueueChanges
 
-        total = 0
-        partitions = sorted(partitions)
-        for name in dict.fromkeys(at.topic for at in partitions):
-            if (owner := await queue_with(self.engine, name)) is None or queue not in ("", owner):
-                continue
-            topic = topic_named(self, name)
-            changes = QueueChanges(self.engine, owner)
-            removed = 0
-            async with self.caller.changing("remove delayed jobs", topic=name) as logged:
-                for number in (at.partition for at in partitions if at.topic == name):
-                    enough = removed + await self.engine.delayed.count(topic, number)  # senders may continue
-                    while removed < enough and (some := await changes.remove_delayed(topic, number)):
-                        removed += some
-                        logged["jobs"] = str(removed)
-                if not removed:
-                    logged.clear()
-            total += removed
-        return total
+        changes = QueueChanges(self.engine, queue)
+        removed_count = 0
+        async with self.caller.changing("remove delayed jobs", topic=topic.name) as audit_fields:
+            for partition in partitions:
+                # Senders may keep adding jobs, so stop after as many as the partition has now.
+                target_count = removed_count + await self.engine.delayed.count(topic, partition)
+                while removed_count < target_count:
+                    removed_now = await changes.remove_delayed(topic, partition)
+                    if not removed_now:
+                        break
+                    removed_count += removed_now
+                    audit_fields["jobs"] = str(removed_count)
+            if not removed_count:
+                audit_fields.clear()
+        return removed_count
 
     # --- groups, transactions and workers -------------------------------------------------------------------------
 
     async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
         return await self.engine.groups.list(types=types)
 
-    async def applications(self) -> Collection[str]:
-        return await applications_of(self.engine).all()
+    async def list_applications(self) -> Collection[str]:
+        return await get_application_store(self.engine).all()
 
     async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
         errors = await self.engine.groups.delete(names)
         for name, error in zip(names, errors, strict=True):
             await self.caller.changed("delete group", group=name, failure=error)
             if error is None:
-                await self._forget_queue(name)
+                await self._delete_configs_if_queue_is_gone(name)
         return errors
 
     async def move_offsets(
@@ -221,113 +260,158 @@ class OverRedis(Cluster):
         share: bool,
     ) -> None:
         if share:
-            wanted = {(topic_named(self, at.topic), at.partition): offset for at, offset in offsets.items()}
-            for result in await self.move_share_offsets(name, wanted):
+            share_offsets = {
+                (get_topic(self, topic), partition): offset for (topic, partition), offset in offsets.items()
+            }
+            for result in await self.move_share_offsets(name, share_offsets):
                 raised(result)
             return
-        commits = [Commit(*at, offset) for at, offset in offsets.items()]
-        entries = await self._entries(name, offsets, planned) if planned else None
-        async with self.caller.changing("move offsets", group=name, **_moved(offsets)):
-            if entries is None:
+        commits = [Commit(topic, partition, offset) for (topic, partition), offset in offsets.items()]
+        expected_entries = await self._load_planned_entries(name, offsets, planned) if planned else None
+        async with self.caller.changing("move offsets", group=name, **_describe_move(offsets)):
+            if expected_entries is None:
                 for result in await self.engine.offsets.commit(name, commits):
                     raised(result)
-            elif changed := await self.engine.offsets.move(name, commits, entries):
-                raise MovedMeanwhileError(changed)
+            elif changed_partition := await self.engine.offsets.move(name, commits, expected_entries):
+                raise MovedMeanwhileError(changed_partition)
 
-    async def _entries(
+    async def _load_planned_entries(
         self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None]
     ) -> list[bytes]:
-        """The stored entries that a plan replaces."""
-        stored = {
-            field.decode(): (entry, each.offset) for field, entry, each in await self.engine.offsets.entries(name)
-        }
-        for at, to in offsets.items():
-            if stored.setdefault(str(at), (b"", -1))[1] not in (-1 if planned[at] is None else planned[at], to):
-                raise MovedMeanwhileError(at)
-        return [stored[str(at)][0] for at in offsets]
+        """Return a group's stored entry for each partition in `offsets`, or b"" if it has none.
+
+        The script that moves the offsets compares these entries again. Raises `MovedMeanwhileError` if a stored offset
+        is neither the old one, which is in `planned`, nor the new one.
+        """
+        stored = {}
+        for field, entry, commit in await self.engine.offsets.entries(name):
+            stored[field.decode()] = (entry, commit.offset)
+        entries = []
+        for partition, new_offset in offsets.items():
+            entry, stored_offset = stored.get(str(partition), (b"", NO_OFFSET))
+            old_offset = NO_OFFSET if planned[partition] is None else planned[partition]
+            if stored_offset not in (old_offset, new_offset):
+                raise MovedMeanwhileError(partition)
+            entries.append(entry)
+        return entries
 
     async def move_share_offsets(self, name: str, offsets: Mapping[tuple[Topic, int], int]) -> list[KafkaError | None]:
-        """Let a share group continue at an offset of each partition. It is created if necessary."""
+        """Let a share group continue at an offset of each partition, and return the error of each, or None.
+
+        The group is created if necessary. The moved partitions share one line in the audit log.
+        """
         async with self.caller.trying("move offsets", group=name):
             errors = await self.engine.share_offsets.move(name, offsets)
-        moved = dict[TopicPartition, int]()
-        for ((topic, number), offset), error in zip(offsets.items(), errors, strict=True):
-            place = {TopicPartition(topic.name, number): offset}
+        moved: dict[TopicPartition, int] = {}
+        for ((topic, partition), offset), error in zip(offsets.items(), errors, strict=True):
+            move = {TopicPartition(topic.name, partition): offset}
             if error:
-                await self.caller.changed("move offsets", group=name, failure=error, **_moved(place))
+                await self.caller.changed("move offsets", group=name, failure=error, **_describe_move(move))
             else:
-                moved |= place
+                moved |= move
         if moved:
-            await self.caller.changed("move offsets", group=name, failure=None, **_moved(moved))
+            await self.caller.changed("move offsets", group=name, failure=None, **_describe_move(moved))
         return errors
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        from redbroker.jobs.changes import QueueChanges  # it loads pydantic
-
-        exists = await queues.exists(self.engine, queue)
-        configs = self.engine.topics.configs
+        exists = await queues.is_queue(self.engine, queue)
         if change == "empty":
-            return str(await self._empty(queue)) if exists else "no queue"
-        jobs = QueueChanges(self.engine, queue, JOB_CHANGE_S)
-        is_pause = change == "pause"
-        subject = {"job": job} if change in ("cancel", "run") else {}
-        async with self.caller.changing(f"{change} {'job' if subject else 'queue'}", queue=queue, **subject) as logged:
-            if not exists:  # schedules and delayed jobs stay when its group is deleted
-                outcome = "done" if change == "cancel" and await jobs.cancel_unique(job, jobs.topics) else "no queue"
-            elif subject:
-                outcome = await (jobs.cancel if change == "cancel" else jobs.run_now)(job) if job else "unknown"
-            elif configs.is_paused(queue) == is_pause:
-                outcome = "unchanged"
+            return str(await self._empty_queue(queue)) if exists else "no queue"
+        is_job_change = change in ("cancel", "run")
+        if is_job_change:
+            audit = self.caller.changing(f"{change} job", queue=queue, job=job)
+        else:
+            audit = self.caller.changing(f"{change} queue", queue=queue)
+        async with audit as audit_fields:
+            if is_job_change:
+                outcome = await self._change_job(queue, change, job, queue_exists=exists)
+            elif exists:
+                outcome = await self._set_paused(queue, paused=change == "pause")
             else:
-                await configs.change_group(queue, {PAUSED: "true"} if is_pause else {}, [PAUSED], noted=False)
-                outcome = "done"
+                outcome = "no queue"
             if outcome != "done":
-                logged.clear()
+                audit_fields.clear()
         return outcome
 
-    async def _empty(self, queue: str) -> int:
+    async def _change_job(self, queue: str, change: QueueChange, job: str, *, queue_exists: bool) -> str:
+        """Cancel a job, or run it now. Return `no queue`, or a `Changed` of `jobs/changes.py`."""
+        from redbroker.jobs.changes import QueueChanges  # it loads pydantic
+
+        changes = QueueChanges(self.engine, queue, JOB_CHANGE_S)
+        if not queue_exists:
+            # Schedules and delayed jobs stay when the group of a queue is deleted, so they can still be cancelled.
+            if change == "cancel" and await changes.cancel_unique(job, changes.topics):
+                return "done"
+            return "no queue"
+        if not job:
+            return "unknown"
+        if change == "cancel":
+            return await changes.cancel(job)
+        return await changes.run_now(job)
+
+    async def _set_paused(self, queue: str, *, paused: bool) -> str:
+        """Set or remove the config that pauses a queue. Return `done`, or `unchanged` if it was in this state."""
+        configs = self.engine.topics.configs
+        if configs.is_paused(queue) == paused:
+            return "unchanged"
+        put = {PAUSED: "true"} if paused else {}
+        await configs.change_group(queue, put, [PAUSED], noted=False)
+        return "done"
+
+    async def _empty_queue(self, queue: str) -> int:
+        """Remove the delayed and the waiting jobs from all topics of a queue, and return their number."""
         from redbroker.jobs.emptying import skip_waiting
 
-        names = [
-            each for each in queues.topic_names(self.topics(), queue) if await queue_with(self.engine, each) == queue
-        ]
-        partitions = [
-            (topic, n) for topic in filter(None, map(self.topics().get, names)) for n in range(topic.partitions)
-        ]
-        async with self.caller.changing("empty queue", queue=queue) as logged:
-            removed = await self.remove_delayed(TopicPartition(topic.name, number) for topic, number in partitions)
-            for topic, number in partitions:
-                removed += await skip_waiting(self.engine, topic, number, queue)
-                logged["jobs"] = str(removed)
-        return removed
+        names = []
+        for name in queues.topic_names(self.topics(), queue):
+            owning_queue = await find_queue_of_topic(self.engine, name)  # `mails.high` can be a queue of its own
+            if owning_queue == queue:
+                names.append(name)
+        topics = [self.topics()[name] for name in names if name in self.topics()]
+        partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
+        async with self.caller.changing("empty queue", queue=queue) as audit_fields:
+            topic_partitions = [TopicPartition(topic.name, partition) for topic, partition in partitions]
+            removed_count = await self.remove_delayed(topic_partitions)
+            for topic, partition in partitions:
+                removed_count += await skip_waiting(self.engine, topic, partition, queue)
+                audit_fields["jobs"] = str(removed_count)
+        return removed_count
 
-    async def _forget_queue(self, name: str) -> None:
-        """Delete the configs of a queue whose group and topics are gone. Other groups keep theirs, as in Kafka."""
+    async def _delete_configs_if_queue_is_gone(self, name: str) -> None:
+        """Delete the group configs of a queue if its share group and all its topics are deleted. Errors are logged.
+
+        Other groups keep their configs, as in Kafka. So the configs for consumer groups and streams groups stay.
+        """
         engine = self.engine
-        configs = self.engine.topics.configs
+        configs = engine.topics.configs
         try:
-            if configs.is_queue(name) and not isinstance(await engine.groups.get(name), ShareGroup):
-                await engine.topics.reload()
-                if not any(map(engine.topics.get, queues.topic_names(self.topics(), name))):
-                    own = [each for each in configs.of_group(name) if not each.startswith(("consumer.", "streams."))]
-                    await configs.change_group(name, {}, own, noted=False)
+            if not configs.is_queue(name) or isinstance(await engine.groups.get(name), ShareGroup):
+                return
+            await engine.topics.reload()
+            if any(engine.topics.get(topic) for topic in queues.topic_names(self.topics(), name)):
+                return
+            unset = [config for config in configs.of_group(name) if not config.startswith(("consumer.", "streams."))]
+            await configs.change_group(name, {}, unset, noted=False)
         except KafkaError as error:
             log.warning("Configs of the queue %s may be left: %s See `redbroker config --group`.", name, error.message)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
-        async with self.caller.changing("abort transaction", transactional_id=transactional_id) as logged:
-            if not (aborted := await self.engine.transactions.abort(transactional_id, number)):
-                logged.clear()
-        await finish(self.engine, transactional_id)
+        async with self.caller.changing("abort transaction", transactional_id=transactional_id) as audit_fields:
+            aborted = await self.engine.transactions.abort(transactional_id, number)
+            if not aborted:
+                audit_fields.clear()
+        await wait_until_finished(self.engine, transactional_id)
         return aborted
 
     async def forget_worker(self, address: str) -> bool:
-        """Expect a missing worker no longer. False if it is not missing."""
-        async with self.caller.changing("forget worker", worker=address) as logged:
-            if not (forgotten := await self.engine.workers.forget(address)):
-                logged.clear()
+        """Stop expecting that a missing worker returns. Return False if the worker with this address is not missing."""
+        async with self.caller.changing("forget worker", worker=address) as audit_fields:
+            forgotten = await self.engine.workers.forget(address)
+            if not forgotten:
+                audit_fields.clear()
         return forgotten
 
 
-def _moved(offsets: Mapping[TopicPartition, int]) -> dict[str, str]:
+def _describe_move(offsets: Mapping[TopicPartition, int]) -> dict[str, str]:
+    """Return the fields of the audit line for moved offsets."""
     return {"partitions": str(len(offsets)), "offsets": places(offsets)}

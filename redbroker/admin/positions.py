@@ -8,13 +8,12 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from redbroker.admin.counts import records_between
+from redbroker.admin.counts import count_records_between
 from redbroker.admin.lookups import find_topic
-from redbroker.admin.moments import is_future, moment_ms, moment_text
+from redbroker.admin.moments import format_time, is_future, parse_time_ms
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.base.units import time_ms
@@ -25,8 +24,9 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 STEPS_MAX = 20
-"""How often `last` goes back for records that transaction markers have replaced. Each step usually halves them."""
+"""How often a search for the last N records goes further back. Each step usually halves the missing records."""
 CENTURY_MS = range(946_684_800_000, 4_102_444_800_000)
+"""The years 2000 to 2099, in milliseconds since 1970."""
 Place = Literal["start", "end"] | int
 """A position in one partition, as programs name it."""
 
@@ -48,7 +48,7 @@ class Position:
 
     @classmethod
     def parse(cls, word: str) -> Position:
-        """The position that a word names; raises `UsageError` if it names none."""
+        """Parse `start`, `end`, `1500`, `-10` (the last ten) or `@TIME`. Raises `UsageError` for other words."""
         word = word.strip()
         if word in ("start", "beginning", "earliest"):
             return cls("start")
@@ -59,31 +59,32 @@ class Position:
         if re.fullmatch(r"\d{1,18}", word):
             return cls("offset", int(word))
         if word.startswith("@"):
-            return cls("time", _moment_ms(word[1:]))
+            return cls("time", _parse_time_or_age(word[1:]))
         raise UsageError(
             f"{word!r} is not a position: use start, end, OFFSET, -N (the last N) or @TIME (@2h, @2026-01-31T12:00)"
         )
 
     @property
-    def note(self) -> str:
-        """What a time in the future means: it can be a mistake, such as a wrong time zone. Empty for all others."""
+    def future_warning(self) -> str:
+        """A warning if this is a time in the future, which can be a mistake such as a wrong time zone. Else empty."""
         if self.kind != "time" or not is_future(self.value):
             return ""
-        return f"{moment_text(self.value)} is in the future, so it means the end, unless records have a later time"
+        return f"{format_time(self.value)} is in the future, so it means the end, unless records have a later time"
 
 
-def _moment_ms(word: str) -> int:
-    """`2h` ago, or a time that `moment_ms` reads."""
-    ago_ms = time_ms(word)
-    if ago_ms is not None:
-        return max(0, time.time_ns() // 1_000_000 - ago_ms)
+def _parse_time_or_age(word: str) -> int:
+    """Return milliseconds since 1970 for a time, or for an age such as `2h` (two hours ago). Raises `UsageError`."""
+    age_ms = time_ms(word)
+    if age_ms is not None:
+        now_ms = time.time_ns() // 1_000_000
+        return max(0, now_ms - age_ms)
     try:
-        return moment_ms(word)
+        return parse_time_ms(word)
     except ValueError:
         raise UsageError(f"@{word} is not a time: use @2h, @2026-01-31T12:00 or milliseconds since 1970") from None
 
 
-async def resolve(
+async def resolve_position(
     cluster: Cluster,
     topic: Topic,
     position: Position,
@@ -93,87 +94,132 @@ async def resolve(
     until: bool = False,
     committed: bool = False,
 ) -> dict[int, int]:
-    """The offset of the position in each of these partitions, between log start offset and high watermark.
+    """Return the offset of a position in each of these partitions, between log start offset and high watermark.
 
-    `current` has the offsets that a shift begins at. A time after the last record is the end. Raises `UsageError` if an
-    offset is a time: every log ends before it. `until`: that is as good as the end. `committed`: the last records
-    are those before the first open transaction, where readers stop.
+    A time after the last record means the end. A shift begins at the offsets in `current`. With `committed`, the last
+    N records are those before the first open transaction, where readers stop.
+
+    Raises `UsageError` for a partition that does not exist, and for an offset beyond all logs that looks like a time
+    without its `@`. With `until`, the position is where reading stops, and such an offset simply means the end.
     """
-    wanted = list(partitions)
-    for partition in wanted:
+    partitions = list(partitions)
+    for partition in partitions:
         if not 0 <= partition < topic.partitions:
             raise UsageError(topic.partition_error(partition))
-    bounds = [raised(bound) for bound in await cluster.bounds(topic, wanted)]
-    if position.kind == "last" and committed:
-        bounds = [log._replace(high_watermark=max(log.log_start_offset, log.last_stable_offset)) for log in bounds]
+    results = await cluster.load_bounds(topic, partitions)
+    logs = {partition: raised(result) for partition, result in zip(partitions, results, strict=True)}
+
     if position.kind == "time":
-        hits = map(raised, await cluster.find_time(topic, wanted, position.value))
-        offsets = [bound.high_watermark if hit is None else hit[0] for hit, bound in zip(hits, bounds, strict=True)]
-        return dict(zip(wanted, offsets, strict=True))
-    if position.kind == "shift":
-        before = current or {}
-        moved = [Position("offset", before[number] + position.value) for number in wanted]
-        return {each: _within(to, bound) for each, to, bound in zip(wanted, moved, bounds, strict=True)}
-    if position.kind == "offset" and not until:
-        _require_no_time(topic, position.value, bounds)
-    at = {each: _within(position, bound) for each, bound in zip(wanted, bounds, strict=True)}
-    return await _last(cluster, topic, position.value, at, bounds) if position.kind == "last" else at
-
-
-async def exact_offsets(cluster: Cluster, places: Mapping[TopicPartition, Place]) -> dict[TopicPartition, int]:
-    """The offset of each place. One outside of its log raises `PlaceError`."""
-    found = dict.fromkeys(places, 0)
-    for name in dict.fromkeys(at.topic for at in places):
-        topic = await find_topic(cluster, name)
-        wanted = [at for at in places if at.topic == name]
-        for at in wanted:
-            if not 0 <= at.partition < topic.partitions:
-                raise PlaceError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, topic.partition_error(at.partition))
-        for at, bound in zip(wanted, await cluster.bounds(topic, [at.partition for at in wanted]), strict=True):
-            start = raised(bound).log_start_offset
-            end = raised(bound).high_watermark
-            place = places[at]
-            found[at] = offset = start if place == "start" else end if place == "end" else place
-            if not isinstance(offset, int):
-                wrong = f'{place!r} is no place in {at}. Fix: pass an offset, "start" or "end".'
-                raise PlaceError(ErrorCode.OFFSET_OUT_OF_RANGE, wrong)
-            if not start <= offset <= end:
-                raise PlaceError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{at} has offsets {start} to {end}, not {place}.")
-    return found
-
-
-async def _last(
-    cluster: Cluster, topic: Topic, count: int, at: dict[int, int], bounds: Iterable[Bounds]
-) -> dict[int, int]:
-    """Where the last `count` records begin. `at` is where they would begin without transactions."""
-    logs = dict(zip(at, bounds, strict=True))
-    ends = {number: log.high_watermark for number, log in logs.items()}
-    left = dict(at)
-    for _ in range(STEPS_MAX):
-        left = {number: at[number] for number in left if at[number] > logs[number].log_start_offset}
-        found = await records_between(cluster, topic, left, ends)
-        left = {number: count - found[number] for number in left if found[number] < count}
-        if not left:
-            break
-        at |= {number: max(logs[number].log_start_offset, at[number] - missing) for number, missing in left.items()}
-    return at
-
-
-def _require_no_time(topic: Topic, offset: int, bounds: Iterable[Bounds]) -> None:
-    """Raise `UsageError` if all logs end before this offset, and the number is a time or a date of this century."""
-    if all(offset > bound.high_watermark for bound in bounds):
-        with suppress(ValueError):
-            if (time_ms := moment_ms(str(offset))) in CENTURY_MS:
-                raise UsageError(
-                    f"{topic.name} ends before offset {offset}; fix: for the time {moment_text(time_ms)}, use @{offset}"
-                )
-
-
-def _within(position: Position, bound: Bounds) -> int:
-    """The offset in one log; an offset outside it becomes its start or end."""
+        return await _resolve_time(cluster, topic, position.value, logs)
+    if position.kind == "last":
+        if committed:
+            logs = {partition: _cut_at_open_transaction(log) for partition, log in logs.items()}
+        return await _resolve_last(cluster, topic, position.value, logs)
     if position.kind == "start":
-        return bound.log_start_offset
+        return {partition: log.log_start_offset for partition, log in logs.items()}
     if position.kind == "end":
-        return bound.high_watermark
-    offset = bound.high_watermark - position.value if position.kind == "last" else position.value
-    return min(max(offset, bound.log_start_offset), bound.high_watermark)
+        return {partition: log.high_watermark for partition, log in logs.items()}
+    if position.kind == "shift":
+        current = current or {}
+        return {partition: _clamp(current[partition] + position.value, log) for partition, log in logs.items()}
+    if not until:
+        _reject_time_as_offset(topic, position.value, logs.values())
+    return {partition: _clamp(position.value, log) for partition, log in logs.items()}
+
+
+async def exact_offsets(cluster: Cluster, positions: Mapping[TopicPartition, Place]) -> dict[TopicPartition, int]:
+    """Return the offset of each position, which is "start", "end" or an offset, in the same order.
+
+    Raises `PlaceError` if a partition does not exist, or if an offset is outside of its log.
+    """
+    offsets = dict.fromkeys(positions, 0)  # the loop replaces the values, and keeps this order
+    for name in dict.fromkeys(topic_partition.topic for topic_partition in positions):
+        topic = await find_topic(cluster, name)
+        partitions = [partition for topic_name, partition in positions if topic_name == name]
+        for partition in partitions:
+            if not 0 <= partition < topic.partitions:
+                raise PlaceError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, topic.partition_error(partition))
+        results = await cluster.load_bounds(topic, partitions)
+        for partition, result in zip(partitions, results, strict=True):
+            topic_partition = TopicPartition(name, partition)
+            offsets[topic_partition] = _resolve_exact(topic_partition, positions[topic_partition], raised(result))
+    return offsets
+
+
+def _resolve_exact(partition: TopicPartition, position: Place, log: Bounds) -> int:
+    """Return the offset of "start", "end" or an offset in one log. Raises `PlaceError` if it is not in this log."""
+    start = log.log_start_offset
+    end = log.high_watermark
+    if position == "start":
+        offset = start
+    elif position == "end":
+        offset = end
+    else:
+        offset = position
+    if not isinstance(offset, int):
+        message = f'{position!r} is no position in {partition}. Fix: pass an offset, "start" or "end".'
+        raise PlaceError(ErrorCode.OFFSET_OUT_OF_RANGE, message)
+    if not start <= offset <= end:
+        raise PlaceError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{partition} has offsets {start} to {end}, not {position}.")
+    return offset
+
+
+async def _resolve_time(
+    cluster: Cluster, topic: Topic, timestamp_ms: int, logs: Mapping[int, Bounds]
+) -> dict[int, int]:
+    """Return the offset of each partition's first record at or after a time, or its end if it has no such record."""
+    results = await cluster.find_time(topic, list(logs), timestamp_ms)
+    offsets = {}
+    for (partition, log), result in zip(logs.items(), results, strict=True):
+        offset_and_time = raised(result)
+        offsets[partition] = log.high_watermark if offset_and_time is None else offset_and_time[0]
+    return offsets
+
+
+async def _resolve_last(cluster: Cluster, topic: Topic, count: int, logs: Mapping[int, Bounds]) -> dict[int, int]:
+    """Return the offset at which the last `count` records of each partition begin.
+
+    It first goes back by `count` offsets. Transaction markers and aborted records have offsets, too, so that can be too
+    few records. Then it goes further back by the number of missing ones, at most `STEPS_MAX` times.
+    """
+    ends = {partition: log.high_watermark for partition, log in logs.items()}
+    offsets = {partition: _clamp(log.high_watermark - count, log) for partition, log in logs.items()}
+    unsettled = list(logs)
+    for _ in range(STEPS_MAX):
+        starts = {
+            partition: offsets[partition]
+            for partition in unsettled
+            if offsets[partition] > logs[partition].log_start_offset
+        }
+        record_counts = await count_records_between(cluster, topic, starts, ends)
+        unsettled = [partition for partition in starts if record_counts[partition] < count]
+        if not unsettled:
+            break
+        for partition in unsettled:
+            missing_count = count - record_counts[partition]
+            offsets[partition] = max(logs[partition].log_start_offset, offsets[partition] - missing_count)
+    return offsets
+
+
+def _cut_at_open_transaction(log: Bounds) -> Bounds:
+    """Return the bounds with a high watermark that is where the first open transaction begins, if there is one."""
+    return log._replace(high_watermark=max(log.log_start_offset, log.last_stable_offset))
+
+
+def _reject_time_as_offset(topic: Topic, offset: int, logs: Iterable[Bounds]) -> None:
+    """Raise `UsageError` if all logs end before this offset, and the number is a time or a date of this century."""
+    if any(offset <= log.high_watermark for log in logs):
+        return
+    try:
+        timestamp_ms = parse_time_ms(str(offset))
+    except ValueError:
+        return
+    if timestamp_ms in CENTURY_MS:
+        raise UsageError(
+            f"{topic.name} ends before offset {offset}; fix: for the time {format_time(timestamp_ms)}, use @{offset}"
+        )
+
+
+def _clamp(offset: int, log: Bounds) -> int:
+    """Return the offset, or the start or the end of the log if the offset is outside of it."""
+    return min(max(offset, log.log_start_offset), log.high_watermark)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin import groups, topics
-from redbroker.admin.effects import effects, work_in
-from redbroker.admin.queues import change_queue, not_found, queue_snapshot
+from redbroker.admin.effects import effects, load_work
+from redbroker.admin.queues import build_not_found_error, change_queue, queue_snapshot
+from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queues import topic_names
 from redbroker.base.units import counted
 from redbroker.engine.metadata.configs import dlq_of
@@ -17,53 +18,78 @@ if TYPE_CHECKING:
 
 
 class Deletion(NamedTuple):
-    """What is left of a queue, and what is lost with it."""
+    """What still exists of a queue, and is deleted with it."""
 
     topics: list[str]
+    """In the order of their deletion: the dead letters first, and the main topic last."""
     has_group: bool
     effects: list[str]
+    """Sentences about the work that is lost."""
 
 
 async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
-    """Changes nothing. Raises NON_EMPTY_GROUP while workers run. It also finds the rest of a half deleted queue."""
+    """Return what `delete_queue` would delete, also the rest of a half deleted queue. This changes nothing.
+
+    Raises GROUP_ID_NOT_FOUND if nothing is left, NON_EMPTY_GROUP while workers run, and if a permission is missing.
+    """
     await cluster.reload_topics()
-    found = await cluster.report("group.offsets", queue)
-    known = cluster.topics()
-    names = [name for name in (dlq_of(queue), *reversed(topic_names(known, queue))) if name in known]
-    names = [
-        name for name in names if {("jobs", queue), ("letters", queue)} & {*await work_in(cluster, known[name], {})}
-    ]
-    has_group = bool(found and found["share"] and (names or not found["offsets"]))
+    group_offsets = await cluster.load_report(catalog.GROUP_OFFSETS, queue)
+    names = await _find_topics_of_queue(cluster, queue)
+    has_group = False
+    if group_offsets and group_offsets["share"]:
+        # A share group that has offsets, but no topic of a queue, reads other topics.
+        has_group = bool(names) or not group_offsets["offsets"]
     if not (names or has_group):
-        raise await not_found(cluster, queue)
+        raise await build_not_found_error(cluster, queue)
     await groups.require_deletable(cluster, queue)
     for name in names:
         cluster.caller.require_change(Permission.DELETE_TOPIC, name)
-    return Deletion(names, has_group, [each for name in names for each in await effects(cluster, "delete topic", name)])
+    sentences = []
+    for name in names:
+        sentences += await effects(cluster, "delete topic", name)
+    return Deletion(names, has_group, sentences)
+
+
+async def _find_topics_of_queue(cluster: Cluster, queue: str) -> list[str]:
+    """Return the topics with the dead letters and the jobs of a queue. A fitting name alone is not enough."""
+    all_topics = cluster.topics()
+    possible_names = [dlq_of(queue), *reversed(topic_names(all_topics, queue))]
+    existing_names = [name for name in possible_names if name in all_topics]
+    names = []
+    for name in existing_names:
+        work = await load_work(cluster, all_topics[name], ranges={})  # only the owners matter, so nothing is counted
+        if ("jobs", queue) in work or ("letters", queue) in work:
+            names.append(name)
+    return names
 
 
 async def delete_queue(cluster: Cluster, queue: str) -> Deletion:
-    """Delete all that `plan_deletion` finds. The group is last: without it, finished jobs would run again."""
+    """Delete the topics and the group of a queue, and return what they were.
+
+    The group is deleted last: without it, finished jobs would run again.
+    """
     plan = await plan_deletion(cluster, queue)
     for name in plan.topics:
         await topics.delete_topic(cluster, name)
-    await groups.delete_groups(cluster, [queue] * plan.has_group)
+    await groups.delete_groups(cluster, [queue] if plan.has_group else [])
     return plan
 
 
 async def plan_emptying(cluster: Cluster, queue: str) -> str:
-    """What `empty_queue` would do now."""
-    seen = await queue_snapshot(cluster, queue)
-    lost = {state: seen[state] for state in ("waiting", "delayed", "retrying")}
-    running = counted(seen["running"], "running job")
-    schedules = counted(len(seen["schedules"]), "schedule")
+    """Return two sentences about what `empty_queue` would remove now, and what it would keep."""
+    snapshot = await queue_snapshot(cluster, queue)
+    waiting = snapshot["waiting"] or 0
+    delayed = snapshot["delayed"] or 0
+    retrying = snapshot["retrying"] or 0
+    lost_jobs = counted(waiting + delayed + retrying, "unfinished job")
+    running_jobs = counted(snapshot["running"] or 0, "running job")
+    schedules = counted(len(snapshot["schedules"]), "schedule")
     return (
-        f"Queue {queue} loses {counted(sum(lost.values()), 'unfinished job')}:"
-        f" {', '.join(f'{count:,} {state}' for state, count in lost.items())}. It keeps"
-        f" {running}, {schedules} and its dead letters."
+        f"Queue {queue} loses {lost_jobs}: {waiting:,} waiting, {delayed:,} delayed, {retrying:,} retrying."
+        f" It keeps {running_jobs}, {schedules} and its dead letters."
     )
 
 
 async def empty_queue(cluster: Cluster, queue: str) -> int:
-    """Remove the jobs that do not run, also while workers run. Returns their number."""
+    """Remove the jobs of a queue that are not running, and return their number. Its workers may go on meanwhile."""
     return int(await change_queue(cluster, queue, "empty"))

@@ -1,21 +1,23 @@
 """Job queues: their current state, and how to cancel, start and pause their jobs.
 
 All functions for one queue raise GROUP_ID_NOT_FOUND, with a similar name if there is one. A `name` of a job is its
-unique text, its id, its record (`mails:0:42`), or the name of a schedule.
+unique string, its id, its record (`mails:0:42`), or the name of a schedule.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from redbroker.admin.lookups import quoted
+from redbroker.admin.lookups import quote_name
+from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queues import topic_names
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster, QueueChange
+    from redbroker.admin.reports.queues import JobPage, QueueSnapshot
 
 PERMISSIONS = {
     "cancel": (Permission.READ_GROUP, Permission.READ_TOPIC),
@@ -24,41 +26,49 @@ PERMISSIONS = {
     "pause": (Permission.ALTER_CONFIGS_GROUP,),
     "resume": (Permission.ALTER_CONFIGS_GROUP,),
 }
-"""On the group, and on its topics. As in Kafka: to finish a record, also to append one, and to set a config."""
+"""What each change needs: the first permission on the group of the queue, and the others on each of its topics.
+
+They are those that Kafka needs to finish a record, to append one (`run`), and to set a config (`pause`, `resume`).
+"""
 
 
 def permissions_for(change: str, queue: str, topics: Collection[str]) -> list[tuple[Permission, str]]:
-    """What a change of a queue needs. `topics` are all that exist."""
-    of_group, *of_topics = PERMISSIONS[change]
-    return [(of_group, queue), *((permission, name) for permission in of_topics for name in topic_names(topics, queue))]
+    """Return each (permission, group or topic) that a change of a queue needs. `topics` are all that exist."""
+    group_permission, *topic_permissions = PERMISSIONS[change]
+    required = [(group_permission, queue)]
+    for permission in topic_permissions:
+        required += [(permission, name) for name in topic_names(topics, queue)]
+    return required
 
 
-async def queue_names(cluster: Cluster) -> list[str]:
-    """The names of the queues that the caller sees."""
+async def list_queue_names(cluster: Cluster) -> list[str]:
+    """Return the sorted names of the queues whose group and topic the caller sees."""
     await cluster.reload_topics()  # an app may have just created one
-    names = [each.name for each in await cluster.groups(types=("share",)) if each.name in cluster.topics()]
-    return sorted(filter(cluster.caller.sees_topic, filter(cluster.caller.sees_group, names)))
+    share_groups = await cluster.groups(types=("share",))
+    names = [group.name for group in share_groups if group.name in cluster.topics()]
+    return sorted(name for name in names if cluster.caller.sees_group(name) and cluster.caller.sees_topic(name))
 
 
-async def not_found(cluster: Cluster, queue: str) -> KafkaError:
-    """GROUP_ID_NOT_FOUND, with a similar name that the caller sees."""
-    meant = did_you_mean(queue, await queue_names(cluster), "; `redbroker queue list` shows all queues.")
-    return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no queue {quoted(queue)}{meant}")
+async def build_not_found_error(cluster: Cluster, queue: str) -> KafkaError:
+    """Return GROUP_ID_NOT_FOUND for a queue. Its message suggests a similar name that the caller sees."""
+    names = await list_queue_names(cluster)
+    suggestion = did_you_mean(queue, names, "; `redbroker queue list` shows all queues.")
+    return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no queue {quote_name(queue)}{suggestion}")
 
 
-async def queue_snapshot(cluster: Cluster, queue: str) -> dict[str, Any]:
-    """The current state of a queue (`reports/queues.py`)."""
-    seen: dict[str, Any] | None = await cluster.report("queue", queue)
-    if seen is None:
-        raise await not_found(cluster, queue)
-    return seen
+async def queue_snapshot(cluster: Cluster, queue: str) -> QueueSnapshot:
+    """Load the current state of a queue. Raises GROUP_ID_NOT_FOUND."""
+    snapshot = await cluster.load_report(catalog.QUEUE_SNAPSHOT, queue)
+    if snapshot is None:
+        raise await build_not_found_error(cluster, queue)
+    return snapshot
 
 
-async def queue_jobs(cluster: Cluster, queue: str, state: str, after: str = "", limit: int = 50) -> dict[str, Any]:
-    """A page of the jobs in one state (`redbroker/jobs/listing.py`)."""
-    page: dict[str, Any] | None = await cluster.report("queue.jobs", queue, state=state, after=after, limit=str(limit))
+async def load_jobs(cluster: Cluster, queue: str, state: str, after: str = "", limit: int = 50) -> JobPage:
+    """Return a page of a queue's jobs in one state. `after` is the `next` of the page before."""
+    page = await cluster.load_report(catalog.QUEUE_JOBS, queue, state=state, after=after, limit=str(limit))
     if page is None:
-        raise await not_found(cluster, queue)
+        raise await build_not_found_error(cluster, queue)
     return page
 
 
@@ -69,39 +79,48 @@ async def cancel_job(cluster: Cluster, queue: str, name: str) -> None:
     """Cancel a job, or delete a schedule. Raises `UsageError` if there is none, or if the job cannot be stopped."""
     if await change_queue(cluster, queue, "cancel", name) == "running":
         raise UsageError(
-            f"job {quoted(name)} runs, and cannot be stopped, because it was sent without result=; fix: wait for its"
-            " end, or pause the queue, stop its process, and cancel the job then"
+            f"job {quote_name(name)} runs, and cannot be stopped, because it was sent without result=; fix: wait for"
+            " its end, or pause the queue, stop its process, and cancel the job then"
         )
 
 
 async def run_job(cluster: Cluster, queue: str, name: str) -> None:
-    """End the delay or the pause of a job; a schedule sends one more. Raises `UsageError` if none waits."""
+    """Make a job due now, by ending its delay or its backoff before a retry. A schedule sends one more job.
+
+    Raises `UsageError` if no job with this name waits.
+    """
     if await change_queue(cluster, queue, "run", name) == "running":
-        raise UsageError(f"job {quoted(name)} runs already")
+        raise UsageError(f"job {quote_name(name)} runs already")
 
 
 async def pause_queue(cluster: Cluster, queue: str) -> bool:
-    """Let no process begin a job. False if the queue was paused already."""
+    """Let no process begin a job of this queue. Return False if it was paused already."""
     return await change_queue(cluster, queue, "pause") == "done"
 
 
 async def resume_queue(cluster: Cluster, queue: str) -> bool:
-    """End a pause. False if there was none."""
+    """End the pause of a queue. Return False if it was not paused."""
     return await change_queue(cluster, queue, "resume") == "done"
 
 
 async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: str = "") -> str:
-    """Check the permissions, and make a change. Returns its outcome."""
+    """Check the permissions, change a queue or its job `name`, and return the outcome of `Cluster.change_queue`.
+
+    Raises `UsageError` if there is no such job, and GROUP_ID_NOT_FOUND if there is no such queue, except for `cancel`:
+    then that is a `UsageError`, too.
+    """
     await cluster.reload_topics()
     for permission, resource in permissions_for(change, queue, cluster.topics()):
         cluster.caller.require_change(permission, resource)
     outcome = await cluster.change_queue(queue, change, name)
     if outcome == "no queue":
-        error = await not_found(cluster, queue)
-        raise UsageError(error.message) if change == "cancel" else error  # scripts know its exit code
+        error = await build_not_found_error(cluster, queue)
+        if change == "cancel":
+            raise UsageError(error.message)  # scripts of users depend on this exit code
+        raise error
     if outcome == "unknown":
         raise UsageError(
-            f"queue {queue} has no schedule and no waiting job {quoted(name) or repr(name)}; it may have ended."
+            f"queue {queue} has no schedule and no waiting job {quote_name(name) or repr(name)}; it may have ended."
             f" `redbroker queue jobs {queue}` lists the jobs, and `redbroker queue describe {queue}` the schedules"
         )
     return outcome

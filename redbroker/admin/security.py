@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.admin.cluster import ClusterSecurity
-from redbroker.admin.users import password_fields, removed_fields
+from redbroker.admin.users import build_password_fields, build_removal_fields
 from redbroker.base.errors import KafkaError
 from redbroker.security.acls import AclBinding, unpack_acls
 from redbroker.security.changes import described
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class StoredSecurity(ClusterSecurity):
-    """Those in Redis."""
+    """The users, ACLs and quotas in Redis."""
 
     def __init__(self, stored: Security, caller: Caller) -> None:
         self._stored = stored
@@ -35,24 +35,30 @@ class StoredSecurity(ClusterSecurity):
             failure = error
             raise
         finally:
-            for table, fields in () if self._caller.has_notes else tables.items():
-                for field, value in fields.items():
-                    await self._caller.changed(**described(table, field, value), failure=failure)
+            if not self._caller.is_audited_by_scripts:
+                await self._write_audit_lines(tables, failure)
 
-    async def users(self) -> dict[str, list[Mechanism]]:
+    async def _write_audit_lines(self, tables: Mapping[str, Fields], failure: KafkaError | None) -> None:
+        """Log each changed field. After a `failure`, only if the change may be stored in spite of it."""
+        for table, fields in tables.items():
+            for field, value in fields.items():
+                await self._caller.changed(**described(table, field, value), failure=failure)
+
+    async def load_users(self) -> dict[str, list[Mechanism]]:
         await self._stored.load()
-        return {name: [*credentials] for name, credentials in users_of(self._stored.users).items()}
+        return {name: list(credentials) for name, credentials in users_of(self._stored.users).items()}
 
     async def set_password(self, name: str, password: str, mechanisms: Collection[Mechanism]) -> None:
-        fields = password_fields(name, password, mechanisms)
+        new_fields = build_password_fields(name, password, mechanisms)
         await self._stored.load()
-        await self.change(users=removed_fields(self._stored.users, [name]) | fields)
+        removed_fields = build_removal_fields(self._stored.users, [name])
+        await self.change(users=removed_fields | new_fields)
 
     async def delete_users(self, names: Collection[str]) -> None:
         await self._stored.load()
-        await self.change(users=removed_fields(self._stored.users, names))
+        await self.change(users=build_removal_fields(self._stored.users, names))
 
-    async def acls(self) -> list[AclBinding]:
+    async def load_acls(self) -> list[AclBinding]:
         await self._stored.load()
         return [acl for acl in unpack_acls(self._stored.acls).values() if acl]
 
@@ -62,9 +68,10 @@ class StoredSecurity(ClusterSecurity):
     async def remove_acls(self, acls: Collection[AclBinding]) -> None:
         await self.change(acls={acl.pack(): None for acl in acls})
 
-    async def quotas(self) -> Quotas:
+    async def load_quotas(self) -> Quotas:
         await self._stored.load()
         return unpack_quotas(self._stored.quotas)
 
     async def change_quotas(self, entity: QuotaEntity, values: Mapping[str, float | None]) -> None:
-        await self.change(quotas=pack_quotas({(entity, key): value for key, value in values.items()}))
+        quotas = {(entity, key): value for key, value in values.items()}
+        await self.change(quotas=pack_quotas(quotas))

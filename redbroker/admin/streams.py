@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.admin.positions import Position, resolve
-from redbroker.admin.reports.applications import applications_of, described
+from redbroker.admin.positions import Position, resolve_position
+from redbroker.admin.reports import catalog
+from redbroker.admin.reports.applications import described, get_application_store
 from redbroker.base.errors import raised
 from redbroker.engine.streams.stored_state import delete_state
 from redbroker.streams.description import Application
@@ -15,37 +16,46 @@ if TYPE_CHECKING:
 
 
 async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict[str, list[int]]:
-    """Let an application without members begin anew at a position. Returns its first offsets in each topic.
+    """Delete the state of a stream application without members, and let it begin anew at a position.
 
-    Tables begin at their start: a row that has not changed since is still needed.
+    Return its first offsets: topic -> the offset of each partition. The topics of tables begin at their start, because
+    a row that has not changed since the position is still needed.
     """
-    before = await described(cluster.engine, name)
-    after = Application(id=name, tables=before.tables)
-    sources = {topic for part in before.parts for topic in {*part.topics} - {*part.internal}} | before.starts.keys()
-    for each in sorted(sources):
-        if topic := cluster.topics().get(each):
-            position = Position.parse("start") if each in before.tables else to
-            after.starts[each] = list((await resolve(cluster, topic, position, range(topic.partitions))).values())
-    await _delete_state(cluster, before, "reset stream application")
-    await applications_of(cluster.engine).change(name, lambda _: after.model_dump_json().encode())
-    return after.starts
+    application = await described(cluster.engine, name)
+    reset = Application(id=name, tables=application.tables)
+    source_topics = set(application.starts)
+    for subtopology in application.parts:
+        source_topics |= set(subtopology.topics) - set(subtopology.internal)
+    for topic_name in sorted(source_topics):
+        if topic := cluster.topics().get(topic_name):
+            position = Position("start") if topic_name in application.tables else to
+            offsets = await resolve_position(cluster, topic, position, range(topic.partitions))
+            reset.starts[topic_name] = list(offsets.values())
+    await _delete_state(cluster, application, audited_as="reset stream application")
+    await get_application_store(cluster.engine).change(name, lambda _: reset.model_dump_json().encode())
+    return reset.starts
 
 
 async def delete_application(cluster: OverRedis, name: str) -> None:
-    """Delete an application without members."""
-    await _delete_state(cluster, await described(cluster.engine, name), "delete stream application")
-    await applications_of(cluster.engine).delete(name)  # this comes last: an interrupted call can be repeated
+    """Delete a stream application without members: its state, and then its description."""
+    application = await described(cluster.engine, name)
+    await _delete_state(cluster, application, audited_as="delete stream application")
+    await get_application_store(cluster.engine).delete(name)  # this comes last: an interrupted call can be repeated
 
 
-async def _delete_state(cluster: OverRedis, application: Application, change: str) -> None:
-    """Delete the stores, the internal topics and the offsets."""
+async def _delete_state(cluster: OverRedis, application: Application, *, audited_as: str) -> None:
+    """Delete the stores, the internal topics and the group of an application, and write one audit line.
+
+    Raises NON_EMPTY_GROUP if it has members.
+    """
     engine = cluster.engine
     name = application.id
-    await cluster.report("group.require_empty", name)
+    await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     await delete_state(engine.storage, engine.settings.key_prefix, name)
-    for topic in {each for part in application.parts for each in part.internal if each in cluster.topics()}:
+    internal_topics = {topic for subtopology in application.parts for topic in subtopology.internal}
+    for topic in internal_topics & cluster.topics().keys():
         await cluster.delete_topic(topic)
     if await engine.groups.get(name) is not None:
         for result in await engine.groups.delete([name]):
             raised(result)
-    await cluster.caller.changed(change, application=name)
+    await cluster.caller.changed(audited_as, application=name)

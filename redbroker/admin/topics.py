@@ -1,4 +1,4 @@
-"""What operators ask about topics, and their changes. Each change first checks the right and its guards."""
+"""What operators ask about topics, and their changes. Each change first checks the permission and its guards."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.admin.cluster import RefusedError
-from redbroker.admin.counts import records_between
-from redbroker.admin.lookups import find_topic, topic_named
-from redbroker.admin.moments import is_future, moment_text
-from redbroker.admin.positions import Position, resolve
+from redbroker.admin.counts import count_records_between
+from redbroker.admin.lookups import find_topic, get_topic
+from redbroker.admin.moments import format_time, is_future
+from redbroker.admin.positions import Position, resolve_position
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.security.permissions import Permission
@@ -25,84 +26,104 @@ from redbroker.settings.kafka_configs.values import (
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.topics import TopicReader
     from redbroker.engine import Engine
     from redbroker.engine.log.log import Bounds
     from redbroker.engine.metadata.topic import Topic
 
-DAMAGED = {ErrorCode.CORRUPT_MESSAGE, ErrorCode.UNKNOWN_SERVER_ERROR}
-"""The errors for partitions of which Redis has lost something, or something else under their keys."""
+DAMAGE_ERRORS = {ErrorCode.CORRUPT_MESSAGE, ErrorCode.UNKNOWN_SERVER_ERROR}
+"""The errors of a partition of which Redis has lost something, or whose keys hold something else."""
 
 
 async def bounds_of(cluster: Cluster, topic: Topic) -> list[Bounds]:
-    """The bounds of every partition of a topic; the first error is raised."""
-    return [raised(bound) for bound in await cluster.bounds(topic, range(topic.partitions))]
+    """Load the bounds of every partition of a topic. If some cannot be read, the first error is raised."""
+    results = await cluster.load_bounds(topic, range(topic.partitions))
+    return [raised(result) for result in results]
 
 
-async def bucket_bytes(cluster: Cluster, topic: Topic) -> list[int]:
-    """The bytes of each partition in the bucket. Redis can have the newest of these records, too."""
-    return await cluster.report("topic.bucket_bytes", topic.name) or [0] * topic.partitions
+async def load_bucket_bytes(cluster: Cluster, topic: Topic) -> list[int]:
+    """Return the bytes that each partition has in the bucket. Redis can have the newest of these records, too."""
+    bucket_bytes = await cluster.load_report(catalog.TOPIC_BUCKET_BYTES, topic.name)
+    return bucket_bytes or [0] * topic.partitions
 
 
-async def record_counts(cluster: Cluster, topic: Topic, bounds: Sequence[Bounds]) -> list[int]:
-    """How many records of each partition consumers can read."""
-    starts = {number: each.log_start_offset for number, each in enumerate(bounds)}
-    ends = {number: each.high_watermark for number, each in enumerate(bounds)}
-    return [*(await records_between(cluster, topic, starts, ends)).values()]
+async def count_readable_records(cluster: Cluster, topic: Topic, bounds: Sequence[Bounds]) -> list[int]:
+    """Count the records that consumers can read in each partition. `bounds` are those of all partitions."""
+    starts = {partition: log.log_start_offset for partition, log in enumerate(bounds)}
+    ends = {partition: log.high_watermark for partition, log in enumerate(bounds)}
+    counts = await count_records_between(cluster, topic, starts, ends)
+    return list(counts.values())
 
 
-async def records_in(cluster: Cluster, topic: Topic) -> int:
-    """All records up to the log end offset, also those that consumers cannot read yet.
+async def count_all_records(cluster: Cluster, topic: Topic) -> int:
+    """Count the records of a topic up to the log end offsets, also those that consumers cannot read yet.
 
-    A damaged partition has none, because consumers cannot read them any more.
+    A damaged partition counts as empty, because consumers cannot read it any more.
     """
-    found = await cluster.bounds(topic, range(topic.partitions))
-    bounds = {
-        number: raised(each)
-        for number, each in enumerate(found)
-        if not (isinstance(each, KafkaError) and each.code in DAMAGED)
-    }
-    hidden = sum(each.log_end_offset - each.high_watermark for each in bounds.values())
-    starts = {number: each.log_start_offset for number, each in bounds.items()}
-    ends = {number: each.high_watermark for number, each in bounds.items()}
-    return hidden + sum((await records_between(cluster, topic, starts, ends)).values())
+    results = await cluster.load_bounds(topic, range(topic.partitions))
+    starts = {}
+    ends = {}
+    unconfirmed_count = 0
+    for partition, result in enumerate(results):
+        if isinstance(result, KafkaError) and result.code in DAMAGE_ERRORS:
+            continue
+        log = raised(result)
+        starts[partition] = log.log_start_offset
+        ends[partition] = log.high_watermark
+        unconfirmed_count += log.log_end_offset - log.high_watermark
+    readable_counts = await count_records_between(cluster, topic, starts, ends)
+    return unconfirmed_count + sum(readable_counts.values())
 
 
 async def configs_of(cluster: Cluster, topic: Topic, *, readable: bool) -> list[Described]:
-    """All configs of a topic, with the values in effect. `readable`: as `readable_configs`."""
-    found = await cluster.report("topic.configs", topic.name)
-    described = describe_topic(topic.configs, found["dynamic"], found["static"])
-    return _with_copies(described, found["copies"]) if readable else described
+    """Load all configs of a topic, with the values in effect.
+
+    With `readable`, they are for people: the default of min.insync.replicas says in words what acks=all waits for.
+    """
+    report = await cluster.load_report(catalog.TOPIC_CONFIGS, topic.name)
+    configs = describe_topic(topic.configs, report["dynamic"], report["static"])
+    return _replace_default_copies(configs, report["copies"]) if readable else configs
 
 
-def readable_configs(engine: Engine, topic: Topic) -> list[Described]:
-    """The same for people. Kafka's default of min.insync.replicas is 1, but acks=all waits for all copies."""
-    from redbroker.admin.reports.topics import default_copies
+def describe_configs_for_people(engine: Engine, topic: Topic) -> list[Described]:
+    """Return all configs of a topic with the values in effect, and the default of min.insync.replicas in words.
 
-    described = describe_topic(topic.configs, engine.topics.configs.broker, static_configs(engine.settings))
-    return _with_copies(described, default_copies(engine))
+    Kafka's default is 1, which would mislead: here, acks=all waits for all copies.
+    """
+    from redbroker.admin.reports.topics import describe_default_copies
+
+    configs = describe_topic(topic.configs, engine.topics.configs.broker, static_configs(engine.settings))
+    return _replace_default_copies(configs, describe_default_copies(engine))
 
 
-def _with_copies(described: Iterable[Described], copies: str) -> list[Described]:
-    return [
-        each._replace(value=copies)
-        if each.name == "min.insync.replicas" and each.source == ConfigSource.DEFAULT
-        else each
-        for each in described
+def _replace_default_copies(configs: Iterable[Described], copies_description: str) -> list[Described]:
+    """Return the configs with this description as the value of min.insync.replicas, if that has its default."""
+    replaced = []
+    for config in configs:
+        if config.name == "min.insync.replicas" and config.source == ConfigSource.DEFAULT:
+            config = config._replace(value=copies_description)
+        replaced.append(config)
+    return replaced
+
+
+async def load_deletion_warnings(cluster: Cluster, name: str) -> list[str]:
+    """Return a sentence for each stream application that reads a topic, and one for all that the caller may not see."""
+    reader_ids = [reader["id"] for reader in await _load_readers(cluster, name)]
+    warnings = [
+        f"The stream application {reader_id} reads {name}." for reader_id in reader_ids if reader_id is not None
     ]
+    if None in reader_ids:
+        warnings.append(f"A stream application that you may not see reads {name}.")
+    return warnings
 
 
-async def deletion_warnings(cluster: Cluster, name: str) -> list[str]:
-    """Who still needs a topic, as sentences."""
-    readers = [each for each, _ in await _applications(cluster, name)]
-    hidden = [f"A stream application that you may not see reads {name}."] * (None in readers)
-    return [f"The stream application {each} reads {name}." for each in readers if each is not None] + hidden
-
-
-async def _applications(cluster: Cluster, name: str) -> list[tuple[str | None, bool]]:
-    """The stream applications that read a topic, and whether they have state for it. A hidden one has no id."""
-    found = await cluster.report("topic.applications", name)
-    sees = cluster.caller.sees_group
-    return [(each["id"] if each["id"] and sees(each["id"]) else None, each["has_state"]) for each in found]
+async def _load_readers(cluster: Cluster, name: str) -> list[TopicReader]:
+    """Return the stream applications that read a topic. Those that the caller may not see have the id None."""
+    readers = await cluster.load_report(catalog.TOPIC_APPLICATIONS, name)
+    for reader in readers:
+        if not (reader["id"] and cluster.caller.sees_group(reader["id"])):
+            reader["id"] = None
+    return readers
 
 
 # --- changes ------------------------------------------------------------------------------------------------------
@@ -117,7 +138,10 @@ async def create_topic(
     if_not_exists: bool = False,
     dry_run: bool = False,
 ) -> Topic | None:
-    """Create a topic. Times and sizes in `configs` can have units. With `if_not_exists`, None if it exists."""
+    """Create a topic, and return it. Times and sizes in `configs` can have units.
+
+    If it exists, raise TOPIC_ALREADY_EXISTS, or with `if_not_exists`, return None.
+    """
     try:
         return await cluster.create_topic(name, partitions, without_units(configs), validate_only=dry_run)
     except KafkaError as error:
@@ -127,7 +151,7 @@ async def create_topic(
 
 
 async def delete_topic(cluster: Cluster, name: str) -> None:
-    """Delete a topic with its records. Show its `effects` first."""
+    """Delete a topic with its records. Callers first show what that does to jobs and streams (effects.py)."""
     cluster.caller.require_change(Permission.DELETE_TOPIC, name)
     await find_topic(cluster, name)
     await cluster.delete_topic(name)
@@ -139,34 +163,43 @@ async def alter_configs(
     """Use the defaults of the configs in `unset` again, then set those in `put`. Times and sizes can have units."""
     cluster.caller.require_change(Permission.ALTER_CONFIGS_TOPIC, name)
     topic = await find_topic(cluster, name)
-    for each in unset:
-        if each not in topic.configs:  # a later version may have set it
-            check_topic_config(each)
+    for config in unset:
+        if config not in topic.configs:  # one that a later version has set can be removed, although it is unknown here
+            check_topic_config(config)
     return await cluster.alter_configs(name, without_units(put), unset, validate_only=dry_run)
 
 
 async def add_partitions(cluster: Cluster, name: str, to: int, *, dry_run: bool = False, force: bool = False) -> int:
-    """Raise the number of partitions of a topic. Returns the number before.
+    """Increase the number of partitions of a topic to `to`, and return the number that it had before.
 
-    Raises `RefusedError` if a stream application has state for its partitions, because keys would move to others.
+    Unless `force` is set, raise `RefusedError` if a stream application has state for its partitions, because keys would
+    move to other partitions.
     """
     cluster.caller.require_change(Permission.ALTER_TOPIC, name)
-    before = (await find_topic(cluster, name)).partitions
-    for reader, has_state in () if force or to <= before else await _applications(cluster, name):
-        if has_state and reader is None:
-            raise RefusedError(f"a stream application that you may not see has state for the partitions of {name}")
-        if has_state:
-            raise RefusedError(
-                f"the stream application {reader} has state for the partitions of {name}, and keys would move to"
-                f" others; fix: redbroker streams reset {reader}, or streams delete {reader}. Old records stay where"
-                " they are, so an app that reads them again needs .repartition()"
-            )
+    topic = await find_topic(cluster, name)
+    if to > topic.partitions and not force:
+        await _require_no_stream_state(cluster, name)
     await cluster.add_partitions(name, to, validate_only=dry_run)
-    return before
+    return topic.partitions
+
+
+async def _require_no_stream_state(cluster: Cluster, name: str) -> None:
+    """Raise `RefusedError` if a stream application has state for the partitions of a topic."""
+    for reader in await _load_readers(cluster, name):
+        if not reader["has_state"]:
+            continue
+        application = reader["id"]
+        if application is None:
+            raise RefusedError(f"a stream application that you may not see has state for the partitions of {name}")
+        raise RefusedError(
+            f"the stream application {application} has state for the partitions of {name}, and keys would move to"
+            f" others; fix: redbroker streams reset {application}, or streams delete {application}. Old records stay"
+            " where they are, so an app that reads them again needs .repartition()"
+        )
 
 
 def require_deletable_records(topic: Topic) -> None:
-    """Raise `RefusedError` if the records of a topic must not be deleted, as DeleteRecords does in Kafka."""
+    """Raise `RefusedError` if a topic is only compacted. Kafka's DeleteRecords refuses such topics, too."""
     if topic.compacted and not topic.deleting:
         raise RefusedError(
             f"{topic.name} is compacted: it keeps the newest record of each key; fix: set its config cleanup.policy to"
@@ -177,17 +210,21 @@ def require_deletable_records(topic: Topic) -> None:
 async def plan_trim(
     cluster: Cluster, topic: Topic, before: Position, partitions: Iterable[int]
 ) -> tuple[dict[int, int], dict[int, int]]:
-    """The first offset to keep, and the number of records that are deleted, of each partition. Changes nothing."""
+    """Plan to delete the records before a position, without changing anything.
+
+    Return two dicts by partition: the first offset to keep, and the number of records that would be deleted.
+    """
     if before.kind == "last":
         raise UsageError("--before takes an offset, @TIME or end")
     if before.kind == "time" and is_future(before.value):
-        raise UsageError(f"{moment_text(before.value)} is in the future; fix: to delete all records, use end")
+        raise UsageError(f"{format_time(before.value)} is in the future; fix: to delete all records, use end")
     require_deletable_records(topic)
-    targets = await resolve(cluster, topic, before, partitions)
+    new_starts = await resolve_position(cluster, topic, before, partitions)
     bounds = await bounds_of(cluster, topic)
-    starts = {index: bounds[index].log_start_offset for index in targets}
-    ends = {index: min(target, bounds[index].high_watermark) for index, target in targets.items()}
-    return targets, await records_between(cluster, topic, starts, ends)
+    starts = {partition: bounds[partition].log_start_offset for partition in new_starts}
+    ends = {partition: min(offset, bounds[partition].high_watermark) for partition, offset in new_starts.items()}
+    deleted_counts = await count_records_between(cluster, topic, starts, ends)
+    return new_starts, deleted_counts
 
 
 async def trim(
@@ -197,24 +234,23 @@ async def trim(
     force: bool = False,
     emptied: Collection[TopicPartition] = (),
 ) -> dict[TopicPartition, int]:
-    """Delete the records before these offsets. Returns the new log start offsets. A refused call deletes nothing.
+    """Delete the records before these offsets, and return the new log start offsets.
 
-    Those of the partitions that are `emptied` also lose their delayed jobs.
+    The partitions in `emptied` also lose their delayed jobs. All topics are checked first, so a refused call deletes
+    nothing. If a partition fails, its error is raised after all topics were trimmed.
     """
-    targets = defaultdict[str, dict[int, int]](dict)
-    for at, offset in before.items():
-        targets[at.topic][at.partition] = offset
-    for name in targets:
+    offsets_by_topic = defaultdict[str, dict[int, int]](dict)
+    for (name, partition), offset in before.items():
+        offsets_by_topic[name][partition] = offset
+    for name in offsets_by_topic:
         cluster.caller.require_change(Permission.DELETE_TOPIC, name)
         topic = await find_topic(cluster, name)
         if not force:
             require_deletable_records(topic)
     await cluster.remove_delayed(before.keys() & emptied)
-    starts = {
-        TopicPartition(name, number): start
-        for name, offsets in targets.items()
-        for number, start in zip(
-            offsets, await cluster.delete_records(topic_named(cluster, name), offsets), strict=True
-        )
-    }
-    return {at: raised(starts[at]) for at in before}
+    results = {}
+    for name, offsets in offsets_by_topic.items():
+        topic_results = await cluster.delete_records(get_topic(cluster, name), offsets)
+        for partition, result in zip(offsets, topic_results, strict=True):
+            results[TopicPartition(name, partition)] = result
+    return {topic_partition: raised(results[topic_partition]) for topic_partition in before}

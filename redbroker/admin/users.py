@@ -19,14 +19,18 @@ def check_password(password: str, nbytes: int) -> None:
         raise UsageError("the password must be one line without control characters")
 
 
-def password_fields(name: str, password: str, mechanisms: Collection[Mechanism]) -> dict[str, str | None]:
-    """Return the fields of a user with a new password. Add them to `removed_fields`, or the old one may stay valid."""
-    return {
-        field_of(each, name): derive(each, password, ITERATIONS_NEW).pack() if each in mechanisms else None
-        for each in Mechanism
-    }
+def build_password_fields(name: str, password: str, mechanisms: Collection[Mechanism]) -> dict[str, str | None]:
+    """Return the stored fields that give a user this password for these mechanisms. None removes those of the others.
+
+    Store them on top of `build_removal_fields`, or the old password may stay valid.
+    """
+    fields: dict[str, str | None] = {}
+    for mechanism in Mechanism:
+        field = field_of(mechanism, name)
+        fields[field] = derive(mechanism, password, ITERATIONS_NEW).pack() if mechanism in mechanisms else None
+    return fields
 
 
-def removed_fields(users: Users, names: Iterable[str]) -> dict[str, str | None]:
-    """Return the fields that remove all passwords of these users."""
+def build_removal_fields(users: Users, names: Iterable[str]) -> dict[str, str | None]:
+    """Return each stored field with a password of these users, with the value None, which removes it."""
     return {field: None for name in names for field in fields_of(users, name)}

@@ -29,16 +29,17 @@ from redbroker.cli.shared import (
     with_cluster,
 )
 from redbroker.operations.acls import (
+    Resource,
+    build_acl_row,
+    build_acls,
+    build_filters,
     check_resource,
-    filters_of,
-    grouped,
-    kind_name,
-    ordered,
-    resources_of,
-    row_of,
-    wanted_acls,
+    format_resource_type,
+    group_acls,
+    parse_resources,
+    sort_acls,
 )
-from redbroker.operations.names import principal_of, user_name
+from redbroker.operations.names import format_principal, parse_user_name
 from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     AclBinding,
@@ -93,29 +94,29 @@ def add(
     dry_run: DryRunOption = False,
 ) -> None:
     """Allow a user something, for example: redbroker acl add alice --consumer --topic orders --group billing."""
-    resources = resources_of(topic, group, transactional_id, cluster)
-    acls = wanted_acls(user, producer, consumer, operation, resources, host, deny)
+    resources = parse_resources(topic, group, transactional_id, cluster)
+    acls = build_acls(user, producer, consumer, operation, resources, host, deny)
     "".join(map(str, acls)).encode()  # raises for bytes that are not UTF-8
     for resource in resources:
         warn(check_resource(*resource))
 
     async def work(cluster: Cluster) -> bool:
         security = cluster.security
-        if not (known := name in await security.users()) and name != "*":
+        if not (known := name in await security.load_users()) and name != "*":
             check_one_name(name, "acl add")
         if not dry_run:
             await security.add_acls(acls)
-        for each in [] if deny else await security.acls():
+        for each in [] if deny else await security.load_acls():
             if each.permission is PermissionType.DENY and any(overrides(each, acl) for acl in acls):
                 print(f"note: this ACL still wins: {printable(str(each))}; fix: acl remove … --deny", file=sys.stderr)
         return known
 
-    name = user_name(user)
+    name = parse_user_name(user)
     known = (dry_run and not is_doubtful(name)) or with_cluster(cluster_settings(storage), work)
     print_acls(acls, output, "")
     for kind, _, resource_name in resources:
         if kind not in {acl.resource_type for acl in acls}:
-            sentence = f"these flags contain no right for the {kind_name(kind)} {printable(resource_name)}"
+            sentence = f"these flags contain no right for the {format_resource_type(kind)} {printable(resource_name)}"
             print(f"note: {sentence}; fix: add {USUAL_FLAGS.get(kind.name, '--operation NAME')}", file=sys.stderr)
     if not (known or "=" in name or name in ("*", "ANONYMOUS")):
         print(
@@ -136,20 +137,23 @@ def list_acls(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the ACLs: all, or those that apply to a user, a topic or another resource."""
-    resources = resources_of(topic, group, transactional_id, cluster)
+    resources = parse_resources(topic, group, transactional_id, cluster)
     applying = [
-        (kind, PatternType.MATCH if pattern_type is PatternType.LITERAL else pattern_type, name)
+        Resource(kind, PatternType.MATCH if pattern_type is PatternType.LITERAL else pattern_type, name)
         for kind, pattern_type, name in resources
     ]
-    filters = filters_of(user, applying) + (filters_of("*", applying) if user else [])
+    filters = build_filters(user, applying) + (build_filters("*", applying) if user else [])
     settings = cluster_settings(storage)
     acls = with_cluster(settings, lambda cluster: selected(cluster, filters))
     nothing = (
         "no such ACLs" if user or resources else "no ACLs yet: `redbroker acl add --help` shows how to allow something"
     )
     print_acls(acls, output, in_storage(nothing, settings))
-    if user and principal_of(user) in settings.super_users:
-        print(f"{user_name(user)} is in super_users, so it may do everything, whatever the ACLs are", file=sys.stderr)
+    if user and format_principal(user) in settings.super_users:
+        print(
+            f"{parse_user_name(user)} is in super_users, so it may do everything, whatever the ACLs are",
+            file=sys.stderr,
+        )
 
 
 @app.command()
@@ -170,7 +174,7 @@ def remove(
     dry_run: DryRunOption = False,
 ) -> None:
     """Remove ACLs: with the flags of `add`, what it added; else all of a user, or all with these resource names."""
-    resources = resources_of(topic, group, transactional_id, cluster)
+    resources = parse_resources(topic, group, transactional_id, cluster)
     exact = producer or consumer or operation or host or deny
     if exact and not user:
         raise UsageError("remove needs the user; fix: add it, or name only topics, groups and other resources")
@@ -179,11 +183,11 @@ def remove(
     settings = cluster_settings(storage)
 
     async def look(cluster: Cluster) -> list[AclBinding]:
-        acls = await selected(cluster, filters_of(user, resources))
+        acls = await selected(cluster, build_filters(user, resources))
         if not exact:
             return acls
         assert user
-        wanted = wanted_acls(user, producer, consumer, operation, resources, host, deny)
+        wanted = build_acls(user, producer, consumer, operation, resources, host, deny)
         return [acl for acl in acls if acl in wanted]
 
     acls = with_cluster(settings, look)
@@ -223,13 +227,13 @@ def is_doubtful(name: str) -> bool:
 
 async def selected(cluster: Cluster, filters: list[AclFilter]) -> list[AclBinding]:
     """Return the stored ACLs that a filter matches."""
-    return [acl for acl in await cluster.security.acls() if any(each.matches(acl) for each in filters)]
+    return [acl for acl in await cluster.security.load_acls() if any(each.matches(acl) for each in filters)]
 
 
 def print_acls(acls: list[AclBinding], output: Format, nothing: str) -> None:
     """Print a JSON object for each ACL, or a table with a row for each user, resource and host."""
-    acls = ordered(acls)
+    acls = sort_acls(acls)
     if output is Format.JSON:
         print_json([{name: getattr(value, "name", value) for name, value in acl._asdict().items()} for acl in acls])
         return
-    show([row_of(each) for each in grouped(acls)], output, nothing=nothing)
+    show([build_acl_row(each) for each in group_acls(acls)], output, nothing=nothing)

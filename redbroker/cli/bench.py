@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.positions import Position, resolve
+from redbroker.admin.positions import Position, resolve_position
 from redbroker.cli.output import progress, show
 from redbroker.cli.running import connection_for, run, settings_for
 from redbroker.cli.shared import Format, FormatOption, StorageOption
-from redbroker.operations.wording import size
+from redbroker.operations.wording import format_size
 
 if TYPE_CHECKING:
     from redbroker.client.producer.producer import Producer
@@ -75,13 +75,13 @@ async def measure(
 
     cluster = OverRedis(engine)
     partitions = range(topic.partitions)
-    ends = await resolve(cluster, topic, Position("end"), partitions)
+    ends = await resolve_position(cluster, topic, Position("end"), partitions)
     reader = Reader(cluster, topic, dict.fromkeys(partitions, 0), ends)
     began = time.perf_counter()
     read = 0
     with progress("read", total=records) as advance:
-        while not reader.done:
-            found = len(await reader.more())
+        while not reader.is_done:
+            found = len(await reader.read_records())
             read += found
             advance(found)
     rows.append(_rate("read, decoded", read, record_bytes, time.perf_counter() - began, output))
@@ -106,5 +106,5 @@ def _rate(measure: str, records: int, record_bytes: int, seconds: float, output:
     return {
         "measure": measure,
         "value": f"{records / seconds:,.0f} records/s",
-        "bytes": nbytes if output is Format.JSON else f"{size(nbytes)}/s",
+        "bytes": nbytes if output is Format.JSON else f"{format_size(nbytes)}/s",
     }

@@ -16,7 +16,7 @@ from redbroker.cli import adopt, config
 from redbroker.cli.output import console, print_json, watch
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import DryRunOption, EveryOption, Format, FormatOption, StorageOption, WatchOption, log_change
-from redbroker.operations.doctor.quorum_health import health
+from redbroker.operations.doctor.quorum_health import assess_health
 
 if TYPE_CHECKING:
     from redbroker.machines.quorum.state import QuorumState
@@ -126,7 +126,7 @@ def status(
         print_json(rows(seen))
     else:
         console().print(render(seen))
-    if code := health(seen).code:
+    if code := assess_health(seen).code:
         raise typer.Exit(code)
 
 

@@ -6,9 +6,9 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.operations.doctor.findings import alike
-from redbroker.operations.doctor.quorum_health import MISSING, STOPPED, WELL, health
-from redbroker.operations.wording import age, size
+from redbroker.operations.doctor.findings import group_alike_findings
+from redbroker.operations.doctor.quorum_health import MISSING, STOPPED, WELL, assess_health
+from redbroker.operations.wording import format_duration, format_size
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -26,7 +26,7 @@ def rows(seen: Overview) -> dict[str, Any]:
     """The JSON form."""
     report = seen.report
     state = seen.report.state
-    found = health(seen)
+    found = assess_health(seen)
     newest = max((voter.entry for voter in report.voters.values()), default=None)
     return {
         "cluster_id": state.cluster_id,
@@ -72,7 +72,7 @@ def render(seen: Overview) -> RenderableType:
     from rich.console import Group as Lines
     from rich.text import Text
 
-    found = health(seen)
+    found = assess_health(seen)
     state = seen.report.state
     mark = "✓" if found.code == WELL else "✗"
     events = [
@@ -120,7 +120,7 @@ def _lag(copy: Copy, epoch: int) -> str:
         return f"epoch {epoch}"
     if not copy.lag_bytes:
         return ""
-    return f"{size(copy.lag_bytes)} behind" + (f", for {age(copy.lag_s)}" if copy.lag_s else "")
+    return f"{format_size(copy.lag_bytes)} behind" + (f", for {format_duration(copy.lag_s)}" if copy.lag_s else "")
 
 
 def _colour(copy: Copy) -> str:
@@ -159,6 +159,6 @@ def findings(found: Sequence[Finding]) -> RenderableType:
                 ("warning", "yellow"),
                 f"  {', '.join(servers)}: {each.sentence}: {each.loses}\n         fix: {each.fix}",
             )
-            for each, servers in alike(found)
+            for each, servers in group_alike_findings(found)
         )
     )

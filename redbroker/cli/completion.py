@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from redbroker.admin.reports import catalog
 from redbroker.base.timeouts import timeout
 from redbroker.cli import login
 from redbroker.cli.running import cluster_settings
@@ -47,25 +48,25 @@ async def group_names(cluster: Cluster) -> Iterable[str]:
 
 @completes
 async def queue_names(cluster: Cluster) -> Iterable[str]:
-    from redbroker.admin.queues import queue_names
+    from redbroker.admin.queues import list_queue_names
 
-    return await queue_names(cluster)
+    return await list_queue_names(cluster)
 
 
 @completes
 async def application_ids(cluster: Cluster) -> Iterable[str]:
-    return await cluster.applications()
+    return await cluster.list_applications()
 
 
 @completes
 async def transactional_ids(cluster: Cluster) -> Iterable[str]:
-    return [each["transactional_id"] for each in await cluster.report("transactions.rows")]
+    return [each["transactional_id"] for each in await cluster.load_report(catalog.ALL_TRANSACTIONS)]
 
 
 @completes
 async def user_names(cluster: Cluster) -> Iterable[str]:
 
-    return await cluster.security.users()
+    return await cluster.security.load_users()
 
 
 def _found(ctx: typer.Context, incomplete: str, names: Names) -> list[str]:

@@ -21,7 +21,7 @@ from redbroker.cli.output import show
 from redbroker.cli.running import settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, pairs, warn_of, with_engine
 from redbroker.engine.storage_url import storage_name
-from redbroker.operations.names import check_plain
+from redbroker.operations.names import check_unquoted
 from redbroker.operations.wording import counted
 from redbroker.settings.config import ENV_PREFIX, Settings, setting_name
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
@@ -52,7 +52,7 @@ def command(
     """Show or change the configs of a group, or the broker configs that are set (see `cluster config`)."""
     changes = pairs(put, "--set")
     if group:
-        check_plain(group, "--group")
+        check_unquoted(group, "--group")
 
     async def work(engine: Engine) -> dict[str, str]:
         if group is None:
@@ -80,12 +80,12 @@ def of_cluster(
     dry_run: DryRunOption = False,
 ) -> None:
     """Show or change the rules of the cluster and other broker configs. They apply to all workers and apps at once."""
-    from redbroker.operations.config_files import config_name
-    from redbroker.operations.rules import changed_rows, rule_rows, some
+    from redbroker.operations.config_files import to_config_name
+    from redbroker.operations.rules import build_change_rows, build_rule_rows, format_process_names
 
     settings = settings_for(storage)
     loaded = {} if load is None else _load(load, settings, storage_is_given=storage is not None)
-    changes = {name: value for name, value in loaded.items() if name not in map(config_name, unset)}
+    changes = {name: value for name, value in loaded.items() if name not in map(to_config_name, unset)}
     changes |= pairs(put, "--set")
 
     async def work(engine: Engine) -> tuple[dict[str, str], dict[str, str], Values]:
@@ -96,19 +96,21 @@ def of_cluster(
     before, after, own = with_engine(settings, work)
     if output is Format.TEXT and (changes or unset):
         print(f"{'dry run: nothing was changed in' if dry_run else 'storage:'} {storage_name(settings.storage_url)}")
-        show(changed_rows(before, after), output, nothing="the cluster has these values already")
+        show(build_change_rows(before, after), output, nothing="the cluster has these values already")
         return
-    rows = rule_rows(after, own)
+    rules = build_rule_rows(after, own)
+    rows = [dict(rule) for rule in rules]
     if output is Format.TEXT:
-        for row in rows:
-            named = [f"{value} in {some(names)}" for value, names in row.pop("own_settings").items()]
+        for row, rule in zip(rows, rules, strict=True):
+            named = [f"{value} in {format_process_names(names)}" for value, names in rule["own_settings"].items()]
+            del row["own_settings"]
             row |= {"own_settings": "; ".join(named)} if own else {}
     show(rows, output)
 
 
 def _load(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str, str]:
     """Return the configs in a file, and report its other names."""
-    from redbroker.operations.config_files import is_name, read_file
+    from redbroker.operations.config_files import looks_like_name, read_file
 
     configs, others = read_file(path)
     for name, value in others.items():
@@ -118,7 +120,7 @@ def _load(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str
                 raise UsageError(f"{path} has another {place} than this command; fix: {fix}")
             print(f"warning: {path} has another {place} than this command", file=sys.stderr)
     if others:
-        shown = [name for name in others if is_name(name)]
+        shown = [name for name in others if looks_like_name(name)]
         shown += [counted(len(others) - len(shown), "other line")] if len(shown) < len(others) else []
         print(f"note: not loaded, because the cluster does not store them: {', '.join(shown)}", file=sys.stderr)
     for name in [name for name in others if name not in BROKER_CONFIGS][:TYPOS_MAX]:
@@ -134,11 +136,11 @@ async def _change_broker(
 ) -> dict[str, str]:
     """Change broker configs, and return all that are set then."""
     from redbroker.admin.over_redis import OverRedis
-    from redbroker.operations.config_files import broker_configs, config_name
-    from redbroker.operations.rules import older_workers, some
+    from redbroker.operations.config_files import parse_broker_configs, to_config_name
+    from redbroker.operations.rules import format_process_names, list_older_workers
 
-    changes = broker_configs(given)
-    unset = [config_name(name) for name in unset]
+    changes = parse_broker_configs(given)
+    unset = [to_config_name(name) for name in unset]
     after = _after(engine.topics.configs.broker, changes, unset)
     for name in changes.keys() - BROKER_CONFIGS.keys():  # Kafka's clients may set them, for plugins
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{did_you_mean(name, BROKER_CONFIGS)}")
@@ -148,8 +150,11 @@ async def _change_broker(
     for name, topic in sorted(engine.topics.all().items()) if changes or unset else ():
         await warn_of(cluster, "configure", name, after=replace(topic, defaults=defaults))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
-    if changes.keys() & OWN_DYNAMIC.keys() and (older := older_workers(engine)):
-        print(f"warning: these workers use their own settings until you update them: {some(older)}", file=sys.stderr)
+    if changes.keys() & OWN_DYNAMIC.keys() and (older := list_older_workers(engine)):
+        print(
+            f"warning: these workers use their own settings until you update them: {format_process_names(older)}",
+            file=sys.stderr,
+        )
     return _visible(after)
 
 

@@ -13,7 +13,7 @@ import typer
 from typer.core import TyperCommand
 
 from redbroker.admin.lookups import find_topic
-from redbroker.admin.positions import Position, resolve
+from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import json_for, text_or_base64
 from redbroker.cli.completion import topic_names
@@ -115,21 +115,21 @@ def command(
     if schemas is not None:
         printer, wanted = with_schemas(schemas, printer, wanted, output)
 
-    from redbroker.operations.records.reader import RETRY_S, Reader, log_ends
+    from redbroker.operations.records.reader import RETRY_S, Reader, wait_for_log_ends
 
     async def work(cluster: Cluster) -> None:
         topic = await find_topic(cluster, name)
         await cluster.require_readable(name)
-        note(position.note)
-        starts = await resolve(cluster, topic, position, partition or range(topic.partitions), committed=True)
-        ends = None if follow else await resolve(cluster, topic, last, starts, until=True, committed=True)
+        note(position.future_warning)
+        starts = await resolve_position(cluster, topic, position, partition or range(topic.partitions), committed=True)
+        ends = None if follow else await resolve_position(cluster, topic, last, starts, until=True, committed=True)
         reader = Reader(cluster, topic, starts, ends)
         left = count
         warned = False
         out = sys.stdout.buffer
-        while left != 0 and not reader.done:
-            for found in await reader.batches():
-                records: Iterable[Record] = reader.records(found)
+        while left != 0 and not reader.is_done:
+            for found in await reader.read_batches():
+                records: Iterable[Record] = reader.decode_records(found)
                 if schemas is not None:
                     records = list(records)
                     if (problem := await schemas.load(records)) and not warned:
@@ -141,8 +141,8 @@ def command(
                 await asyncio.sleep(0)
             out.flush()
         report_open_transactions(reader)
-        if reader.done and until is None:
-            _, hidden = await log_ends(cluster, topic, starts, RETRY_S)
+        if reader.is_done and until is None:
+            _, hidden = await wait_for_log_ends(cluster, topic, starts, RETRY_S)
             if hidden:
                 sentence = (
                     f"{counted(hidden, 'record')} after these cannot be read until the replicas have stored them."
@@ -158,9 +158,9 @@ def with_schemas(
     """The same printer and filter for decoded records. JSON keeps the bytes, so that `produce --json` can copy them."""
 
     def printed(index: int, record: Record) -> bytes:
-        return printer(index, schemas.shown(record))
+        return printer(index, schemas.decode_record(record))
 
-    return printer if output is Format.JSON else printed, lambda record: wanted(schemas.shown(record))
+    return printer if output is Format.JSON else printed, lambda record: wanted(schemas.decode_record(record))
 
 
 def warn_of_registry(problem: str) -> None:
@@ -172,15 +172,15 @@ def decoded_fields(schemas: SchemaValues, record: Record) -> dict[str, Any]:
     """`decoded_key` and `decoded_value` for a JSON object, if these have a schema. Numbers keep their digits."""
     import orjson
 
-    parts = {f"decoded_{part}": schemas.decoded(record, part) for part in ("key", "value")}
+    parts = {f"decoded_{part}": schemas.decode(record, part) for part in ("key", "value")}
     return {name: orjson.Fragment(each.json.translate(None, b"\r\n")) for name, each in parts.items() if each}
 
 
 def report_open_transactions(reader: Reader) -> None:
     """Print how many records were not read because of open transactions."""
-    if reader.unstable:
+    if reader.unstable_count:
         print(
-            f"{counted(reader.unstable, 'record')} after these cannot be read until open transactions end;"
+            f"{counted(reader.unstable_count, 'record')} after these cannot be read until open transactions end;"
             " `redbroker transaction list` shows them.",
             file=sys.stderr,
         )

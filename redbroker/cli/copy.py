@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from redbroker.admin.counts import records_between
-from redbroker.admin.lookups import topic_named
-from redbroker.admin.positions import Position, resolve
+from redbroker.admin.counts import count_records_between
+from redbroker.admin.lookups import get_topic
+from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.completion import topic_names
 from redbroker.cli.consume import report_open_transactions
@@ -58,8 +58,8 @@ def command(
     from redbroker.operations.records.reader import Reader
 
     async def work(cluster: OverRedis) -> dict[str, Any]:
-        topic = topic_named(cluster, source)
-        starts = await resolve(cluster, topic, Position("start"), range(topic.partitions))
+        topic = get_topic(cluster, source)
+        starts = await resolve_position(cluster, topic, Position("start"), range(topic.partitions))
         ends = await readable_ends(cluster, topic)
         offsets = sum(ends.values()) - sum(starts.values())
         async with AsyncExitStack() as stack:
@@ -71,7 +71,7 @@ def command(
             made = await target.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
             facts = {"topic": source, "copy": name, "partitions": made.partitions}
             if dry_run:
-                return {**facts, "records": sum((await records_between(cluster, topic, starts, ends)).values())}
+                return {**facts, "records": sum((await count_records_between(cluster, topic, starts, ends)).values())}
             reader = Reader(cluster, topic, starts, ends)
             writer = BatchWriter(target, made)
             try:
@@ -100,9 +100,11 @@ async def readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, int]:
 
     Raises NOT_ENOUGH_REPLICAS if they do not become readable, because the copy would lack the newest records.
     """
-    from redbroker.operations.records.reader import log_ends
+    from redbroker.operations.records.reader import wait_for_log_ends
 
-    ends, hidden = await log_ends(cluster, topic, range(topic.partitions), cluster.settings.storage_timeout_ms / 1_000)
+    ends, hidden = await wait_for_log_ends(
+        cluster, topic, range(topic.partitions), cluster.settings.storage_timeout_ms / 1_000
+    )
     if hidden:
         raise KafkaError(
             ErrorCode.NOT_ENOUGH_REPLICAS,
@@ -114,12 +116,12 @@ async def readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, int]:
 
 async def move(reader: Reader, writer: BatchWriter, advance: Any) -> None:
     """Append the reader's batches unchanged; if one starts before the log start offset, without its deleted records."""
-    while not reader.done:
+    while not reader.is_done:
         batches: list[tuple[int, bytes]] = []
-        for found in await reader.batches():
+        for found in await reader.read_batches():
             batch = bytes(found.stored.batch)
             if found.start > found.stored.base_offset:
-                kept = [Record(place, *record[1:]) for place, record in enumerate(reader.records(found))]
+                kept = [Record(place, *record[1:]) for place, record in enumerate(reader.decode_records(found))]
                 batch = build_batch(kept, NAMES[found.header.codec]) if kept else b""
             if batch:
                 batches.append((found.partition, batch))

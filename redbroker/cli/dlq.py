@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.admin.lookups import find_topic
-from redbroker.admin.moments import moment_text
+from redbroker.admin.moments import format_time
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import report, text_or_base64
 from redbroker.base.text_files import as_utf8
@@ -32,13 +32,13 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.operations.wording import age, counted
+from redbroker.operations.wording import counted, format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.dead_letters.letters import Letter
-    from redbroker.operations.dead_letters.resending import Resending
+    from redbroker.operations.dead_letters.letters import DeadLetter
+    from redbroker.operations.dead_letters.resending import ResendOutcome
     from redbroker.operations.dead_letters.senders import Sender
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
@@ -91,40 +91,40 @@ def list_letters(
 
 
 async def _topics(cluster: Cluster) -> list[dict[str, Any]]:
-    from redbroker.operations.dead_letters.letters import dead_letter_topics, waiting_in
+    from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
 
     return [
         {"topic": topic.name, "waiting": waiting, "resent": resent}
-        for topic in await dead_letter_topics(cluster)
-        for waiting, resent in [await waiting_in(cluster, topic)]
+        for topic in await find_dead_letter_topics(cluster)
+        for waiting, resent in [await count_dead_letters(cluster, topic)]
     ]
 
 
 async def _newest(cluster: Cluster, topic: Topic, count: int) -> list[dict[str, Any]]:
-    from redbroker.operations.dead_letters.letters import letters, newest, resent_of
+    from redbroker.operations.dead_letters.letters import load_resent_offsets, read_dead_letters, resolve_newest_span
 
-    resent = await resent_of(cluster, topic)
+    resent = await load_resent_offsets(cluster, topic)
     rows = [
         _summary(letter) | {"resent": letter.record.offset in resent[letter.partition]}
-        async for letter in letters(cluster, topic, await newest(cluster, topic, count))
+        async for letter in read_dead_letters(cluster, topic, await resolve_newest_span(cluster, topic, count))
     ]
     return sorted(rows, key=lambda row: int(row["timestamp"]))[-count:]
 
 
-def _summary(letter: Letter) -> dict[str, Any]:
+def _summary(letter: DeadLetter) -> dict[str, Any]:
     return {
         "partition": letter.partition,
         "offset": letter.record.offset,
         "timestamp": letter.record.timestamp,
         "topic": letter.history.topic,
-        "group": letter.header("group"),
+        "group": letter.get_failure_header("group"),
         "attempts": letter.history.attempts,
-        "cause": letter.header("cause"),
+        "cause": letter.get_failure_header("cause"),
     }
 
 
 def _ago(timestamp_ms: int) -> str:
-    return f"{age(max(0, round(time.time() - timestamp_ms / 1_000)))} ago"
+    return f"{format_duration(max(0, round(time.time() - timestamp_ms / 1_000)))} ago"
 
 
 @app.command("show")
@@ -141,12 +141,12 @@ def show_letter(
     settings = cluster_settings(storage)
     schemas = SchemaValues(settings)
 
-    from redbroker.operations.dead_letters.letters import letters, newest, span_of
+    from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_newest_span, resolve_span
 
-    async def work(cluster: Cluster) -> Letter:
+    async def work(cluster: Cluster) -> DeadLetter:
         topic = await find_topic(cluster, name)
-        span = await span_of(cluster, topic, chosen) if chosen else await newest(cluster, topic, 1)
-        found = [letter async for letter in letters(cluster, topic, span)]
+        span = await resolve_span(cluster, topic, chosen) if chosen else await resolve_newest_span(cluster, topic, 1)
+        found = [letter async for letter in read_dead_letters(cluster, topic, span)]
         if not found:
             raise UsageError(f"{name} has no dead letter {place or ''}".rstrip() + f"; see `redbroker dlq list {name}`")
         letter = max(found, key=lambda letter: letter.record.timestamp)
@@ -157,24 +157,25 @@ def show_letter(
     letter = with_cluster(settings, work)
     if output is Format.TEXT:
         screen = console()
-        for line in _page(letter, schemas.shown(letter.record)):
+        for line in _page(letter, schemas.decode_record(letter.record)):
             screen.print(line)
         return
     content = {"key": text_or_base64(letter.record.key), "value": text_or_base64(letter.record.value)}
     content |= decoded_fields(schemas, letter.record)
     headers = [[name, text_or_base64(value)] for name, value in letter.headers]
-    print_json({**_summary(letter), "traceback": letter.header("traceback"), **content, "headers": headers})
+    print_json({**_summary(letter), "traceback": letter.get_failure_header("traceback"), **content, "headers": headers})
 
 
-def _page(letter: Letter, record: Record) -> Iterator[str]:
+def _page(letter: DeadLetter, record: Record) -> Iterator[str]:
     """The lines of a letter as text. `record`: its record, decoded."""
     came = letter.history
-    yield f"cause      {letter.header('cause')}"
-    yield f"failed     {moment_text(record.timestamp)}, attempt {came.attempts} of group {letter.header('group')}"
-    yield f"came from  {record_name(came.topic, came.partition, came.offset)}, {moment_text(came.timestamp_ms)}"
+    yield f"cause      {letter.get_failure_header('cause')}"
+    group = letter.get_failure_header("group")
+    yield f"failed     {format_time(record.timestamp)}, attempt {came.attempts} of group {group}"
+    yield f"came from  {record_name(came.topic, came.partition, came.offset)}, {format_time(came.timestamp_ms)}"
     yield f"key        {_text(record.key)}"
     yield from (f"header     {name}={_text(value)}" for name, value in letter.headers)
-    for part in (_text(record.value), letter.header("traceback")):
+    for part in (_text(record.value), letter.get_failure_header("traceback")):
         if part:
             yield from ("", *part.split("\n"))
 
@@ -242,10 +243,10 @@ def resend(
         print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
     settings = cluster_settings(storage)
 
-    from redbroker.operations.dead_letters.letters import waiting_in
+    from redbroker.operations.dead_letters.letters import count_dead_letters
 
     async def plan(cluster: Cluster) -> int:
-        return len(chosen) or (await waiting_in(cluster, await find_topic(cluster, name)))[0]
+        return len(chosen) or (await count_dead_letters(cluster, await find_topic(cluster, name)))[0]
 
     count = with_cluster(settings, plan)
     if not confirm(f"resend {counted(count, 'record')} of {name}", yes=yes, dry_run=dry_run):
@@ -253,7 +254,7 @@ def resend(
 
     from redbroker.operations.dead_letters.resending import Selection, resend
 
-    async def work() -> Resending:
+    async def work() -> ResendOutcome:
         async with sender_for(settings, name) as sender:
             with progress(f"resend {name}", total=count) as advance:
                 return await resend(
@@ -262,7 +263,7 @@ def resend(
 
     outcome = run(work())
     sent = outcome.sent
-    left = outcome.left
+    left = outcome.skipped
     missing = outcome.missing
     if output is Format.JSON:
         print_json({"topic": name, "sent": sent, "left": left, "missing": [f"{at}:{offset}" for at, offset in missing]})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,6 +18,7 @@ from redbroker.operations.wording import counted
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
     from redbroker.engine.redis.checks import Finding
+    from redbroker.operations.doctor.findings import StorageFacts
     from redbroker.settings.config import Settings
 
 
@@ -51,13 +52,13 @@ def command(
         return
     from redbroker.operations.doctor.exposure import check_settings
     from redbroker.operations.doctor.findings import examine
-    from redbroker.operations.doctor.interpreter import describe
+    from redbroker.operations.doctor.interpreter import describe_interpreter
 
     own = check_settings(settings)  # before Redis is asked: a wrong listener is an error
     if forget_worker is not None:
         _forget(settings, forget_worker)
     facts, found = run(examine(settings))
-    facts["python"] = describe()
+    facts["python"] = describe_interpreter()
     findings = sorted([*found, *own], key=lambda finding: finding.level != "risk")
     risks = [finding for finding in findings if finding.level == "risk"]
     if output is Format.JSON:
@@ -99,23 +100,24 @@ AT_RISK = 3
 FIELDS = {**{name: name for name in ("level", "server", "sentence", "loses", "fix")}, **earlier_names.FINDINGS}
 
 
-def _print(facts: dict[str, Any], findings: list[Finding], *, strict: bool) -> None:
+def _print(facts: StorageFacts, findings: list[Finding], *, strict: bool) -> None:
     from rich.text import Text
 
     from redbroker.engine.metadata.durability import KNOWN_FROM
-    from redbroker.operations.doctor.findings import alike
+    from redbroker.operations.doctor.findings import group_alike_findings
 
     screen = console()
+    lines = dict(facts)
     if source := facts.get("replicas_known_from"):
-        facts = {**facts, "replicas": f"{facts['replicas']} ({KNOWN_FROM[source]})"}
-        del facts["replicas_known_from"]
-    for name, value in facts.items():
+        lines["replicas"] = f"{facts['replicas']} ({KNOWN_FROM[source]})"
+        del lines["replicas_known_from"]
+    for name, value in lines.items():
         if isinstance(value, dict):
             value = [f"{each} {number}" for each, number in value.items()]
         shown = ", ".join(value) or "none" if isinstance(value, list) else str(value)
         screen.print(f"{name.replace('_', ' '):<20} {shown}")
     screen.print()
-    distinct = alike(findings)
+    distinct = group_alike_findings(findings)
     for each, servers in distinct:
         mark = ("✗ risk", "red") if each.level == "risk" else (f"· {each.level}", "yellow")
         screen.print(Text.assemble(mark, f"  {', '.join(servers)}: {each.sentence}"))

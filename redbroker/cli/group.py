@@ -27,7 +27,7 @@ from redbroker.cli.shared import (
     warn_of,
     with_cluster,
 )
-from redbroker.operations.names import check_plain
+from redbroker.operations.names import check_unquoted
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -121,14 +121,14 @@ def seek(
 
     async def plan(cluster: Cluster) -> list[groups.Move]:
         await groups.require_no_streams(cluster, name, f"streams reset {name} --to {to or 'start'}")
-        partitions, left_out = await groups.selected(cluster, name, topic)
+        partitions, left_out = await groups.select_partitions(cluster, name, topic)
         if left_out:
             print(f"retry topics are not moved: {', '.join(left_out)}", file=sys.stderr)
-        if await groups.internal_topics(cluster, name):
+        if await groups.load_internal_topics(cluster, name):
             note(STATE_STAYS)
-        note(position.note)
+        note(position.future_warning)
         rows = await groups.plan_seek(cluster, name, position, partitions)
-        offsets = groups.targets_of(rows)
+        offsets = groups.get_target_offsets(rows)
         await warn_of(cluster, "seek", name, offsets, emptied=offsets if position.kind == "end" else ())
         if name not in (known := [each.name for each in await cluster.groups()]):
             note(f"this creates the group {printable(name)}{did_you_mean(name, known)}")
@@ -136,7 +136,7 @@ def seek(
 
     rows = with_cluster(settings, plan)
     if all(row["from"] is None for row in rows):  # a new group
-        check_plain(name, "group seek")
+        check_unquoted(name, "group seek")
     if output is Format.TEXT:
         show(rows, output)
     sentence = f"move {counted(len(rows), 'partition')} of group {name} {words}"
@@ -145,7 +145,9 @@ def seek(
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
-    with_cluster(settings, lambda cluster: groups.carry_out(cluster, name, rows, empties=position.kind == "end"))
+    with_cluster(
+        settings, lambda cluster: groups.apply_plan(cluster, name, rows, remove_delayed=position.kind == "end")
+    )
     print_result(output, f"moved {counted(len(rows), 'partition')} of {printable(name)}", rows)
 
 
@@ -158,15 +160,15 @@ def delete(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
-    from redbroker.admin.groups import delete_groups, internal_topics, offsets_of, require_deletable
+    from redbroker.admin.groups import delete_groups, load_internal_topics, load_offsets, require_deletable
 
     settings = cluster_settings(storage)
 
     async def look(cluster: Cluster) -> int:
         for name in groups:
             await require_deletable(cluster, name)
-        offsets = sum([len(await offsets_of(cluster, name)) for name in groups])
-        if any([await internal_topics(cluster, name) for name in groups]):
+        offsets = sum([len(await load_offsets(cluster, name)) for name in groups])
+        if any([await load_internal_topics(cluster, name) for name in groups]):
             note(STATE_STAYS)
         for name in groups:
             await warn_of(cluster, "delete group", name)

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import snapshot
-from redbroker.admin.reports.groups import BACKLOG, Snapshot
-from redbroker.cli.output import table, watch
+from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot
+from redbroker.cli.output import select_columns, table, watch
 from redbroker.cli.shared import Format
-from redbroker.operations.wording import age, counted, ranges
+from redbroker.operations.wording import counted, format_duration, format_ranges
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -24,7 +24,7 @@ CHANGES_SHOWN = 8
 # --- for people ---------------------------------------------------------------------------------------------------
 
 
-def headline(seen: Snapshot) -> str:
+def headline(seen: GroupSnapshot) -> str:
     """One line about the whole group."""
     members = seen["members"]
     parts = [
@@ -34,25 +34,25 @@ def headline(seen: Snapshot) -> str:
         f"{counted(len(members), 'member')} on {counted(len({each['host'] for each in members}), 'host')}"
         if members
         else "no members",
-        f"lag {counted(seen['lag'], 'record')}, {age(seen['lag_s'])}",
+        f"lag {counted(seen['lag'], 'record')}, {format_duration(seen['lag_s'])}",
         *([f"coordinator {seen['coordinator']}"] if seen["coordinator"] else []),
     ]
     return "  ".join(parts)
 
 
-def render(seen: Snapshot, history: Sequence[str] = ()) -> RenderableType:
+def render(seen: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
     """A snapshot as text: partitions, members without partitions, and recent changes."""
     from rich.console import Group as Lines
 
     return Lines(headline(seen), *details(seen), *(["", *history] if history else []))
 
 
-def details(seen: Snapshot) -> list[RenderableType]:
+def details(seen: GroupSnapshot) -> list[RenderableType]:
     """The partitions, and the members if they are not in the same table."""
     shared = seen["type"] == "share"
-    more = BACKLOG if shared else ("member", "host")
+    more = BACKLOG_KEYS if shared else ("member", "host")
     columns = ("topic", "partition", "committed", "end", "lag", "lag_s", *more)
-    rows = [{name: row[name] for name in columns} for row in seen["partitions"]]
+    rows = [select_columns(row, columns) for row in seen["partitions"]]
     readers = [
         {
             "member": each["member"],
@@ -72,16 +72,17 @@ def details(seen: Snapshot) -> list[RenderableType]:
         if each.get("standby") or not each["partitions"]
     ]
     shown = table(rows) if rows else "no assigned partitions and no committed offsets"
-    problem = [seen["problem"]] if seen.get("problem") else []
+    sentence = seen.get("problem")
+    problem = [sentence] if sentence else []
     return [*problem, shown, *(["", table(readers)] if readers else []), *others]
 
 
 def by_topic(partitions: Mapping[str, Sequence[int]]) -> str:
     """Partitions as text, such as `orders 0–2; payments 1`."""
-    return "; ".join(f"{topic} {ranges(numbers)}" for topic, numbers in partitions.items())
+    return "; ".join(f"{topic} {format_ranges(numbers)}" for topic, numbers in partitions.items())
 
 
-def changes(before: Snapshot | None, now: Snapshot) -> list[str]:
+def changes(before: GroupSnapshot | None, now: GroupSnapshot) -> list[str]:
     """The differences between two snapshots, one phrase each."""
     if before is None:
         return []
@@ -102,10 +103,10 @@ def changes(before: Snapshot | None, now: Snapshot) -> list[str]:
 
 async def watch_group(cluster: Cluster, name: str, every_s: float, output: Format) -> None:
     """Show the group and its recent changes every `every_s` seconds, until Ctrl-C."""
-    before: Snapshot | None = None
+    before: GroupSnapshot | None = None
     history: list[str] = []
 
-    async def read() -> Snapshot:
+    async def read() -> GroupSnapshot:
         nonlocal before
         seen = await snapshot(cluster, name)
         history.extend(f"{time.strftime('%H:%M:%S')}  {each}" for each in changes(before, seen))

@@ -10,7 +10,7 @@ from typing import Any
 
 import orjson
 
-from redbroker.admin.moments import moment_ms
+from redbroker.admin.moments import parse_time_ms
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
 Headers = list[tuple[str, bytes | None]]
@@ -101,7 +101,7 @@ def _timestamp(given: Any) -> int:
         return NO_TIMESTAMP
     word = str(int(given) if isinstance(given, float) and given.is_integer() else given)
     try:
-        return int(word) if len(word) < 10 and word.lstrip("-").isdecimal() else moment_ms(word)
+        return int(word) if len(word) < 10 and word.lstrip("-").isdecimal() else parse_time_ms(word)
     except ValueError:
         raise ValueError(f"timestamp {given!r} is not a time; fix: use milliseconds since 1970") from None
 

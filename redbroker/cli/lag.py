@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.lag import LagRow
 
 UNREADABLE = 1
 TOO_FAR = 3
@@ -48,25 +49,27 @@ def command(
     if watching and limit:
         raise UsageError("--max ends with a result and --watch never: choose one of them")
 
-    from redbroker.admin.lag import lag_rows
+    from redbroker.admin.lag import load_lag_rows
 
-    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+    async def work(cluster: Cluster) -> list[LagRow]:
         if watching:
-            await watch(lambda: lag_rows(cluster, groups or []), render, every_s, output)
-        return await lag_rows(cluster, groups or [])
+            await watch(lambda: load_lag_rows(cluster, groups or []), render, every_s, output)
+        return await load_lag_rows(cluster, groups or [])
 
     settings = cluster_settings(storage)
     rows = with_cluster(settings, work)
     print_page(output, rows, render)
     if not rows and settings.bootstrap_server is not None:
         print("note: this shows only the groups that your user may describe", file=sys.stderr)
-    if limit and any(row[limit[0]] is not None and row[limit[0]] > limit[1] for row in rows):
-        raise typer.Exit(TOO_FAR)
+    if limit:
+        column, maximum = limit
+        if any((row[column] or 0) > maximum for row in rows):
+            raise typer.Exit(TOO_FAR)
     if any(row["error"] for row in rows):
         raise typer.Exit(UNREADABLE)
 
 
-def parse_limit(word: str) -> tuple[str, float]:
+def parse_limit(word: str) -> tuple[Literal["lag", "lag_s"], float]:
     """The column to compare and its limit: `1000` is a number of records, `5m` a time."""
     if re.fullmatch(r"\d{1,18}", word, re.ASCII):
         return "lag", int(word)
@@ -76,7 +79,7 @@ def parse_limit(word: str) -> tuple[str, float]:
     return "lag_s", limit_ms / 1_000
 
 
-def render(rows: list[dict[str, Any]]) -> RenderableType:
+def render(rows: list[LagRow]) -> RenderableType:
     """The rows as a table, and below it the errors."""
     from rich.console import Group as Lines
 

@@ -21,6 +21,7 @@ from redbroker.operations.wording import counted
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.operations.mirror.source import Source
+    from redbroker.operations.mirror.status import MirrorStatus
 
 T = TypeVar("T")
 
@@ -112,10 +113,10 @@ def status(
 ) -> None:
     """Show which records only Kafka has, where groups read, and whether their offsets are copied."""
 
-    async def work(engine: Engine, source: Source) -> dict[str, list[dict[str, object]]]:
-        from redbroker.operations.mirror.status import status
+    async def work(engine: Engine, source: Source) -> MirrorStatus:
+        from redbroker.operations.mirror.status import load_status
 
-        return await status(engine, source)
+        return await load_status(engine, source)
 
     found = _with_both(servers, config, options, storage, work)
     if output is Format.JSON:

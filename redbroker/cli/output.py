@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import json_for, printable, printable_lines
 from redbroker.cli.shared import Format, warn
-from redbroker.operations.wording import age
+from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -92,6 +92,11 @@ def show(rows: Sequence[Mapping[str, Any]], output: Format, *, nothing: str = "n
         console().print(table(rows))
     else:
         print(nothing)
+
+
+def select_columns(row: Mapping[str, object], names: Iterable[str]) -> dict[str, object]:
+    """Return these columns of a row, in this order."""
+    return {name: row[name] for name in names}
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> RenderableType:
@@ -186,7 +191,7 @@ def _cell(name: str, value: Any) -> str:
     if value is None:
         return "-"
     if name in AGES:
-        return age(value)
+        return format_duration(value)
     return f"{value:,}" if name in COUNTS else str(value)
 
 

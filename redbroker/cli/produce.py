@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
-from redbroker.admin.moments import moment_text
+from redbroker.admin.moments import format_time
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.completion import topic_names
 from redbroker.cli.line_input import READ_BYTES, read_line_chunks
 from redbroker.cli.output import print_json, progress
 from redbroker.cli.running import cluster_settings, connection_for, port_for, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
-from redbroker.operations.wording import age, counted
+from redbroker.operations.wording import counted, format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -142,7 +142,7 @@ async def pump(source: int, lines: Lines, name: str, cluster: Cluster, producer:
     records: list[tuple[int | None, Record]] = []
     deliveries: list[Any] = []  # of the first of these records
     topic = await cluster.find_topic(name)
-    record_bytes_max = topic.max_message_bytes if topic else int(cluster.default_config("max.message.bytes"))
+    record_bytes_max = topic.max_message_bytes if topic else int(cluster.get_default_config("max.message.bytes"))
     line_bytes_max = max(READ_BYTES, record_bytes_max * (ESCAPED_MAX if lines.json else 1))
     try:
         async for portion in read_line_chunks(source, line_bytes_max, advance):
@@ -184,8 +184,8 @@ def expiry(topic: Topic, records: list[tuple[int | None, Record]]) -> str:
     if min(times) > time.time() * 1_000 - topic.retention_ms:
         return ""
     return (
-        f"{topic.name} keeps records for {age(topic.retention_ms / 1_000)}, and some are from"
-        f" {moment_text(min(times))}: they are deleted within minutes. To keep such records, first run: redbroker topic"
+        f"{topic.name} keeps records for {format_duration(topic.retention_ms / 1_000)}, and some are from"
+        f" {format_time(min(times))}: they are deleted within minutes. To keep such records, first run: redbroker topic"
         f" config {topic.name} --set retention.ms=-1"
     )
 

@@ -6,15 +6,16 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import printable
 from redbroker.cli import dlq, queue_removal
 from redbroker.cli.completion import queue_names
-from redbroker.cli.output import console, print_json, print_page, print_result, table, watch
+from redbroker.cli.output import console, print_json, print_page, print_result, select_columns, table, watch
 from redbroker.cli.running import redis_first
 from redbroker.cli.shared import (
     DryRunOption,
@@ -29,12 +30,13 @@ from redbroker.cli.shared import (
     note,
     with_cluster,
 )
-from redbroker.operations.wording import age
+from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.queues import JobPage, JobRow, QueueRow, QueueSnapshot, ScheduleRow
 
 app = typer.Typer(no_args_is_help=True, help="Show job queues, cancel or start their jobs, and pause them.")
 
@@ -43,7 +45,6 @@ JOB = "Its unique text, another name that `jobs` or `describe` shows, or the id 
 NONE = "no queues yet: an app creates them at its start"
 STATES = ("running", "retrying", "waiting", "delayed")
 VALUE_SHOWN = 80
-Row = Mapping[str, Any]
 
 
 @app.command("list")
@@ -57,7 +58,7 @@ def list_queues(
     settings = redis_first(storage)
 
     async def work(cluster: Cluster) -> None:
-        read = partial(cluster.report, "queues")
+        read = partial(cluster.load_report, catalog.ALL_QUEUES)
         if watching:
             await watch(read, summary, every_s, output)
         rows = await read()
@@ -107,7 +108,7 @@ def jobs(
     It prints the command for the next page; in JSON, `next` has the --after of each state. Processes report every two
     seconds. Redis keeps the last error of 5,000 jobs of a queue, for up to a week.
     """
-    from redbroker.admin.queues import queue_jobs
+    from redbroker.admin.queues import load_jobs
 
     dead = f"dead letters: redbroker dlq list {printable(name)}.dlq"
     if state and state not in STATES:
@@ -115,8 +116,8 @@ def jobs(
     if after and not state:
         raise UsageError("--after continues the list of one state; fix: add --state")
 
-    async def read(cluster: Cluster) -> dict[str, Row]:
-        return {each: await queue_jobs(cluster, name, each, after, limit) for each in ([state] if state else STATES)}
+    async def read(cluster: Cluster) -> dict[str, JobPage]:
+        return {each: await load_jobs(cluster, name, each, after, limit) for each in ([state] if state else STATES)}
 
     pages = with_cluster(redis_first(storage), read)
     more = {each: page["next"] for each, page in pages.items() if page["next"] is not None}
@@ -227,20 +228,20 @@ def paused(name: str) -> str:
     return f"{name} is paused: no job begins until `redbroker queue resume {name}`"
 
 
-def summary(rows: Sequence[Row]) -> RenderableType:
+def summary(rows: Sequence[QueueRow]) -> RenderableType:
     """Rows of admin/reports/queues.py as a table, and below it the pauses and errors."""
     from rich.console import Group as Lines
 
-    from redbroker.admin.reports.queues import NUMBERS
+    from redbroker.admin.reports.queues import NUMBER_KEYS
 
     if not rows:
         return NONE
-    shown = table([{key: row[key] for key in ("queue", *NUMBERS)} for row in rows])
+    shown = table([select_columns(row, ("queue", *NUMBER_KEYS)) for row in rows])
     pauses = [paused(row["queue"]) for row in rows if row["paused"]]
     return Lines(shown, *pauses, *(f"{row['queue']}: {row['error']}" for row in rows if row["error"]))
 
 
-def job_table(state: str, jobs: Sequence[Row]) -> RenderableType:
+def job_table(state: str, jobs: Sequence[JobRow]) -> RenderableType:
     """Rows of jobs/listing.py, without the columns that are empty."""
     rows = [
         {
@@ -271,7 +272,7 @@ def left_s(time_ms: int) -> float:
     return max(0.0, time_ms / 1000 - time.time())
 
 
-def page(seen: Row) -> RenderableType:
+def page(seen: QueueSnapshot) -> RenderableType:
     """A snapshot of admin/reports/queues.py as text."""
     from rich.console import Group as Lines
 
@@ -286,17 +287,28 @@ def page(seen: Row) -> RenderableType:
         for row in seen["next_delayed"] or ()
     ]
     functions = [
-        {key: row[key] for key in ("function", "succeeded", "failed")}
-        | {"per minute": round(row["per_minute"], 1)}
-        | {key: age(s) if (s := row[f"{key}_s"]) >= 1 else f"{s * 1000:.0f} ms" for key in ("mean", "longest")}
+        {
+            "function": row["function"],
+            "succeeded": row["succeeded"],
+            "failed": row["failed"],
+            "per minute": round(row["per_minute"], 1),
+            "mean": _format_run_time(row["mean_s"]),
+            "longest": _format_run_time(row["longest_s"]),
+        }
         for row in seen["functions"]
     ]
     configs = [{"group config": name, "value": value} for name, value in (seen["configs"] or {}).items()]
-    more = [line for rows in (functions, schedules, delayed, configs) if rows for line in ("", table(rows))]
-    return Lines(summary([seen]), "", *details(dict(seen)), *more)
+    tables: list[Sequence[Mapping[str, object]]] = [functions, schedules, delayed, configs]
+    more = [line for rows in tables if rows for line in ("", table(rows))]
+    return Lines(summary([seen]), "", *details(seen), *more)
 
 
-def times(schedule: Row) -> str:
+def _format_run_time(seconds: float) -> str:
+    """Format a duration, in milliseconds if it is shorter than a second."""
+    return format_duration(seconds) if seconds >= 1 else f"{seconds * 1000:.0f} ms"
+
+
+def times(schedule: ScheduleRow) -> str:
     """`0 3 * * * Europe/Berlin`, or `15 m 0 s`."""
     every = str(schedule["every"])
-    return f"{every} {schedule['tz']}" if " " in every else age(int(every.removesuffix("ms")) / 1000)
+    return f"{every} {schedule['tz']}" if " " in every else format_duration(int(every.removesuffix("ms")) / 1000)

@@ -12,7 +12,7 @@ from redbroker.base.errors import UsageError
 from redbroker.cli.output import print_json, show
 from redbroker.cli.running import cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, with_cluster
-from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
+from redbroker.operations.quotas import DEFAULT_ENTITY, QUOTA_NAMES, format_quota, parse_entity, parse_quota
 from redbroker.security.quotas import (
     DEFAULT,
     QuotaEntity,
@@ -30,7 +30,7 @@ UserOption = Annotated[
 ClientOption = Annotated[str | None, typer.Option("--client-id", metavar="NAME", help="'*' is each other client id.")]
 IpOption = Annotated[str | None, typer.Option("--ip", metavar="ADDRESS", help="'*' is each other address.")]
 
-FLAGS = {key: f"--{name}" for key, name in NAMES.items()}
+FLAGS = {key: f"--{name}" for key, name in QUOTA_NAMES.items()}
 
 
 @app.command("set")
@@ -57,12 +57,12 @@ def set_quotas(
     In Kafka, these are producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate and
     connection_creation_rate. Connections above their quota are closed, also if several clients share the address.
     """
-    entity = named(user, client_id, ip)
+    entity = parse_entity(user, client_id, ip)
     for name, flag in ((user, "--user"), (client_id, "--client-id")):
-        if name and name != EACH:
+        if name and name != DEFAULT_ENTITY:
             check_one_name(name, flag, commas=flag == "--client-id")
     given = zip(FLAGS, (produce, fetch, request_time, topic_changes, connections), strict=True)
-    values = {key: amount(text, key) for key, text in given if text is not None}
+    values = {key: parse_quota(text, key) for key, text in given if text is not None}
     if not values:
         raise UsageError(f"no quota is given; use {', '.join(FLAGS.values())}")
     for key, value in values.items():
@@ -75,7 +75,7 @@ def list_quotas(storage: StorageOption = None, output: FormatOption = Format.TEX
     """List all quotas."""
 
     async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        quotas = await cluster.security.quotas()
+        quotas = await cluster.security.load_quotas()
         return [row(entity, values, output) for entity, values in sorted(quotas.items(), key=str)]
 
     rows = with_cluster(cluster_settings(storage), work)
@@ -94,7 +94,7 @@ def remove_quotas(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Remove all quotas of one entity."""
-    change(named(user, client_id, ip), {}, storage, output)
+    change(parse_entity(user, client_id, ip), {}, storage, output)
 
 
 def change(entity: QuotaEntity, values: Mapping[str, float], storage: str | None, output: Format) -> None:
@@ -102,7 +102,7 @@ def change(entity: QuotaEntity, values: Mapping[str, float], storage: str | None
 
     async def work(cluster: Cluster) -> Mapping[str, float]:
         security = cluster.security
-        stored = (await security.quotas()).get(entity, {})
+        stored = (await security.load_quotas()).get(entity, {})
         if not values and not stored:
             print("there was no quota; `redbroker quota list` shows all", file=sys.stderr)
         await security.change_quotas(entity, values or dict.fromkeys(stored))
@@ -119,7 +119,7 @@ def change(entity: QuotaEntity, values: Mapping[str, float], storage: str | None
 
 def row(entity: QuotaEntity, values: Mapping[str, float], output: Format) -> dict[str, Any]:
     """Return one line of the list: names as in the flags, or for JSON, Kafka's keys."""
-    names = {field: EACH if name == DEFAULT else name for field, name in entity._asdict().items()}
+    names = {field: DEFAULT_ENTITY if name == DEFAULT else name for field, name in entity._asdict().items()}
     if output is Format.JSON:
         return {**names, **{key: values.get(key) for key in FLAGS}}
-    return names | {flag[2:].replace("-", "_"): shown(key, values.get(key)) for key, flag in FLAGS.items()}
+    return names | {flag[2:].replace("-", "_"): format_quota(key, values.get(key)) for key, flag in FLAGS.items()}

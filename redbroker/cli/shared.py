@@ -16,7 +16,7 @@ import typer
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import printable
 from redbroker.cli.running import port_for, run
-from redbroker.operations.names import doubt_about
+from redbroker.operations.names import check_single_name
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -52,7 +52,7 @@ DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would c
 
 def check_one_name(name: str, flag: str, *, commas: bool = False) -> None:
     """Raise `UsageError` for `a,b` and `a*b`. With `commas`, only warn of `a,b`."""
-    warn(doubt_about(name, flag, commas=commas))
+    warn(check_single_name(name, flag, allow_commas=commas))
 
 
 def warn(sentence: str) -> None:

@@ -10,9 +10,9 @@ import typer
 from redbroker.base.errors import UsageError
 from redbroker.cli.output import console, print_json
 from redbroker.cli.shared import Format, FormatOption
-from redbroker.operations.config_units import size_of, time_of
-from redbroker.operations.sizing import PRICES_DATE, Load, Need, Prices, need
-from redbroker.operations.wording import size
+from redbroker.operations.config_units import parse_duration_ms, parse_size_bytes
+from redbroker.operations.sizing import PRICES_DATE, Load, Need, Prices, estimate_need
+from redbroker.operations.wording import format_size
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -52,19 +52,19 @@ def command(
     slowed down at 85 %. It is 65 % of the memory of a machine. A partition writes an object for each 32 MiB, each hour,
     or half of --local. Each object is read twice in pieces of 4 MiB: to verify it, and by one consumer.
     """
-    load = Load(size_of(per_day, "--per-day"), partitions, 1 + replicas)
+    load = Load(parse_size_bytes(per_day, "--per-day"), partitions, 1 + replicas)
     prices = Prices(memory_price, storage_price, put_price, get_price)
-    local_ms = None if local is None else time_of(local, "--local")
+    local_ms = None if local is None else parse_duration_ms(local, "--local")
     needs: list[tuple[str, str, Need]] = []
     for text in keep:
-        keep_ms = time_of(text, "--keep")
-        needs.append((text, text, need(load, keep_ms, None, prices)))
+        keep_ms = parse_duration_ms(text, "--keep")
+        needs.append((text, text, estimate_need(load, keep_ms, None, prices)))
         if local is not None and local_ms is not None:
             if local_ms >= keep_ms:
                 raise UsageError(
                     f"with --local {local}, Redis keeps all records of --keep {text}: use a shorter --local"
                 )
-            needs.append((text, local, need(load, keep_ms, local_ms, prices)))
+            needs.append((text, local, estimate_need(load, keep_ms, local_ms, prices)))
     if output is Format.JSON:
         rows = [{**each._asdict(), "cost": each.cost} for _, _, each in needs]
         print_json({"prices": prices._asdict(), "needs": rows})
@@ -104,10 +104,10 @@ def table(needs: list[tuple[str, str, Need]], *, tiered: bool) -> Table:
         shown.add_column(keep, justify="right", no_wrap=True)
     found = [each for _, _, each in needs]
     shown.add_row("in Redis", *(redis for _, redis, _ in needs), end_section=True)
-    shown.add_row("maxmemory", *(size(each.maxmemory) for each in found))
-    shown.add_row("machine memory", *(size(each.memory) for each in found), end_section=not tiered)
+    shown.add_row("maxmemory", *(format_size(each.maxmemory) for each in found))
+    shown.add_row("machine memory", *(format_size(each.memory) for each in found), end_section=not tiered)
     if tiered:
-        shown.add_row("bucket", *(size(each.bucket) if each.bucket else "-" for each in found))
+        shown.add_row("bucket", *(format_size(each.bucket) if each.bucket else "-" for each in found))
         shown.add_row("PUTs a month", *(f"{each.puts:,.0f}" if each.puts else "-" for each in found))
         shown.add_row("GETs a month", *(f"{each.gets:,.0f}" if each.gets else "-" for each in found), end_section=True)
         shown.add_row("cost of memory", *(dollars(each.memory_cost) for each in found))

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.admin.positions import Position
-from redbroker.admin.reports.applications import applications_of, described
+from redbroker.admin.reports import catalog
+from redbroker.admin.reports.applications import described, get_application_store
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import printable
 from redbroker.cli.completion import application_ids
@@ -30,7 +31,7 @@ from redbroker.cli.shared import (
     with_engine,
 )
 from redbroker.cli.streams_view import render, snapshot
-from redbroker.operations.wording import size
+from redbroker.operations.wording import format_size
 
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
@@ -48,7 +49,7 @@ def list_applications(storage: StorageOption = None, output: FormatOption = Form
 
     async def work(engine: Engine) -> list[dict[str, Any]]:
         rows = []
-        for name in sorted(await applications_of(engine).all()):
+        for name in sorted(await get_application_store(engine).all()):
             try:
                 seen = await snapshot(engine, await described(engine, name), sizes=False)
             except KafkaError as error:
@@ -114,7 +115,7 @@ def reset(
 
     position = Position.parse(to)
     settings = settings_for(storage)
-    note(position.note)
+    note(position.future_warning)
     if position != Position.parse("start"):
         note("app.table and app.global_table are read from their start; other state gets only the records from there")
     note("records that failed are read again: do not resend their old dead letters. Those that were resent come twice")
@@ -144,8 +145,8 @@ def _deletion(settings: Settings, name: str) -> str:
     """What a person confirms. Raises if the application has members."""
 
     async def look(cluster: OverRedis) -> int:
-        await cluster.report("group.require_empty", name)
+        await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
         seen = await snapshot(cluster.engine, await described(cluster.engine, name))
         return sum(row["bytes"] for row in seen["tasks"])
 
-    return f"delete the state of {name} ({size(over_redis(settings, look))})"
+    return f"delete the state of {name} ({format_size(over_redis(settings, look))})"

@@ -1,21 +1,16 @@
-"""The view of `redbroker streams describe`: a snapshot of a stream application, as text or JSON.
-
-It adds to the snapshot of `admin/reports/streams.py`:
-
-    {tasks: [{…, bytes}], stores: [{store, subtopology, kind, entries, bytes}]}
-"""
+"""The view of `redbroker streams describe`: a snapshot of a stream application, as text or JSON."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from redbroker.admin.reports import streams
-from redbroker.admin.reports.streams import Snapshot
-from redbroker.cli.output import table
-from redbroker.operations.wording import counted, size
+from redbroker.admin.reports.streams import ApplicationSnapshot, TaskRow
+from redbroker.cli.output import select_columns, table
+from redbroker.operations.wording import counted, format_size
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -24,10 +19,26 @@ if TYPE_CHECKING:
     from redbroker.streams.description import Application, SubtopologyDescription
 
 
-async def snapshot(engine: Engine, application: Application, *, sizes: bool = True) -> Snapshot:
+class StoreSummary(TypedDict):
+    """The size of a store, over all tasks of its subtopology."""
+
+    store: str
+    subtopology: str
+    kind: str
+    entries: int
+    bytes: int
+
+
+class SnapshotWithStores(ApplicationSnapshot):
+    """A snapshot with the sizes of its stores. If they are measured, its tasks have the key `bytes`, too."""
+
+    stores: list[StoreSummary]
+
+
+async def snapshot(engine: Engine, application: Application, *, sizes: bool = True) -> SnapshotWithStores:
     """The current state of an application. `sizes`: measure its stores, too."""
     seen = await streams.snapshot(engine, application)
-    stores = []
+    stores: list[StoreSummary] = []
     for part in application.parts if sizes else ():
         totals: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
         for row in (row for row in seen["tasks"] if row["subtopology"] == part.name):
@@ -46,7 +57,7 @@ async def snapshot(engine: Engine, application: Application, *, sizes: bool = Tr
             }
             for name, store in part.stores.items()
         ]
-    return seen | {"stores": stores}
+    return {**seen, "stores": stores}
 
 
 async def _sizes(engine: Engine, application_id: str, part: SubtopologyDescription, number: int) -> Mapping[str, Any]:
@@ -58,7 +69,7 @@ async def _sizes(engine: Engine, application_id: str, part: SubtopologyDescripti
     return dict(zip(part.stores, sizes, strict=True))
 
 
-def render(application: Application, seen: Snapshot) -> RenderableType:
+def render(application: Application, seen: SnapshotWithStores) -> RenderableType:
     """A snapshot as text: the graph, the tasks, the stores, and the dropped records."""
     from rich.console import Group as Lines
 
@@ -73,14 +84,15 @@ def render(application: Application, seen: Snapshot) -> RenderableType:
         *(f"{topic} is deleted" for topic in seen["missing_topics"]),
     ]
     tasks = [_task(row) for row in seen["tasks"]]
-    stores = [row | {"memory": size(row.pop("bytes"))} for row in map(dict, seen["stores"])]
+    columns = ("store", "subtopology", "kind", "entries")
+    stores = [select_columns(row, columns) | {"memory": format_size(row["bytes"])} for row in seen["stores"]]
     shown: list[RenderableType] = ["  ".join(headline), *(["", *str(application).splitlines()] if tasks else [])]
     for rows in (tasks, stores, seen["dropped"]):
         shown += ["", table(rows)] if rows else []
     return Lines(*shown)
 
 
-def _task(row: Mapping[str, Any]) -> dict[str, Any]:
+def _task(row: TaskRow) -> dict[str, Any]:
     inputs = ", ".join(f"{each['topic']} {each['lag']:,}" for each in row["inputs"] if each["lag"])
-    shown = {name: row[name] for name in ("subtopology", "partition", "owner", "lag", "stream_time")}
-    return shown | {"state": size(row["bytes"]), "late": row["late"], "waiting_in": inputs or None}
+    shown = select_columns(row, ("subtopology", "partition", "owner", "lag", "stream_time"))
+    return shown | {"state": format_size(row["bytes"]), "late": row["late"], "waiting_in": inputs or None}

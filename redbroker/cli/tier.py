@@ -12,7 +12,7 @@ from redbroker.cli.completion import topic_names
 from redbroker.cli.output import console, print_json, progress, show
 from redbroker.cli.running import run, settings_for
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, with_engine
-from redbroker.operations.wording import age, counted, size
+from redbroker.operations.wording import counted, format_duration, format_size
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -50,28 +50,31 @@ def status(
 
     It needs no access to the bucket.
     """
-    from redbroker.operations.tiering import tier_summary
+    from redbroker.operations.tiering import load_tier_summary
 
-    found = with_engine(settings_for(storage), lambda engine: tier_summary(engine, topics or [], partitions=partitions))
+    found = with_engine(
+        settings_for(storage), lambda engine: load_tier_summary(engine, topics or [], partitions=partitions)
+    )
     if output is Format.JSON:
         print_json(found)
         return
     print(f"bucket: {found['url'] or NO_BUCKET}\n")
     rows = [
         {
-            **{name: row[name] for name in ("topic", "partition") if name in row},
-            "in_redis": size(row["redis_bytes"]),
-            "in_bucket": size(row["bucket_bytes"]),
+            **{name: value for name, value in row.items() if name in ("topic", "partition")},
+            "in_redis": format_size(row["redis_bytes"]),
+            "in_bucket": format_size(row["bucket_bytes"]),
             "objects": row["objects"],
             "oldest_s": row["oldest_s"],
-            "not_copied": size(row["waiting_bytes"]),
+            "not_copied": format_size(row["waiting_bytes"]),
             "waiting_s": row["waiting_s"],
         }
         for row in found["topics"]
     ]
     show(rows, output, nothing="no tiered topics: redbroker topic create NAME --config remote.storage.enable=true")
     for each in found["failures"]:
-        print(f"\n{each['worker']}, {age(each['age_s'])} ago: {each['failure']}.\n  {printable(each['reason'])}")
+        age = format_duration(each["age_s"])
+        print(f"\n{each['worker']}, {age} ago: {each['failure']}.\n  {printable(each['reason'])}")
 
 
 @app.command()
@@ -116,7 +119,7 @@ def check(
             screen.print(f"… and {len(problems) - SHOWN_MAX:,} more. --format json shows all")
         for kind in dict.fromkeys(each["kind"] for each in problems):
             screen.print(f"{kind}: {MEANINGS[kind]}")
-        compared = f"{counted(checked.objects, 'object')} ({size(checked.nbytes)})"
+        compared = f"{counted(checked.objects, 'object')} ({format_size(checked.nbytes)})"
         screen.print(f"{compared} of {counted(checked.partitions, 'partition')}: {counted(len(problems), 'problem')}")
     if any(each.kind in LOSSES for each in checked.problems):
         raise typer.Exit(AT_RISK)
@@ -147,8 +150,8 @@ def recover(
 
     Users are not in the bucket. Records that were not copied yet are lost. Run it with the credentials of the bucket.
     """
+    from redbroker.operations.recovery import describe_recovery
     from redbroker.operations.recovery import recover as work
-    from redbroker.operations.recovery import recovery_text
 
     settings = settings_for(storage, tier_url=url, cluster_id=cluster)
 
@@ -163,7 +166,7 @@ def recover(
         print_json(found)
         return
     show(found["topics"], output, nothing="no topics")
-    print("\n".join(recovery_text(found, dry_run=dry_run)))
+    print("\n".join(describe_recovery(found, dry_run=dry_run)))
 
 
 @app.command()

@@ -10,6 +10,7 @@ import typer
 from redbroker.admin import topics as admin
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import printable
 from redbroker.base.types import TopicPartition
@@ -30,11 +31,12 @@ from redbroker.cli.shared import (
     warn_of,
     with_cluster,
 )
-from redbroker.operations.wording import counted, size
+from redbroker.operations.wording import counted, format_size
 from redbroker.settings.kafka_configs.types import ConfigSource
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.topics import PartitionState
     from redbroker.engine.metadata.topic import Topic
 
 app = typer.Typer(no_args_is_help=True, help="Create, show, change and delete topics.")
@@ -82,14 +84,14 @@ def create(
 def _show_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
     """Replace `bytes` and `bucket_bytes` by sizes for people. The second one is only shown for tiered topics."""
     for row in rows:
-        in_redis = size(row.pop("bytes"))
-        in_bucket = size(row.pop("bucket_bytes"))
+        in_redis = format_size(row.pop("bytes"))
+        in_bucket = format_size(row.pop("bucket_bytes"))
         row |= {"in_redis": in_redis, "in_bucket": in_bucket} if tiered else {"bytes": in_redis}
 
 
 async def _memory_of(cluster: Cluster, name: str, output: Format) -> int | str | None:
     try:
-        memory = _memory(await cluster.report("topic.partitions", name), output)
+        memory = _memory(await cluster.load_report(catalog.TOPIC_PARTITIONS, name), output)
     except KafkaError as error:
         warn(f"the memory of {name} is unknown: {printable(error.message)}")
         return None
@@ -98,11 +100,11 @@ async def _memory_of(cluster: Cluster, name: str, output: Format) -> int | str |
     return memory
 
 
-def _memory(partitions: list[dict[str, Any]], output: Format) -> int | str | None:
+def _memory(partitions: list[PartitionState], output: Format) -> int | str | None:
     if any(each["memory"] is None for each in partitions):
         return None if output is Format.JSON else "needs MEMORY USAGE"
-    nbytes: int = sum(each["memory"] for each in partitions)
-    return nbytes if output is Format.JSON else size(nbytes)
+    nbytes = sum(each["memory"] or 0 for each in partitions)
+    return nbytes if output is Format.JSON else format_size(nbytes)
 
 
 @app.command("list")
@@ -117,10 +119,10 @@ def list_topics(
         topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
         rows: list[dict[str, Any]] = [{"topic": topic.name, "partitions": topic.partitions} for topic in topics]
         if sizes:
-            buckets = [await cluster.report("topic.bucket_bytes", topic.name) for topic in topics]
+            buckets = [await cluster.load_report(catalog.TOPIC_BUCKET_BYTES, topic.name) for topic in topics]
             for row, topic, in_bucket in zip(rows, topics, buckets, strict=True):
                 bounds = await admin.bounds_of(cluster, topic)
-                row["records"] = sum(await admin.record_counts(cluster, topic, bounds))
+                row["records"] = sum(await admin.count_readable_records(cluster, topic, bounds))
                 row["bytes"] = sum(bound.nbytes for bound in bounds)
                 row["bucket_bytes"] = sum(in_bucket or ())
             if output is Format.TEXT:
@@ -141,10 +143,12 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
     async def work(cluster: Cluster) -> tuple[Topic, list[dict[str, Any]]]:
         topic = await find_topic(cluster, name)
         bounds = await admin.bounds_of(cluster, topic)
-        in_bucket = await admin.bucket_bytes(cluster, topic)
-        records = await admin.record_counts(cluster, topic, bounds)
-        await cluster.report("topic.configs", name)  # raises if the user may see the topic, but not its configs
-        states = await cluster.report("topic.partitions", name)
+        in_bucket = await admin.load_bucket_bytes(cluster, topic)
+        records = await admin.count_readable_records(cluster, topic, bounds)
+        await cluster.load_report(
+            catalog.TOPIC_CONFIGS, name
+        )  # raises if the user may see the topic, but not its configs
+        states = await cluster.load_report(catalog.TOPIC_PARTITIONS, name)
         rows: list[dict[str, Any]] = [
             {
                 "partition": partition,
@@ -198,7 +202,7 @@ def delete(
         found = [await find_topic(cluster, name) for name in topics]
         for name in topics:
             await warn_of(cluster, "delete topic", name)
-        return sum([await admin.records_in(cluster, topic) for topic in found])
+        return sum([await admin.count_all_records(cluster, topic) for topic in found])
 
     settings = cluster_settings(storage)
     records = with_cluster(settings, look)

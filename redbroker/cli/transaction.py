@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.admin.reports import catalog
 from redbroker.base.logs import printable
 from redbroker.cli.completion import transactional_ids
 from redbroker.cli.output import print_json, print_page, show, table
@@ -20,12 +22,13 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.operations.wording import age
+from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.transactions import TransactionRow, TransactionSnapshot
 
 app = typer.Typer(no_args_is_help=True, help="Show transactions, and abort those that hold up consumers.")
 
@@ -48,16 +51,22 @@ def list_transactions(
     """List the last transaction of each transactional id: first the open ones, the oldest first."""
     wanted = {each.lower() for each in state}
 
-    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+    async def work(cluster: Cluster) -> list[TransactionRow]:
         rows = [
-            row for row in await cluster.report("transactions.rows") if not wanted or row["state"].lower() in wanted
+            row
+            for row in await cluster.load_report(catalog.ALL_TRANSACTIONS)
+            if not wanted or row["state"].lower() in wanted
         ]
         return sorted(rows, key=lambda each: (-(each["open_s"] or 0), each["transactional_id"]))
 
     settings = cluster_settings(storage)
-    rows = with_cluster(settings, work)
+    transactions = with_cluster(settings, work)
+    rows: Sequence[Mapping[str, object]] = transactions
     if output is Format.TEXT:
-        rows = [each | {name: ", ".join(each[name]) or None for name in ("topics", "groups")} for each in rows]
+        rows = [
+            {**row, "topics": ", ".join(row["topics"]) or None, "groups": ", ".join(row["groups"]) or None}
+            for row in transactions
+        ]
     nothing = f"no transactions in state {' or '.join(state)}" if state else "no transactional ids yet"
     show(rows, output, nothing=in_storage(nothing, settings))
 
@@ -65,7 +74,9 @@ def list_transactions(
 @app.command()
 def describe(name: Id, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """Show a transaction, its partitions, and how many records it withholds from consumers with read_committed."""
-    seen = with_cluster(cluster_settings(storage), lambda cluster: cluster.report("transaction.snapshot", name))
+    seen = with_cluster(
+        cluster_settings(storage), lambda cluster: cluster.load_report(catalog.TRANSACTION_SNAPSHOT, name)
+    )
     print_page(output, seen, render)
 
 
@@ -82,9 +93,9 @@ def abort(
     This is rarely necessary: a transaction ends by itself after the transaction.timeout.ms of its producer.
     """
     settings = cluster_settings(storage)
-    found = with_cluster(settings, lambda cluster: cluster.report("transaction.abortable", name))
+    found = with_cluster(settings, lambda cluster: cluster.load_report(catalog.TRANSACTION_ABORTABLE, name))
     number = found["number"]
-    open_for = age(found["open_s"])
+    open_for = format_duration(found["open_s"] or 0)
     if not confirm(f"abort the transaction of {name}, which is open for {open_for}", yes=yes, dry_run=dry_run):
         return
 
@@ -98,14 +109,14 @@ def abort(
         print(f"the transaction of {printable(name)} has just ended by itself")
 
 
-def render(seen: dict[str, Any]) -> RenderableType:
+def render(seen: TransactionSnapshot) -> RenderableType:
     """A transaction as text."""
     from rich.console import Group as Lines
 
     parts = [
         f"{seen['transactional_id']}  {seen['state']}",
-        *([] if seen["open_s"] is None else [f"open for {age(seen['open_s'])}"]),
-        f"time-out {age(seen['timeout_s'])}",
+        *([] if seen["open_s"] is None else [f"open for {format_duration(seen['open_s'])}"]),
+        f"time-out {format_duration(seen['timeout_s'])}",
         f"producer {seen['producer_id']}, epoch {seen['producer_epoch']}",
     ]
     groups = [f"commits offsets of {', '.join(seen['groups'])}"] if seen["groups"] else []

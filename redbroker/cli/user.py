@@ -29,7 +29,7 @@ from redbroker.cli.shared import (
     in_storage,
     with_cluster,
 )
-from redbroker.operations.names import check_plain, user_name
+from redbroker.operations.names import check_unquoted, parse_user_name
 from redbroker.security.scram import Mechanism
 from redbroker.security.users import name_problem, password_problem
 from redbroker.settings.secret_files import shown
@@ -59,13 +59,13 @@ def create(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Create a user, or replace its password. The command asks for the password."""
-    name = user_name(name)
+    name = parse_user_name(name)
     if problem := name_problem(name):
         raise UsageError(problem)
     settings = cluster_settings(storage)
     exists = name in with_cluster(settings, stored_users)
     if not exists:
-        check_plain(name, "user create")
+        check_unquoted(name, "user create")
     elif not replace:
         raise UsageError(f"the user {name} exists; fix: add --replace to give it another password")
     mechanisms = [each for each in Mechanism if mechanism in (None, each.sasl_name)]
@@ -100,7 +100,7 @@ def delete(
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete users. Workers close their connections at once. Their ACLs remain."""
-    names = [user_name(name) for name in names]
+    names = [parse_user_name(name) for name in names]
     settings = cluster_settings(storage)
     if missing := set(names) - with_cluster(settings, stored_users).keys():
         raise UsageError(f"there is no user {min(missing)}; `redbroker user list` shows all users")
@@ -112,7 +112,7 @@ def delete(
 
 async def stored_users(cluster: Cluster) -> dict[str, list[Mechanism]]:
     """Return the users with their mechanisms."""
-    return await cluster.security.users()
+    return await cluster.security.load_users()
 
 
 def read_password(file: Path | None) -> str:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from redbroker.admin.lookups import topic_named
+from redbroker.admin.lookups import get_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.console.access import Permission
 from redbroker.console.stores import StoreSizes
@@ -51,13 +51,13 @@ class Console:
 
     def shown(self, record: Record, part: str) -> Shown:
         """How the key or the value looks after that."""
-        found = self.schemas.decoded(record, part)
+        found = self.schemas.decode(record, part)
         return Shown(getattr(record, part)) if found is None else Shown(found.text, found.format)
 
     def listed(self, record: Record, part: str) -> bytes | None:
         """The text of the key or the value for a row of a list; the same bytes if they are not decoded."""
         data: bytes | None = getattr(record, part)
-        return data if data is None or len(data) > LISTED_BYTES else self.schemas.text(record, part)
+        return data if data is None or len(data) > LISTED_BYTES else self.schemas.decode_or_keep(record, part)
 
     @property
     def engine(self) -> Engine:
@@ -115,4 +115,4 @@ async def topic_of(
     name = request.path_params["topic"]
     (visitor.require_change if change else visitor.require)(permission, name)
     await cluster.reload_topics()
-    return topic_named(cluster, name)
+    return get_topic(cluster, name)

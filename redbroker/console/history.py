@@ -16,10 +16,10 @@ import time
 from array import array
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin.lag import by_lag
-from redbroker.admin.reports.groups import rows_of
+from redbroker.admin.lag import rank_by_lag
+from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import RecentMemory
@@ -72,7 +72,7 @@ class Sample(NamedTuple):
     time_s: float
     logs: Logs
     topics: Mapping[str, TopicState]
-    lag_rows: Sequence[dict[str, Any]]
+    lag_rows: Sequence[LagRow]
     is_whole: bool = False
     """False if Redis has not answered all questions."""
 
@@ -144,7 +144,7 @@ class History:
         return self._newest.topics
 
     @property
-    def lag_rows(self) -> Sequence[dict[str, Any]]:
+    def lag_rows(self) -> Sequence[LagRow]:
         """The rows of `redbroker lag` at the newest sample, the largest lag first."""
         return self._newest.lag_rows
 
@@ -214,7 +214,7 @@ class History:
     async def _sample(self) -> None:
         began_s = self._cpu_s()
         logs: Logs = {}
-        lags: dict[str, list[dict[str, Any]]] = {}
+        lags: dict[str, list[LagRow]] = {}
         is_whole = False
         try:
             logs = await self._read_logs()
@@ -233,7 +233,7 @@ class History:
         for name, state in topics.items():
             if None not in (sizes := self.memory[name]):
                 topics[name] = state._replace(memory=sum(filter(None, sizes)))
-        rows = sorted((row for found in lags.values() for row in found), key=by_lag)
+        rows = sorted((row for found in lags.values() for row in found), key=rank_by_lag)
         is_whole = is_whole and all(map(all, logs.values()))
         self._before, self._newest = before, Sample(time_s, logs, topics, rows, is_whole)
         if time_s - self._charted_s >= INTERVAL_S * 0.9:
@@ -256,10 +256,10 @@ class History:
         self.memory = memory
         return found
 
-    async def _read_lags(self) -> tuple[dict[str, list[dict[str, Any]]], bool]:
+    async def _read_lags(self) -> tuple[dict[str, list[LagRow]], bool]:
         """The rows of each group, and whether Redis has answered for all."""
         names = sorted(each.name for each in await self._engine.groups.list())
-        found: dict[str, list[dict[str, Any]]] = {}
+        found: dict[str, list[LagRow]] = {}
         left = PARTITIONS_MAX
         is_whole = True
         for some in split_into_chunks(names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
@@ -269,13 +269,13 @@ class History:
                 break
             is_whole = is_whole and not any(isinstance(each, KafkaError) for each in lags)
             found |= {
-                name: rows_of(name, each)
+                name: build_lag_rows(name, each)
                 for name, each in zip(some, lags, strict=True)
                 if not isinstance(each, KafkaError)
             }
         return found, is_whole
 
-    def _chart(self, time_s: float, logs: Logs, lags: Mapping[str, list[dict[str, Any]]]) -> None:
+    def _chart(self, time_s: float, logs: Logs, lags: Mapping[str, list[LagRow]]) -> None:
         ends = {name: sum(each.log_end_offset for each in found if each) for name, found in logs.items() if all(found)}
         before = self._charted_ends
         self._appended += sum(max(0, end - before.get(name, end)) for name, end in ends.items())
@@ -285,7 +285,7 @@ class History:
         if ends:
             charted[ALL] = (self._appended,)
         lagging = {
-            name: (sum(row["lag"] for row in rows), max((row["lag_s"] for row in rows), default=0.0))
+            name: (sum(row["lag"] or 0 for row in rows), max((row["lag_s"] or 0.0 for row in rows), default=0.0))
             for name, rows in lags.items()
             if not any(row["error"] for row in rows)
         }

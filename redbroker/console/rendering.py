@@ -14,7 +14,7 @@ from redbroker.console.access import Permission
 from redbroker.console.context import console_of, from_console, visitor_of
 from redbroker.console.files import url_of
 from redbroker.console.summary import summary_of
-from redbroker.operations.wording import age, counted, size
+from redbroker.operations.wording import counted, format_duration, format_size
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -49,7 +49,7 @@ def clock(time_ms: int | None) -> str:
 TEMPLATES.globals["static"] = url_of
 TEMPLATES.globals["Permission"] = Permission
 TEMPLATES.globals["summary_of"] = summary_of
-TEMPLATES.filters.update(size=size, age=age, counted=counted, number=number, clock=clock)
+TEMPLATES.filters.update(size=format_size, age=format_duration, counted=counted, number=number, clock=clock)
 
 
 def page(request: Request, template: str, status: int = 200, **values: Any) -> HTMLResponse:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin.reports.memory import OUTBOX, store_sizes
+from redbroker.admin.reports.memory import OUTBOX, StoreRow, measure_stores
 from redbroker.base.background import Tasks
 from redbroker.base.errors import KafkaError
 
@@ -27,10 +27,10 @@ APPLICATIONS_MAX = 100
 
 
 class Measured(NamedTuple):
-    """The rows of `store_sizes` by store; None if Redis has refused. The times are seconds since 1970."""
+    """The rows of `measure_stores` by store; None if Redis has refused. The times are seconds since 1970."""
 
     of: Application
-    rows: dict[str, dict[str, Any]] | None
+    rows: dict[str, StoreRow] | None
     time_s: float
     until_s: float
 
@@ -58,7 +58,9 @@ class StoreSizes:
             began_s = time.time()
             rows = None
             try:
-                rows = {row["store"]: row for row in await store_sizes(engine, application) if row["store"] != OUTBOX}
+                rows = {
+                    row["store"]: row for row in await measure_stores(engine, application) if row["store"] != OUTBOX
+                }
             except KafkaError as error:  # some managed services forbid MEMORY USAGE
                 log.info("The stores of %s could not be measured: %s", application.id, error)
             until_s = began_s + (time.time() - began_s) * KEPT_TIMES

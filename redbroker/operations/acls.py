@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import groupby
+from typing import NamedTuple, TypedDict
 
 from redbroker.base.errors import KafkaError, UsageError, did_you_mean
-from redbroker.operations.names import Label, as_flag, doubt_about, principal_of, user_name
+from redbroker.operations.names import Label, check_single_name, format_as_flag, format_principal, parse_user_name
 from redbroker.security.acls import (
     ANY_HOST,
     ANY_NAME,
@@ -22,39 +23,61 @@ from redbroker.security.acls import (
     ResourceType,
 )
 
-Resource = tuple[ResourceType, PatternType, str]
+
+class Resource(NamedTuple):
+    """What an ACL is about: one topic, group or transactional id, all with a prefix, or the cluster."""
+
+    type: ResourceType
+    pattern: PatternType
+    name: str
 
 
-def resources_of(topics: list[str], groups: list[str], transactional_ids: list[str], cluster: bool) -> list[Resource]:
-    """Return the type, pattern type and name of each resource."""
-    named = {
+class AclRow(TypedDict):
+    """A row of a table, for ACLs that differ only in their operation."""
+
+    user: str
+    permission: str
+    """`allow` or `deny`."""
+    operations: str
+    resource: str
+    name: str
+    host: str
+
+
+def parse_resources(
+    topics: list[str], groups: list[str], transactional_ids: list[str], cluster: bool
+) -> list[Resource]:
+    """Return a resource for each name, and one for the `cluster` if that is set. `shop.*` is the prefix `shop.`."""
+    names_by_type = {
         ResourceType.TOPIC: topics,
         ResourceType.GROUP: groups,
         ResourceType.TRANSACTIONAL_ID: transactional_ids,
         ResourceType.CLUSTER: [CLUSTER_NAME] if cluster else [],
     }
-    return [
-        (kind, PatternType.PREFIXED, name[:-1])
-        if len(name) > 1 and name.endswith("*")
-        else (kind, PatternType.LITERAL, name)
-        for kind, names in named.items()
-        for name in names
-    ]
+    resources = []
+    for resource_type, names in names_by_type.items():
+        for name in names:
+            if len(name) > 1 and name.endswith("*"):  # `*` alone is Kafka's literal name for all resources
+                resources.append(Resource(resource_type, PatternType.PREFIXED, name.removesuffix("*")))
+            else:
+                resources.append(Resource(resource_type, PatternType.LITERAL, name))
+    return resources
 
 
-def check_resource(kind: ResourceType, pattern: PatternType, name: str, label: Label = as_flag) -> str:
+def check_resource(resource_type: ResourceType, pattern: PatternType, name: str, label: Label = format_as_flag) -> str:
     """Raise `UsageError` if no resource can have such a name. Kafka stores these ACLs, but they never apply.
 
-    Return a warning if the name is unusual, else an empty text.
+    Return a warning if the name is unusual, else an empty string.
     """
     from redbroker.engine.metadata.topic import check_name
 
     if name == ANY_NAME and pattern is PatternType.LITERAL:
         return ""
-    if kind is not ResourceType.TOPIC:
-        return doubt_about(name, label(word_of(kind)), commas=True)
+    if resource_type is not ResourceType.TOPIC:
+        return check_single_name(name, label(format_as_word(resource_type)), allow_commas=True)
+    example_name = f"{name}x" if pattern is PatternType.PREFIXED else name  # a prefix need not be a valid name itself
     try:
-        check_name(name + "x" * (pattern is PatternType.PREFIXED))
+        check_name(example_name)
     except KafkaError:
         raise UsageError(
             f"no topic can have the name {name!r}, so the ACL would never apply; fix: repeat {label('topic')} for each"
@@ -63,7 +86,7 @@ def check_resource(kind: ResourceType, pattern: PatternType, name: str, label: L
     return ""
 
 
-def wanted_acls(
+def build_acls(
     user: str,
     producer: bool,
     consumer: bool,
@@ -71,99 +94,122 @@ def wanted_acls(
     resources: list[Resource],
     hosts: list[str],
     deny: bool,
-    label: Label = as_flag,
+    label: Label = format_as_flag,
 ) -> list[AclBinding]:
-    """Return the ACLs for these roles and operations, or raise `UsageError`."""
-    kinds = {kind for kind, _, _ in resources}
+    """Return the ACLs that allow or `deny` a user these roles and operations: one per resource, host and operation.
+
+    `producer` and `consumer` are roles: the operations that such a client usually needs. Without `hosts`, the ACLs are
+    for all hosts. Raises `UsageError` if the input is incomplete, or if an ACL would be invalid or never apply.
+    """
+    resource_types = {resource_type for resource_type, _, _ in resources}
     if not resources:
         raise UsageError(f"name what the user may use, for example {label('topic')} orders")
     if not (producer or consumer or operations):
         roles = f"{label('producer')}, {label('consumer')}"
         raise UsageError(f"say what the user may do: {roles} or {label('operation')} NAME")
-    if (producer or consumer) and ResourceType.TOPIC not in kinds:
+    if (producer or consumer) and ResourceType.TOPIC not in resource_types:
         raise UsageError(f"{label('producer')} and {label('consumer')} need {label('topic')}")
-    if consumer and ResourceType.GROUP not in kinds:
+    if consumer and ResourceType.GROUP not in resource_types:
         raise UsageError(f"{label('consumer')} needs {label('group')}, because a consumer commits its offsets there")
-    usual: dict[ResourceType, set[Operation]] = {kind: set() for kind in ResourceType}
-    if producer:
-        usual[ResourceType.TOPIC] |= {Operation.WRITE, Operation.DESCRIBE, Operation.CREATE}
-        usual[ResourceType.TRANSACTIONAL_ID] |= {Operation.WRITE, Operation.DESCRIBE}
-    if consumer:
-        usual[ResourceType.TOPIC] |= {Operation.READ, Operation.DESCRIBE}
-        usual[ResourceType.GROUP] |= {Operation.READ}
-    named = [operation_named(word) for word in operations]
-    acls = [
-        AclBinding(
-            kind, pattern, name, principal_of(user), host, each, PermissionType.DENY if deny else PermissionType.ALLOW
-        )
-        for kind, pattern, name in resources
-        for host in hosts or [ANY_HOST]
-        for each in sorted(usual[kind].union(named))
-    ]
-    for acl in acls:
-        if mistake := acl.mistake() or useless(acl):
-            raise UsageError(mistake)
+
+    role_operations = _list_role_operations(producer=producer, consumer=consumer)
+    named_operations = {parse_operation(word) for word in operations}
+    permission = PermissionType.DENY if deny else PermissionType.ALLOW
+    acls = []
+    for resource_type, pattern, name in resources:
+        for host in hosts or [ANY_HOST]:
+            for operation in sorted(role_operations[resource_type] | named_operations):
+                acl = AclBinding(
+                    resource_type=resource_type,
+                    pattern_type=pattern,
+                    name=name,
+                    principal=format_principal(user),
+                    host=host,
+                    operation=operation,
+                    permission=permission,
+                )
+                if mistake := acl.mistake() or _explain_if_useless(acl):
+                    raise UsageError(mistake)
+                acls.append(acl)
     return acls
 
 
-def operation_named(word: str) -> Operation:
-    """Return the operation of a name like `describe-configs` or `DescribeConfigs`."""
-    known = {each.name.lower().replace("_", ""): each for each in Operation if each is not Operation.ANY}
-    found = known.get(word.lower().replace("-", "").replace("_", ""))
-    if found is None:
-        names = [word_of(each) for each in known.values()]
-        meant = did_you_mean(word, names, f"; use one of {', '.join(names)}")
-        raise UsageError(f"there is no operation {word}{meant}")
-    return found
+def _list_role_operations(*, producer: bool, consumer: bool) -> dict[ResourceType, set[Operation]]:
+    """Return the operations that these roles need on each type of resource."""
+    operations: dict[ResourceType, set[Operation]] = {resource_type: set() for resource_type in ResourceType}
+    if producer:
+        operations[ResourceType.TOPIC] |= {Operation.WRITE, Operation.DESCRIBE, Operation.CREATE}
+        operations[ResourceType.TRANSACTIONAL_ID] |= {Operation.WRITE, Operation.DESCRIBE}
+    if consumer:
+        operations[ResourceType.TOPIC] |= {Operation.READ, Operation.DESCRIBE}
+        operations[ResourceType.GROUP] |= {Operation.READ}
+    return operations
 
 
-def useless(acl: AclBinding) -> str | None:
-    """Return a sentence if no API checks this operation on this type of resource."""
+def parse_operation(word: str) -> Operation:
+    """Return the operation with a name like `describe-configs` or `DescribeConfigs`. Raises `UsageError`."""
+    operations = [operation for operation in Operation if operation is not Operation.ANY]
+    bare_word = word.lower().replace("-", "").replace("_", "")
+    for operation in operations:
+        if operation.name.lower().replace("_", "") == bare_word:
+            return operation
+    names = [format_as_word(operation) for operation in operations]
+    suggestion = did_you_mean(word, names, f"; use one of {', '.join(names)}")
+    raise UsageError(f"there is no operation {word}{suggestion}")
+
+
+def _explain_if_useless(acl: AclBinding) -> str | None:
+    """Return a sentence if no API checks the operation of this ACL on its type of resource, else None."""
     from redbroker.security.permissions import Permission
 
-    checked = {permission.operation for permission in Permission if permission.resource_type is acl.resource_type} | {
-        Operation.ALL
+    checked_operations = {
+        permission.operation for permission in Permission if permission.resource_type is acl.resource_type
     }
-    if acl.operation in checked:
+    checked_operations.add(Operation.ALL)
+    if acl.operation in checked_operations:
         return None
-    names = ", ".join(word_of(each) for each in sorted(checked))
-    return f"{acl.operation.name.lower()} does not apply to a {kind_name(acl.resource_type)}; use one of {names}"
+    names = ", ".join(format_as_word(operation) for operation in sorted(checked_operations))
+    resource_type = format_resource_type(acl.resource_type)
+    return f"{acl.operation.name.lower()} does not apply to a {resource_type}; use one of {names}"
 
 
-def filters_of(user: str | None, resources: Iterable[Resource]) -> list[AclFilter]:
+def build_filters(user: str | None, resources: Iterable[Resource]) -> list[AclFilter]:
     """Return filters that select the ACLs of a user (None: all users) for these resources (none: all resources)."""
-    principal = principal_of(user) if user else None
-    return [AclFilter(*resource, principal=principal) for resource in resources] or [AclFilter(principal=principal)]
+    principal = format_principal(user) if user else None
+    filters = [AclFilter(*resource, principal=principal) for resource in resources]
+    return filters or [AclFilter(principal=principal)]
 
 
-def kind_name(kind: ResourceType) -> str:
-    """For example `transactional id`."""
-    return kind.name.lower().replace("_", " ")
+def format_resource_type(resource_type: ResourceType) -> str:
+    """Format a type of resource for a sentence, for example as `transactional id`."""
+    return resource_type.name.lower().replace("_", " ")
 
 
-def word_of(value: Operation | ResourceType) -> str:
-    """For example `describe-configs`."""
+def format_as_word(value: Operation | ResourceType) -> str:
+    """Format an operation or a type of resource as commands take it, for example as `describe-configs`."""
     return value.name.lower().replace("_", "-")
 
 
-def ordered(acls: Iterable[AclBinding]) -> list[AclBinding]:
-    """Return the ACLs by user, resource and host."""
+def sort_acls(acls: Iterable[AclBinding]) -> list[AclBinding]:
+    """Return the ACLs sorted by user, resource and host."""
     return sorted(acls, key=lambda acl: (acl.principal, acl.resource_type, acl.name, acl.host, acl.permission, acl))
 
 
-def grouped(acls: Iterable[AclBinding]) -> list[list[AclBinding]]:
-    """Return the ACLs in lists of those that differ only in the operation."""
-    return [list(same) for _, same in groupby(ordered(acls), key=lambda acl: acl._replace(operation=Operation.ANY))]
+def group_acls(acls: Iterable[AclBinding]) -> list[list[AclBinding]]:
+    """Sort the ACLs, and return them in lists of those that differ only in their operation."""
+    groups = groupby(sort_acls(acls), key=lambda acl: acl._replace(operation=Operation.ANY))
+    return [list(group) for _, group in groups]
 
 
-def row_of(acls: list[AclBinding]) -> dict[str, str]:
-    """Return the row of a table for one list of `grouped`."""
+def build_acl_row(acls: list[AclBinding]) -> AclRow:
+    """Return the row of a table for ACLs that differ only in their operation."""
     first = acls[0]
+    is_prefix = first.pattern_type is PatternType.PREFIXED
     return {
-        "user": user_name(first.principal),
+        "user": parse_user_name(first.principal),
         "permission": first.permission.name.lower(),
-        "operations": ", ".join(word_of(acl.operation) for acl in acls),
-        "resource": kind_name(first.resource_type),
-        "name": first.name + "*" * (first.pattern_type is PatternType.PREFIXED),
+        "operations": ", ".join(format_as_word(acl.operation) for acl in acls),
+        "resource": format_resource_type(first.resource_type),
+        "name": f"{first.name}*" if is_prefix else first.name,
         "host": first.host,
     }

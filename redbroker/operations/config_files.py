@@ -20,27 +20,40 @@ from redbroker.settings.kafka_configs.without_effect import WITHOUT_EFFECT
 
 FILE_BYTES_MAX = 1_048_576
 SECTION_CHARACTERS_MAX = 200
-LINE = re.compile(r"(?:export\s+|-\s+)?([A-Za-z][\w.-]*)(?:\s*[=:]|\s)(.*)")
-NAME = re.compile(r"[a-z]{1,20}([._][a-z]{1,20}){1,9}|[A-Z]{1,20}(_[A-Z]{1,20}){1,9}")
-SETTING_OF = {config: name for name, config in RULES.items()}
+CONFIG_LINE = re.compile(r"(?:export\s+|-\s+)?([A-Za-z][\w.-]*)(?:\s*[=:]|\s)(.*)")
+"""`NAME=VALUE`, `NAME: VALUE` or `NAME VALUE`, perhaps after the `export` of a shell or the `-` of a YAML list."""
+NAME_PATTERN = re.compile(r"[a-z]{1,20}([._][a-z]{1,20}){1,9}|[A-Z]{1,20}(_[A-Z]{1,20}){1,9}")
+"""Words with dots or underscores between them, such as `log.dirs` or `KAFKA_OPTS`."""
+SETTING_BY_CONFIG = {config: setting for setting, config in RULES.items()}
+"""The name of the setting for each rule. A rule is a setting that the cluster can store as a broker config."""
+UNLIMITED = -1
 
 
-def config_name(name: str) -> str:
+def to_config_name(name: str) -> str:
     """Return `num.partitions` for `num_partitions` and `REDBROKER_NUM_PARTITIONS`, and other names unchanged."""
     return RULES.get(setting_name(name), name)
 
 
-def is_name(text: str) -> bool:
-    """Whether a message can show this text. A password in base64 also looks like NAME=VALUE."""
-    return setting_name(text) in Settings.model_fields or text in BROKER_CONFIGS or bool(NAME.fullmatch(text))
+def looks_like_name(string: str) -> bool:
+    """Return whether a string looks like the name of a setting or config, so that a message may show it.
+
+    Other strings can be secret: a password in base64 also looks like NAME=VALUE.
+    """
+    if setting_name(string) in Settings.model_fields or string in BROKER_CONFIGS:
+        return True
+    return bool(NAME_PATTERN.fullmatch(string))
 
 
-def broker_configs(given: Mapping[str, str]) -> dict[str, str]:
-    """Return names and values as Kafka has them. A rule accepts what its setting does: `7d`, `85%`, `yes`."""
-    configs = without_units({config_name(name): value for name, value in given.items()})
-    for config in configs.keys() & SETTING_OF.keys():
-        with contextlib.suppress(ValueError):  # the engine reports it
-            configs[config] = as_text(Settings.model_fields[SETTING_OF[config]].parse(configs[config]))
+def parse_broker_configs(typed_configs: Mapping[str, str]) -> dict[str, str]:
+    """Convert names and values that a person has typed to those of Kafka's broker configs.
+
+    A config that is also a setting accepts what the setting does: `7d`, `85%`, `yes`.
+    """
+    configs = without_units({to_config_name(name): value for name, value in typed_configs.items()})
+    for config in configs.keys() & SETTING_BY_CONFIG.keys():
+        setting = Settings.model_fields[SETTING_BY_CONFIG[config]]
+        with contextlib.suppress(ValueError):  # the engine reports a wrong value
+            configs[config] = as_text(setting.parse(configs[config]))
     return configs
 
 
@@ -48,41 +61,58 @@ def read_file(path: Path) -> tuple[dict[str, str], dict[str, Any]]:
     """Return the configs in a file that the cluster can store, and all its other values by their names.
 
     It is a file with settings (TOML or `.env`), Kafka's `server.properties`, or the JSON of `redbroker cluster config`.
+    Raises `UsageError` if it cannot be read, and INVALID_CONFIG for a wrong value.
     """
-    configs = {}
-    others = {}
     try:
-        pairs = list(_pairs(_text(path), path))
+        pairs = list(_parse_pairs(_read_content(path), path))
     except RecursionError:
         raise UsageError(f"{path} has too many levels for a file with configs") from None
-    for written, value in pairs:
-        name = config_name(written)
-        config = BROKER_CONFIGS.get(name)
-        if config is None or name in WITHOUT_EFFECT or not (config.dynamic or config.synonyms) or value is None:
-            others[written] = value
-        elif value != "" or config.default == "" or name == RULES["group_share_dlq_prefix"]:  # else it is unset
-            try:
-                configs[name] = as_text(value)
-            except ValueError as reason:
-                raise KafkaError(ErrorCode.INVALID_CONFIG, f"{written} in {path} is wrong: {reason}.") from None
-    return _in_ms(broker_configs(configs), path), others
+    configs = {}
+    other_values = {}
+    for name_in_file, value in pairs:
+        name = to_config_name(name_in_file)
+        if value is None or not _is_storable(name):
+            other_values[name_in_file] = value
+            continue
+        can_be_empty = BROKER_CONFIGS[name].default == "" or name == RULES["group_share_dlq_prefix"]
+        if value == "" and not can_be_empty:  # then the empty value means that it is not set
+            continue
+        try:
+            configs[name] = as_text(value)
+        except ValueError as reason:
+            raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name_in_file} in {path} is wrong: {reason}.") from None
+    return _convert_to_ms(parse_broker_configs(configs), path), other_values
 
 
-def _in_ms(configs: Mapping[str, str], path: Path) -> dict[str, str]:
-    """Replace `log.retention.hours` and the like by the config that can be changed. As in Kafka, the finest wins."""
-    found = {name: value for name, value in configs.items() if BROKER_CONFIGS[name].dynamic}
+def _is_storable(name: str) -> bool:
+    """Return whether this is a broker config with an effect that the cluster can store, itself or as a synonym."""
+    config = BROKER_CONFIGS.get(name)
+    if config is None or name in WITHOUT_EFFECT:
+        return False
+    return bool(config.dynamic or config.synonyms)
+
+
+def _convert_to_ms(configs: Mapping[str, str], path: Path) -> dict[str, str]:
+    """Replace configs such as `log.retention.hours` by their synonym in milliseconds, which alone can be stored.
+
+    If there are several of them, the one with the smallest unit wins, as in Kafka.
+    """
+    converted = {name: value for name, value in configs.items() if BROKER_CONFIGS[name].dynamic}
     for config in BROKER_CONFIGS.values():
-        if config.name in configs and not config.dynamic:
-            factor = next(each.factor for each in config.synonyms if each.name == config.name)
-            try:
-                number = int(config.check(configs[config.name]))
-            except ValueError as reason:
-                raise KafkaError(ErrorCode.INVALID_CONFIG, f"{config.name} in {path} is wrong: {reason}.") from None
-            found.setdefault(config.synonyms[0].name, str(max(-1, number * factor)))
-    return found
+        if config.name not in configs or config.dynamic:
+            continue
+        ms_per_unit = next(synonym.factor for synonym in config.synonyms if synonym.name == config.name)
+        try:
+            amount = int(config.check(configs[config.name]))
+        except ValueError as reason:
+            raise KafkaError(ErrorCode.INVALID_CONFIG, f"{config.name} in {path} is wrong: {reason}.") from None
+        name_in_ms = config.synonyms[0].name
+        converted.setdefault(name_in_ms, str(max(UNLIMITED, amount * ms_per_unit)))
+    return converted
 
 
-def _text(path: Path) -> str:
+def _read_content(path: Path) -> str:
+    """Read a file as a string. Raises `UsageError` if it cannot be read, or is too large."""
     try:
         with open(os.path.expanduser(path), "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
@@ -93,45 +123,63 @@ def _text(path: Path) -> str:
     return as_utf8(content).decode(errors="replace")  # comments can have any encoding
 
 
-def _pairs(text: str, path: Path) -> Iterator[tuple[str, Any]]:
-    """The names and values in a file. Errors show no line, because it can contain a password."""
+def _parse_pairs(content: str, path: Path) -> Iterator[tuple[str, Any]]:
+    """Return the names and values in a file: as JSON if it is that, else as TOML, else as lines with NAME=VALUE.
+
+    Errors never show a line, because it can contain a password.
+    """
     with contextlib.suppress(orjson.JSONDecodeError):
-        return _of_json(orjson.loads(text), path)
+        return _parse_json(orjson.loads(content), path)
     with contextlib.suppress(ValueError):
-        return _flat(toml_of(text))
-    return _of_lines(text, path)
+        return _flatten(toml_of(content))
+    return _parse_lines(content, path)
 
 
-def _of_json(value: Any, path: Path) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, dict):
-        yield from _flat(value)
+def _parse_json(document: Any, path: Path) -> Iterator[tuple[str, Any]]:
+    """Yield the names and values of a JSON object, or of the list of rows that `redbroker cluster config` prints.
+
+    Rows that show a default are skipped, and a hidden value becomes None.
+    """
+    if isinstance(document, dict):
+        yield from _flatten(document)
         return
-    for row in value if isinstance(value, list) else [value]:
-        if not isinstance(row, dict) or not {"config", "value"} <= row.keys():
+    rows = document if isinstance(document, list) else [document]
+    for row in rows:
+        if not isinstance(row, dict) or "config" not in row or "value" not in row:
             raise UsageError(f'{path} has JSON without configs; fix: write {{"num.partitions": 12}}')
         if row.get("source") != "default":
-            yield str(row["config"]), None if row["value"] == HIDDEN else row["value"]
+            value = None if row["value"] == HIDDEN else row["value"]
+            yield str(row["config"]), value
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """TOML reads `num.partitions = 12` as a table `num`."""
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the values of nested tables, with names that are joined by dots.
+
+    TOML reads `num.partitions = 12` as a table `num` with the key `partitions`.
+    """
     for name, value in table.items():
         if isinstance(value, dict):
-            yield from _flat(value, f"{prefix}{name}."[:SECTION_CHARACTERS_MAX])  # no config has a longer name
+            inner_prefix = f"{prefix}{name}."[:SECTION_CHARACTERS_MAX]  # no config has a longer name
+            yield from _flatten(value, inner_prefix)
         else:
             yield prefix + name, value
 
 
-def _of_lines(text: str, path: Path) -> Iterator[tuple[str, str]]:
-    parts: list[str] = []
-    for number, line in enumerate([*map(str.strip, text.splitlines()), ""], 1):
-        if not parts and (not line or line.startswith(("#", "!"))):
+def _parse_lines(content: str, path: Path) -> Iterator[tuple[str, str]]:
+    """Yield the names and values of a `.env` or `.properties` file. Raises `UsageError` for a line that is neither."""
+    lines = [line.strip() for line in content.splitlines()]
+    lines.append("")  # ends a config whose last line has a backslash
+    config_lines: list[str] = []
+    for line_number, line in enumerate(lines, start=1):
+        is_blank_or_comment = not line or line.startswith(("#", "!"))
+        if is_blank_or_comment and not config_lines:
             continue
-        parts.append(line.removesuffix("\\"))
+        config_lines.append(line.removesuffix("\\"))
         if line.endswith("\\"):  # it continues in the next line
             continue
-        found = LINE.fullmatch("".join(parts))
-        parts = []
-        if not found:
-            raise UsageError(f"line {number} of {path} is not a config; fix: write NAME=VALUE")
-        yield found[1], env_value(found[2])
+        match = CONFIG_LINE.fullmatch("".join(config_lines))
+        config_lines = []
+        if not match:
+            raise UsageError(f"line {line_number} of {path} is not a config; fix: write NAME=VALUE")
+        name, raw_value = match.groups()
+        yield name, env_value(raw_value)

@@ -1,4 +1,4 @@
-"""Times and sizes with units, of flags: `--per-day 50GB`."""
+"""Parses the times and sizes with units that flags take: `--per-day 50GB`."""
 
 from __future__ import annotations
 
@@ -6,21 +6,22 @@ from redbroker.base.errors import UsageError
 from redbroker.base.units import SIZES, TIMES, size_bytes, time_ms
 from redbroker.settings.kafka_configs.values import without_units
 
-__all__ = ["size_of", "time_of", "without_units"]
+__all__ = ["parse_duration_ms", "parse_size_bytes", "without_units"]
 """Programs import `without_units` from here, too, as in the first released versions."""
 
 
-def time_of(text: str, flag: str) -> int:
-    """Return `7d` in milliseconds. Raise `UsageError` for another text, and for zero."""
-    return _above_zero(time_ms(text), text, flag, TIMES)
+def parse_duration_ms(string: str, flag: str) -> int:
+    """Return a duration such as `7d` in milliseconds. Raise `UsageError` for another string, and for zero."""
+    return _require_above_zero(time_ms(string), string, flag, examples=TIMES)
 
 
-def size_of(text: str, flag: str) -> int:
-    """Return `1.5GB` in bytes. Raise `UsageError` for another text, and for zero."""
-    return _above_zero(size_bytes(text), text, flag, SIZES)
+def parse_size_bytes(string: str, flag: str) -> int:
+    """Return a size such as `1.5GB` in bytes. Raise `UsageError` for another string, and for zero."""
+    return _require_above_zero(size_bytes(string), string, flag, examples=SIZES)
 
 
-def _above_zero(value: int | None, text: str, flag: str, examples: str) -> int:
+def _require_above_zero(value: int | None, string: str, flag: str, *, examples: str) -> int:
+    """Return the value that was parsed from `string`. Raise `UsageError` if it is 0, or None (not a number)."""
     if not value:
-        raise UsageError(f"{flag} takes a number above 0 with a unit, such as {examples}, not {text!r}")
+        raise UsageError(f"{flag} takes a number above 0 with a unit, such as {examples}, not {string!r}")
     return value

@@ -7,7 +7,7 @@ from decimal import Decimal
 
 from redbroker.base.errors import UsageError
 from redbroker.base.units import size_bytes
-from redbroker.operations.names import Label, as_flag, user_name
+from redbroker.operations.names import Label, format_as_flag, parse_user_name
 from redbroker.security.quotas import (
     CONNECTIONS,
     CONSUMER_BYTES,
@@ -18,7 +18,7 @@ from redbroker.security.quotas import (
     entity_of,
 )
 
-NAMES = {
+QUOTA_NAMES = {
     PRODUCER_BYTES: "produce",
     CONSUMER_BYTES: "fetch",
     REQUEST_TIME: "request-time",
@@ -26,7 +26,8 @@ NAMES = {
     CONNECTIONS: "connections",
 }
 """The name of each quota in commands and forms."""
-EACH = "*"
+DEFAULT_ENTITY = "*"
+"""Stands for each user, client id or address that has no quota of its own."""
 UNITS = {
     "": 1,
     "k": 1_000,
@@ -36,38 +37,53 @@ UNITS = {
     "Mi": 1 << 20,
     "Gi": 1 << 30,
 }
-BYTES = (PRODUCER_BYTES, CONSUMER_BYTES)
+BYTE_RATE_QUOTAS = (PRODUCER_BYTES, CONSUMER_BYTES)
 
 
-def named(user: str | None, client_id: str | None, ip: str | None, label: Label = as_flag) -> QuotaEntity:
-    """Return the entity with these names. Raise `UsageError` without one."""
-    names = {"user": user and user_name(user), "client-id": client_id, "ip": ip}
-    given = {kind: None if name == EACH else name for kind, name in names.items() if name is not None}
-    if not given:
+def parse_entity(user: str | None, client_id: str | None, ip: str | None, label: Label = format_as_flag) -> QuotaEntity:
+    """Return the entity, whose quota is meant, with those names that are not None. Raise `UsageError` if all are."""
+    if user:
+        user = parse_user_name(user)
+    names: dict[str, str | None] = {}
+    for entity_type, name in (("user", user), ("client-id", client_id), ("ip", ip)):
+        if name is not None:
+            names[entity_type] = None if name == DEFAULT_ENTITY else name  # Kafka's default entity has no name
+    if not names:
         raise UsageError(f"whose quota? use {label('user')}, {label('client-id')}, both, or {label('ip')}")
-    return entity_of(given)
+    return entity_of(names)
 
 
-def amount(text: str, key: str, label: Label = as_flag) -> float:
-    """Return the number in `10MB/s`, `50%` or `5/s`. Raise `UsageError` if the unit is that of another quota."""
-    number = text.strip().removesuffix("%" if key == REQUEST_TIME else "/s").strip()
-    if key != REQUEST_TIME and (key in BYTES or number[-1:] in ("k", "M", "G")):
-        nbytes = size_bytes(number)
-        if nbytes is not None:
-            return nbytes
-    if not re.fullmatch(r"\d{1,308}(\.\d{1,340})?", number, re.ASCII):
-        expected = "bytes per second, such as 500kB/s or 10MB/s" if key in BYTES else "a number, such as 5/s"
-        if key == REQUEST_TIME:
-            expected = "a share of the time of one worker, such as 50%"
-        raise UsageError(f"{label(NAMES[key])} takes {expected}, not {text!r}")
-    return float(number)
+def parse_quota(string: str, key: str, label: Label = format_as_flag) -> float:
+    """Return the number in `10MB/s`, `50%` or `5/s`. Raise `UsageError` if it is no amount of the quota `key`."""
+    number = string.strip().removesuffix(_get_suffix(key)).strip()
+    has_multiplier = number.endswith(("k", "M", "G"))
+    if key in BYTE_RATE_QUOTAS or (has_multiplier and key != REQUEST_TIME):
+        value = size_bytes(number)
+        if value is not None:
+            return value
+    if re.fullmatch(r"\d{1,308}(\.\d{1,340})?", number, re.ASCII):  # as many digits as a float can have
+        return float(number)
+    if key == REQUEST_TIME:
+        expected = "a share of the time of one worker, such as 50%"
+    elif key in BYTE_RATE_QUOTAS:
+        expected = "bytes per second, such as 500kB/s or 10MB/s"
+    else:
+        expected = "a number, such as 5/s"
+    raise UsageError(f"{label(QUOTA_NAMES[key])} takes {expected}, not {string!r}")
 
 
-def shown(key: str, value: float | None) -> str | None:
-    """Return an amount exactly, so that `quota set` accepts it."""
+def format_quota(key: str, value: float | None) -> str | None:
+    """Format a quota without rounding, as `quota set` accepts it: `10 MB/s`, `50%` or `5/s`. None stays None."""
     if value is None:
         return None
-    if key not in BYTES:
-        return f"{Decimal(repr(value)).normalize():f}{'%' if key == REQUEST_TIME else '/s'}"
-    unit = max((unit for unit, size in UNITS.items() if value % size == 0), key=UNITS.__getitem__)
-    return f"{int(value) // UNITS[unit]} {unit}B/s"
+    if key not in BYTE_RATE_QUOTAS:
+        number = Decimal(repr(value)).normalize()
+        return f"{number:f}{_get_suffix(key)}"
+    exact_units = [unit for unit, size in UNITS.items() if value % size == 0]
+    largest_unit = max(exact_units, key=lambda unit: UNITS[unit])
+    return f"{int(value) // UNITS[largest_unit]} {largest_unit}B/s"
+
+
+def _get_suffix(key: str) -> str:
+    """Return what follows the amount of a quota: `%` for the request time, and `/s` for all others."""
+    return "%" if key == REQUEST_TIME else "/s"

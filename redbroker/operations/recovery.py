@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict, cast
 
 from redbroker.base.errors import UsageError
 from redbroker.engine import Engine
@@ -24,6 +24,31 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
+class RestoredTopicRow(TypedDict):
+    """What was restored of one topic: the fields of `RestoredTopic`."""
+
+    topic: str
+    partitions: int
+    records: int
+    lost: int
+    """The records after those in the bucket, up to the last snapshot."""
+    kept: int
+    """The partitions that Redis still had."""
+
+
+class RecoveryReport(TypedDict):
+    """What was restored, or would be: the fields of `Recovered`."""
+
+    cluster_id: str
+    snapshot_ms: int
+    topics: list[RestoredTopicRow]
+    groups: int
+    offsets: int
+    lowered: int
+    """The committed offsets that pointed to lost records."""
+    problems: list[str]
+
+
 async def recover(
     settings: Settings,
     may_take_over: Callable[[str], bool],
@@ -32,59 +57,69 @@ async def recover(
     missing: bool,
     only_read: bool,
     dry_run: bool,
-) -> dict[str, Any] | None:
-    """Restore the cluster `settings.cluster_id`, or the only one in the bucket. Returns the result as JSON values.
+) -> RecoveryReport | None:
+    """Restore Redis from the bucket: the cluster `settings.cluster_id`, or the only one there. Return the result.
 
-    If another cluster with this id may still run, `may_take_over` decides. If it returns False, the result is None.
+    `before_ms` selects the last snapshot before this time. With `missing`, what Redis has is kept. With `only_read`,
+    another cluster stays the owner of the bucket. Otherwise, if one with this id may still run, `may_take_over` is
+    called with a warning. If it returns False, and this is no dry run, nothing is restored and the result is None.
     """
     async with Engine.connect(settings) as storage:
-        bucket = Bucket(await _url(settings, storage))
+        bucket = Bucket(await _find_bucket_url(settings, storage))
         cluster_id = settings.cluster_id or await choose_cluster(bucket, storage, MetaKeys(settings.key_prefix))
         durability = Durability(settings, storage.replicas, storage.source)
         recovery = Recovery(storage, settings, durability, bucket, cluster_id)
-        alive = await recovery.prepare(before_ms=before_ms, missing=missing)
-        if alive and not only_read:
-            question = (
+        other_may_run = await recovery.prepare(before_ms=before_ms, missing=missing)
+        if other_may_run and not only_read:
+            warning = (
                 f"cluster {cluster_id} has written to the bucket in the last minutes. If its Redis still exists, it"
                 " will only read the bucket from now on"
             )
-            if not await asyncio.to_thread(may_take_over, question) and not dry_run:
+            is_confirmed = await asyncio.to_thread(may_take_over, warning)
+            if not is_confirmed and not dry_run:
                 return None
-        found = await recovery.run(dry_run=dry_run, only_read=only_read)
-    return asdict(found)
+        recovered = await recovery.run(dry_run=dry_run, only_read=only_read)
+    return cast(RecoveryReport, asdict(recovered))
 
 
 async def claim(settings: Settings) -> None:
-    """Make this cluster the owner of its records in the bucket."""
+    """Make this cluster the owner of its records in the bucket, and write that to the audit log."""
     async with Engine.connect(settings) as storage:
         keys = MetaKeys(settings.key_prefix)
         await check_level(storage, keys)
-        stored = await storage.call(keys.cluster, "GET", keys.cluster)
-        cluster_id = settings.cluster_id or (stored.decode() if stored else "")
+        stored_id = await storage.call(keys.cluster, "GET", keys.cluster) or b""
+        cluster_id = settings.cluster_id or stored_id.decode()
         if not cluster_id:
             raise UsageError("Redis has no cluster; fix: redbroker tier recover")
-        await Owner(storage, keys, Bucket(await _url(settings, storage)), cluster_id).claim()
+        bucket = Bucket(await _find_bucket_url(settings, storage))
+        await Owner(storage, keys, bucket, cluster_id).claim()
         await record_alone(storage, settings, "claim the bucket", cluster_id=cluster_id)
 
 
-def recovery_text(found: dict[str, Any], *, dry_run: bool) -> Iterator[str]:
-    """The lines after the table of topics."""
-    at = datetime.fromtimestamp(found["snapshot_ms"] / 1000, UTC)
-    restored = [each for each in found["topics"] if each["kept"] < each["partitions"]]
-    counts = f"{counted(len(restored), 'topic')}, {counted(found['groups'], 'group')}"
-    yield f"{'would restore' if dry_run else 'restored'} cluster {found['cluster_id']}: {counts}"
-    yield f"snapshot of {at:%Y-%m-%d %H:%M:%S} UTC; later changes are lost, and later records, which are not counted"
-    if found["lowered"]:
-        yield f"{counted(found['lowered'], 'offset')} pointed to lost records, and now to the end of the log"
-    yield from found["problems"]
-    if not dry_run and len(restored) == len(found["topics"]):
+def describe_recovery(report: RecoveryReport, *, dry_run: bool) -> Iterator[str]:
+    """Yield the lines that sum up a recovery for people. They follow the table of its topics."""
+    snapshot_time = datetime.fromtimestamp(report["snapshot_ms"] / 1000, UTC)
+    restored_topics = [topic for topic in report["topics"] if topic["kept"] < topic["partitions"]]
+    verb = "would restore" if dry_run else "restored"
+    counts = f"{counted(len(restored_topics), 'topic')}, {counted(report['groups'], 'group')}"
+    yield f"{verb} cluster {report['cluster_id']}: {counts}"
+    yield (
+        f"snapshot of {snapshot_time:%Y-%m-%d %H:%M:%S} UTC; later changes are lost, and later records, which are not"
+        " counted"
+    )
+    if report["lowered"]:
+        yield f"{counted(report['lowered'], 'offset')} pointed to lost records, and now to the end of the log"
+    yield from report["problems"]
+    if not dry_run and len(restored_topics) == len(report["topics"]):
         yield "next: start the workers. Create users again (redbroker user): the bucket has no passwords"
 
 
-async def _url(settings: Settings, storage: Storage) -> str:
-    """The bucket of the setting `tier_url`, or of the cluster."""
+async def _find_bucket_url(settings: Settings, storage: Storage) -> str:
+    """Return the setting `tier_url`, or else the URL that the cluster has stored. Raises `UsageError` without both."""
+    if settings.tier_url:
+        return settings.tier_url
     key = MetaKeys(settings.key_prefix).tier
-    url = settings.tier_url or (await storage.call(key, "HGET", key, "url") or b"").decode()
-    if not url:
+    stored_url: bytes | None = await storage.call(key, "HGET", key, "url")
+    if not stored_url:
         raise UsageError("no bucket; fix: name it, or set tier_url")
-    return url
+    return stored_url.decode()

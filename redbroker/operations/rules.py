@@ -1,9 +1,12 @@
-"""The rules of the cluster for operators: their present values, and the processes that have other ones."""
+"""The rules of the cluster for operators: their present values, and the processes that have other ones.
+
+A rule is a setting that the cluster can store as a broker config, so that all processes use the same value.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Literal, TypedDict
 
 from redbroker.engine.metadata.features import FOLLOWS_RULES
 from redbroker.engine.metadata.own_rules import Values, set_command
@@ -15,83 +18,116 @@ from redbroker.settings.kafka_configs.values import as_text
 if TYPE_CHECKING:
     from redbroker.engine import Engine
 
-NAMED_MAX = 3
+NAMED_PROCESSES_MAX = 3
 
-DEFAULT_OF = {config: None if DEFAULTS[name] is None else as_text(DEFAULTS[name]) for name, config in RULES.items()}
+RULE_DEFAULTS = {
+    config: None if DEFAULTS[setting] is None else as_text(DEFAULTS[setting]) for setting, config in RULES.items()
+}
 """RedBroker's default of each rule. Some differ from Kafka's."""
 
 
-def rule_rows(stored: Mapping[str, str], own: Values) -> list[dict[str, Any]]:
-    """All rules, and the other broker configs that are set."""
+class RuleRow(TypedDict):
+    """A broker config and its present value."""
+
+    config: str
+    value: str | None
+    source: Literal["cluster", "default"]
+    own_settings: dict[str, list[str]]
+    """The processes that have this rule among their own settings, by their value."""
+
+
+class ChangeRow(TypedDict):
+    """A broker config that a command has changed, with both values for people."""
+
+    config: str
+    before: str
+    after: str
+
+
+def build_rule_rows(stored: Mapping[str, str], own_settings: Values) -> list[RuleRow]:
+    """Return a row for each rule, and for each other broker config that is `stored` in the cluster, sorted by name.
+
+    `own_settings` is config -> value -> the processes that have this value among their own settings.
+    """
+    values = {**RULE_DEFAULTS, **stored}
     return [
         {
             "config": name,
             "value": value,
             "source": "cluster" if name in stored else "default",
-            "own_settings": own.get(name, {}),
+            "own_settings": own_settings.get(name, {}),
         }
-        for name, value in sorted({**DEFAULT_OF, **stored}.items())
+        for name, value in sorted(values.items())
     ]
 
 
-def changed_rows(before: Mapping[str, str], after: Mapping[str, str]) -> list[dict[str, str]]:
-    """The broker configs that differ, with both values."""
-
-    def shown(name: str, stored: Mapping[str, str]) -> str:
-        default = DEFAULT_OF.get(name)
-        return stored.get(name, f"{default} (default)" if default else "default")
-
+def build_change_rows(before: Mapping[str, str], after: Mapping[str, str]) -> list[ChangeRow]:
+    """Return a row for each broker config whose stored value differs, sorted by name."""
     names = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
-    return [{"config": name, "before": shown(name, before), "after": shown(name, after)} for name in names]
+    return [
+        {"config": name, "before": _format_value(name, before), "after": _format_value(name, after)} for name in names
+    ]
 
 
-def some(processes: Sequence[str]) -> str:
-    """The first names of processes, and how many others there are."""
-    more = len(processes) - NAMED_MAX
-    return ", ".join(processes[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+def _format_value(name: str, stored: Mapping[str, str]) -> str:
+    """Return the stored value of a config. Without one, return `12 (default)`, or `default` if that is not known."""
+    if name in stored:
+        return stored[name]
+    default = RULE_DEFAULTS.get(name)
+    return f"{default} (default)" if default else "default"
 
 
-def older_workers(engine: Engine) -> list[str]:
-    """The live workers whose version uses only its own settings."""
-    return [f"{each.host}:{each.port}" for each in engine.workers.live() if FOLLOWS_RULES not in dict(each.features)]
+def format_process_names(processes: Sequence[str]) -> str:
+    """Join the first few names, and count the others: `a, b, c and 2 more`."""
+    names = ", ".join(processes[:NAMED_PROCESSES_MAX])
+    other_count = len(processes) - NAMED_PROCESSES_MAX
+    return f"{names} and {other_count} more" if other_count > 0 else names
 
 
-def check_rules(engine: Engine, own: Values) -> Iterator[Finding]:
-    """Find processes that disagree with the cluster, or with each other.
+def list_older_workers(engine: Engine) -> list[str]:
+    """Return the addresses of the live workers whose version ignores the rules, and uses only its own settings."""
+    workers = engine.workers.live()
+    return [f"{worker.host}:{worker.port}" for worker in workers if FOLLOWS_RULES not in dict(worker.features)]
 
-    If all workers agree, it is only advice. That was the recommended way, so `doctor --strict` continues to accept it.
+
+def check_rules(engine: Engine, own_settings: Values) -> Iterator[Finding]:
+    """Find processes whose settings disagree with the rules of the cluster, or with each other.
+
+    `own_settings` is config -> value -> the processes that have this value among their own settings.
+
+    If the cluster has no value and all workers agree, the finding is only advice. That was the recommended way, so
+    `doctor --strict` continues to accept it.
     """
     stored = engine.topics.configs.broker
-    older = older_workers(engine)
-    if older and stored.keys() & OWN_DYNAMIC.keys():
+    older_addresses = list_older_workers(engine)
+    if older_addresses and stored.keys() & OWN_DYNAMIC.keys():
         yield Finding(
-            "note",
-            some(older),
-            "this worker has an older version that does not use the rules of the cluster",
-            "it uses its own settings, for example for the retention of offsets",
-            "update it",
+            level="note",
+            server=format_process_names(older_addresses),
+            sentence="this worker has an older version that does not use the rules of the cluster",
+            loses="it uses its own settings, for example for the retention of offsets",
+            fix="update it",
         )
-    workers = {f"worker {each.host}:{each.port}" for each in engine.workers.live()} - {
-        f"worker {each}" for each in older
-    }
-    for name, config in RULES.items():
-        values = own.get(config, {})
-        without = workers.difference(*values.values())
-        for value, processes in values.items():
-            if config in stored and value != stored[config]:
+    addresses = {f"{worker.host}:{worker.port}" for worker in engine.workers.live()}
+    current_workers = {f"worker {address}" for address in addresses.difference(older_addresses)}
+    for setting, config in RULES.items():
+        processes_by_value = own_settings.get(config, {})
+        has_one_value = len(processes_by_value) == 1
+        workers_without_setting = current_workers.difference(*processes_by_value.values())
+        for value, processes in processes_by_value.items():
+            if config not in stored:
                 yield Finding(
-                    "note",
-                    some(processes),
-                    f"{name} is {value} here, but the cluster has {config}={stored[config]}",
-                    "the setting has no effect",
-                    "remove the setting",
+                    level="advice" if has_one_value and not workers_without_setting else "note",
+                    server=format_process_names(processes),
+                    sentence=f"{setting} is {value} here, and the cluster has no value",
+                    loses="apps, commands and workers without this setting use another one",
+                    fix=set_command(config, value if has_one_value else "VALUE"),
                 )
-            elif config not in stored:
-                fix = set_command(config, value) if len(values) == 1 else set_command(config, "VALUE")
+            elif value != stored[config]:
                 yield Finding(
-                    "note" if len(values) > 1 or without else "advice",
-                    some(processes),
-                    f"{name} is {value} here, and the cluster has no value",
-                    "apps, commands and workers without this setting use another one",
-                    fix,
+                    level="note",
+                    server=format_process_names(processes),
+                    sentence=f"{setting} is {value} here, but the cluster has {config}={stored[config]}",
+                    loses="the setting has no effect",
+                    fix="remove the setting",
                 )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
-from redbroker.admin.lookups import topic_named
+from redbroker.admin.lookups import get_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.topics import bounds_of
 from redbroker.base.errors import ErrorCode, KafkaError, raised
@@ -21,52 +21,110 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
 
 
-async def tier_summary(engine: Engine, names: Sequence[str], *, partitions: bool) -> dict[str, Any]:
-    """The URL of the bucket, the last failure of each worker, and a row for each tiered topic or partition.
+class TierNumbers(TypedDict):
+    """What one or more partitions have in Redis and in the bucket."""
 
-    Ages and waiting times are in seconds.
+    redis_bytes: int
+    bucket_bytes: int
+    objects: int
+    oldest_s: float | None
+    """The age of the newest record in the oldest object, or None without objects."""
+    waiting_bytes: int
+    """The bytes that are not copied to the bucket yet."""
+    waiting_s: float
+
+
+class TierTopicRow(TierNumbers):
+    """A tiered topic."""
+
+    topic: str
+
+
+class TierPartitionRow(TierTopicRow):
+    """A partition of a tiered topic."""
+
+    partition: int
+
+
+class TierFailureRow(TypedDict):
+    """The last failure of a worker with the bucket."""
+
+    worker: str
+    age_s: float
+    failure: str
+    reason: str
+
+
+class TierSummary(TypedDict):
+    """The state of tiered storage. `url` is that of the bucket, or None if the cluster has none."""
+
+    url: str | None
+    failures: list[TierFailureRow]
+    topics: list[TierTopicRow | TierPartitionRow]
+
+
+async def load_tier_summary(engine: Engine, names: Sequence[str], *, partitions: bool) -> TierSummary:
+    """Return the state of tiered storage, with a row for each tiered topic among `names`, or among all if it is empty.
+
+    With `partitions`, each partition has a row of its own. Only Redis is read, not the bucket.
     """
-    url, found = await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix))
+    url, failures = await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix))
     now_ms = time.time() * 1000
     addresses = {worker.node_id: str(worker) for worker in engine.workers.live()}
-    failures = [
+    failure_rows: list[TierFailureRow] = [
         {
             "worker": addresses.get(node_id, f"node {node_id}"),
-            "age_s": round(max(0.0, now_ms - each.at_ms) / 1000, 1),
-            "failure": FAILURES.get(each.what, each.what),
-            "reason": each.reason,
+            "age_s": _compute_age_s(failure.at_ms, now_ms),
+            "failure": FAILURES.get(failure.what, failure.what),
+            "reason": failure.reason,
         }
-        for node_id, each in sorted(found.items())
+        for node_id, failure in sorted(failures.items())
     ]
-    topics = [topic_named(OverRedis(engine), name) for name in names] or engine.topics.all().values()
-    rows = []
-    for topic in sorted((topic for topic in topics if topic.tiered), key=lambda topic: topic.name):
-        await bounds_of(OverRedis(engine), topic)  # opens logs that were never used
-        wanted = [(topic, number) for number in range(topic.partitions)]
-        states = [raised(each) for each in await tier_status(engine.storage, engine.settings, wanted)]
+    cluster = OverRedis(engine)
+    topics = [get_topic(cluster, name) for name in names] or engine.topics.all().values()
+    tiered_topics = [topic for topic in topics if topic.tiered]
+    rows: list[TierTopicRow | TierPartitionRow] = []
+    for topic in sorted(tiered_topics, key=lambda topic: topic.name):
+        await bounds_of(cluster, topic)  # opens logs that were never used
+        all_partitions = [(topic, partition) for partition in range(topic.partitions)]
+        results = await tier_status(engine.storage, engine.settings, all_partitions)
+        states = [raised(result) for result in results]
         if partitions:
-            rows += [{"topic": topic.name, "partition": at, **_row([each], now_ms)} for at, each in enumerate(states)]
+            for partition, state in enumerate(states):
+                row: TierPartitionRow = {"topic": topic.name, "partition": partition, **_sum_up([state], now_ms)}
+                rows.append(row)
         else:
-            rows.append({"topic": topic.name, **_row(states, now_ms)})
-    return {"url": url or None, "failures": failures, "topics": rows}
+            topic_row: TierTopicRow = {"topic": topic.name, **_sum_up(states, now_ms)}
+            rows.append(topic_row)
+    return {"url": url or None, "failures": failure_rows, "topics": rows}
 
 
-def _row(states: Sequence[TierStatus], now_ms: float) -> dict[str, Any]:
-    oldest = [each.oldest.max_timestamp for each in states if each.oldest]
+def _sum_up(states: Sequence[TierStatus], now_ms: float) -> TierNumbers:
+    """Add up the sizes of these partitions, and take the largest of their ages."""
+    oldest_times_ms = [state.oldest.max_timestamp for state in states if state.oldest]
     return {
-        "redis_bytes": sum(each.local_bytes for each in states),
-        "bucket_bytes": sum(each.bucket_bytes for each in states),
-        "objects": sum(each.objects for each in states),
-        "oldest_s": round(max(0.0, now_ms - min(oldest)) / 1000, 1) if oldest else None,
-        "waiting_bytes": sum(each.waiting_bytes for each in states),
-        "waiting_s": round(max(each.waiting_s for each in states), 1),
+        "redis_bytes": sum(state.local_bytes for state in states),
+        "bucket_bytes": sum(state.bucket_bytes for state in states),
+        "objects": sum(state.objects for state in states),
+        "oldest_s": _compute_age_s(min(oldest_times_ms), now_ms) if oldest_times_ms else None,
+        "waiting_bytes": sum(state.waiting_bytes for state in states),
+        "waiting_s": round(max(state.waiting_s for state in states), 1),
     }
+
+
+def _compute_age_s(time_ms: float, now_ms: float) -> float:
+    """Return the seconds since a time, rounded to a tenth. A time in the future has the age 0."""
+    return round(max(0.0, now_ms - time_ms) / 1000, 1)
 
 
 async def check_bucket(
     engine: Engine, names: Sequence[str], *, read: bool, fix: bool, progress: Callable[[int], None]
 ) -> Checked:
-    """Compare Redis and the bucket, for these topics or all. See `Checking`."""
+    """Compare what Redis knows about the bucket with what is there, for these topics, or for all if `names` is empty.
+
+    With `read`, all objects are read and checked, too. With `fix`, workers copy missing objects again, and those that
+    are not needed are deleted. Raises `KafkaError` if the cluster has no bucket, or if it is empty.
+    """
     bucket = await engine.tier.find_bucket()
     if bucket is None:
         raise KafkaError(ErrorCode.INVALID_CONFIG, "the cluster has no bucket; fix: set tier_url for all workers")
@@ -76,7 +134,7 @@ async def check_bucket(
             ErrorCode.KAFKA_STORAGE_ERROR,
             f"{bucket.url} is empty; fix: run this command where the folder of the workers is mounted",
         )
-    topics = [topic_named(OverRedis(engine), name) for name in names]
+    topics = [get_topic(OverRedis(engine), name) for name in names]
     checking = Checking(
         engine.storage,
         engine.settings,

@@ -3,32 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import groupby
 
 from redbroker.base.units import counted as counted
 
 
-def age(seconds: float) -> str:
-    """`0.4 s`, `3 m 20 s`, `2 h 5 m`, `3 d 4 h`."""
+def format_duration(seconds: float) -> str:
+    """Format a duration with its two largest units: `0.4 s`, `3 m 20 s`, `2 h 5 m`, `3 d 4 h`."""
     if seconds < 60:
         return f"{seconds:.1f} s" if seconds else "0 s"
-    whole = int(seconds)
-    for unit, next_unit, size, part in (("d", "h", 86_400, 3_600), ("h", "m", 3_600, 60), ("m", "s", 60, 1)):
-        if whole >= size:
-            return f"{whole // size} {unit} {whole % size // part} {next_unit}"
-    return f"{whole} s"
+    minutes, whole_seconds = divmod(int(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours} h"
+    if hours:
+        return f"{hours} h {minutes} m"
+    return f"{minutes} m {whole_seconds} s"
 
 
-def size(nbytes: float) -> str:
-    """`1536` -> `1.5 KiB`."""
+def format_size(nbytes: float) -> str:
+    """Format bytes with a binary unit: `1536` becomes `1.5 KiB`."""
+    amount = nbytes
     for unit in ("B", "KiB", "MiB", "GiB"):
-        if abs(nbytes) < 1024:
-            return f"{nbytes:.0f} {unit}" if unit == "B" else f"{nbytes:.1f} {unit}"
-        nbytes /= 1024
-    return f"{nbytes:.1f} TiB"
+        if abs(amount) < 1024:
+            return f"{amount:.0f} {unit}" if unit == "B" else f"{amount:.1f} {unit}"
+        amount /= 1024
+    return f"{amount:.1f} TiB"
 
 
-def ranges(numbers: Iterable[int]) -> str:
-    """`[0, 1, 2, 5]` -> `0–2, 5`."""
-    runs = [list(run) for _, run in groupby(enumerate(sorted(numbers)), key=lambda each: each[1] - each[0])]
-    return ", ".join(f"{run[0][1]}–{run[-1][1]}" if len(run) > 1 else str(run[0][1]) for run in runs)
+def format_ranges(numbers: Iterable[int]) -> str:
+    """Sort numbers, and join consecutive ones to ranges: `[0, 1, 2, 5]` becomes `0–2, 5`."""
+    runs: list[list[int]] = []
+    for number in sorted(numbers):
+        if runs and runs[-1][-1] == number - 1:
+            runs[-1].append(number)
+        else:
+            runs.append([number])
+    return ", ".join(f"{run[0]}–{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)

@@ -17,6 +17,7 @@ import redis
 from redbroker import Connection, KafkaError, Producer, RedBroker, Retry, TryAgain
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.queue_removal import delete_queue, empty_queue
+from redbroker.admin.reports import catalog
 from redbroker.blocking import Admin
 from redbroker.engine.groups.offsets import Commit
 from redbroker.jobs.changes import QueueChanges
@@ -89,7 +90,7 @@ async def idle(connection: Connection, names: list[str], *states: str) -> None:
     cluster = OverRedis(connection.engine)
     async with asyncio.timeout(60):
         for name in names:
-            while any(map((await cluster.report("queue", name)).get, states)):  # noqa: ASYNC110  counts have no event
+            while any(map((await cluster.load_report(catalog.QUEUE_SNAPSHOT, name)).get, states)):  # noqa: ASYNC110  counts have no event
                 await asyncio.sleep(0.01)
 
 

@@ -6,7 +6,7 @@ from datetime import UTC
 
 import pytest
 
-from redbroker.admin.moments import moment_ms
+from redbroker.admin.moments import parse_time_ms
 
 NOON = 1_769_860_800_000
 
@@ -29,15 +29,15 @@ NOON = 1_769_860_800_000
     ],
 )
 def test_one_time_in_many_spellings(word: str) -> None:
-    assert moment_ms(word, UTC) == NOON
+    assert parse_time_ms(word, UTC) == NOON
 
 
 def test_milliseconds_that_begin_like_a_date() -> None:
-    assert moment_ms("1712010512345") == 1_712_010_512_345
-    assert moment_ms("1769860800.25") == NOON + 250
+    assert parse_time_ms("1712010512345") == 1_712_010_512_345
+    assert parse_time_ms("1769860800.25") == NOON + 250
 
 
 @pytest.mark.parametrize("word", ["", "soon", "31.01.2026", "01/31/2026", "2026-02-30", "17698608000000000", "5"])
 def test_other_words_are_no_times(word: str) -> None:
     with pytest.raises(ValueError, match=r"."):
-        moment_ms(word)
+        parse_time_ms(word)

@@ -15,7 +15,7 @@ from redbroker.engine.redis.discovery import ask
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.report import QuorumReport
-from redbroker.operations.doctor.quorum_health import Health, health
+from redbroker.operations.doctor.quorum_health import Health, assess_health
 from tests.support.command import Result, command
 from tests.support.console import running_console
 from tests.support.notes import noted
@@ -75,7 +75,7 @@ def test_status_does_not_promise_writes_that_wait(quorum: Quorum) -> None:
 
     def seen(master: str, replica: bool) -> Health:
         copies = Copy("a:1", True, master == "master", master), Copy("b:1", False, replica, "")
-        return health(Overview(QuorumReport(quorum.state(), {}, {}), (copies,)))
+        return assess_health(Overview(QuorumReport(quorum.state(), {}, {}), (copies,)))
 
     assert seen("master", replica=True).code == 3  # no voter leads
     assert seen("master", replica=False) == (4, "writes with acks=all to shard 0 wait: 1 of 2 copies in sync")

@@ -165,14 +165,14 @@ async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
 
         monkeypatch.setattr(engine.log, "read", rejected)
         reader = Reader(OverRedis(engine), topic, {0: 0, 1: 0})
-        assert await reader.more() == await reader.more() == []
-        [(partition, record)] = await reader.more()
+        assert await reader.read_records() == await reader.read_records() == []
+        [(partition, record)] = await reader.read_records()
         assert (partition, record.value) == (1, b"v")
         rejections = 1_000
         began_s = time.monotonic()
         with pytest.raises(KafkaError, match="Redis is silent"):
             while True:
-                await reader.more()
+                await reader.read_records()
         assert 1 < time.monotonic() - began_s < 5
 
 

@@ -142,4 +142,4 @@ async def test_a_batch_without_a_reply_is_stored_once_and_in_order(
         await writer.store((0, batch) for batch in batches)
         assert writer.count == 12
         reader = Reader(OverRedis(engine), topic, {0: 0})
-        assert [record.value for _, record in await reader.more()] == [b"%d" % number for number in range(12)]
+        assert [record.value for _, record in await reader.read_records()] == [b"%d" % number for number in range(12)]

@@ -77,7 +77,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
 
     async def is_dead(app: RedBroker) -> bool:
         topic = app.connection.engine.topics.all()["visits.dlq"]
-        return (await dead_letters.waiting_in(OverRedis(app.connection.engine), topic))[0] == 1
+        return (await dead_letters.count_dead_letters(OverRedis(app.connection.engine), topic))[0] == 1
 
     async def is_handled(_: RedBroker) -> bool:
         return bool(handled)
@@ -254,7 +254,7 @@ def test_ctrl_c_repeats_nothing(bury: Any, storage: Server, monkeypatch: pytest.
             work.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await work
-            assert await dead_letters.waiting_in(OverRedis(engine), topic) == (50, 100)
+            assert await dead_letters.count_dead_letters(OverRedis(engine), topic) == (50, 100)
 
     asyncio.run(interrupted())
     assert command("dlq", "resend", "dead", "--all", "--yes").out == "resent 50 records: 50 to orders\n"

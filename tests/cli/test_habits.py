@@ -6,7 +6,7 @@ from redbroker.base.errors import UsageError
 from redbroker.base.text_files import without_quotes
 from redbroker.cli.habits import check_pasted
 from redbroker.cli.shared import pairs
-from redbroker.operations.names import check_plain, user_name
+from redbroker.operations.names import check_unquoted, parse_user_name
 from redbroker.settings.config import Settings
 
 
@@ -31,12 +31,12 @@ def test_ordinary_text_causes_none(word: str, capsys: pytest.CaptureFixture[str]
 @pytest.mark.parametrize("name", ["ann ", "ann\n", "'ann'", "“ann”", "ann\u00a0", '"ann "'])
 def test_a_new_name_has_no_quotes_or_spaces_around_it(name: str) -> None:
     with pytest.raises(UsageError, match=r"fix: ann$"):
-        check_plain(name, "user create")
+        check_unquoted(name, "user create")
 
 
 def test_names_and_values_as_people_write_them(monkeypatch: pytest.MonkeyPatch) -> None:
     assert pairs(["retention.ms = 7d", "a=b = c", "b= c"], "--set") == {"retention.ms": "7d", "a": "b = c", "b": " c"}
-    assert [user_name(each) for each in ("ann", "User:ann", "user:ann")] == ["ann"] * 3
+    assert [parse_user_name(each) for each in ("ann", "User:ann", "user:ann")] == ["ann"] * 3
     assert [without_quotes(each) for each in ("“a”", "‘a’", '"a"', "“a", '"', "")] == ["a", "a", "a", "“a", '"', ""]
     monkeypatch.setenv("REDBROKER_STORAGE_URL", "“Redis://Host:1/Name”")
     monkeypatch.setenv("REDBROKER_SUPER_USERS", "user:ann; User: bob")

@@ -11,7 +11,7 @@ import time
 import orjson
 import pytest
 
-from redbroker.admin.lag import lag_rows
+from redbroker.admin.lag import load_lag_rows
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.lag import parse_limit, render
@@ -89,7 +89,7 @@ async def test_a_topic_with_an_unreadable_partition_has_no_lag_but_an_error(
             return [silent if at[1] else each for at, each in zip(partitions, found, strict=True)]
 
         monkeypatch.setattr(engine.log, "bounds", partly)
-        rows = await lag_rows(OverRedis(engine), ["stats"])
+        rows = await load_lag_rows(OverRedis(engine), ["stats"])
     assert [(row["lag"], row["lag_s"]) for row in rows] == [(None, None)] * 2
     console().print(render(rows))
     assert "visits of stats: REQUEST_TIMED_OUT: Redis is silent." in capsys.readouterr().out

@@ -13,7 +13,7 @@ from rich.text import Text
 from redbroker.cli.application import application
 from redbroker.cli.output import console, print_json, progress, show
 from redbroker.cli.shared import Format
-from redbroker.operations.wording import age
+from redbroker.operations.wording import format_duration
 from tests.support.command import command
 from tests.support.servers import Server
 
@@ -80,5 +80,11 @@ def commands(found: Any, words: list[str]) -> Iterator[tuple[list[str], Any]]:
 
 
 def test_ages_are_short() -> None:
-    ages = [age(0), age(0.44), age(200), age(7_500), age(270_000)]
+    ages = [
+        format_duration(0),
+        format_duration(0.44),
+        format_duration(200),
+        format_duration(7_500),
+        format_duration(270_000),
+    ]
     assert ages == ["0 s", "0.4 s", "3 m 20 s", "2 h 5 m", "3 d 3 h"]

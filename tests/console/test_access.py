@@ -245,7 +245,7 @@ def test_the_change_of_a_topic_names_no_application_of_others(valkey: Server, mo
         await connection.engine.topics.create("orders", 1)
         await allow(connection, "orders", ResourceType.TOPIC, Operation.ALL)
 
-    monkeypatch.setattr("redbroker.admin.reports.topics.applications_with", applications)
+    monkeypatch.setattr("redbroker.admin.reports.topics.load_applications_reading", applications)
     with running_console(valkey.url, secret="s", acls=True) as site:
         site.run(fill)
         wait_until(lambda: as_alice(site, "GET", "/topics/orders/change").status_code == 200)

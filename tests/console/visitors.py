@@ -16,7 +16,7 @@ import pytest
 from redbroker import Connection
 from redbroker.console.access import visitor_headers
 from redbroker.engine.metadata.security import Security
-from redbroker.operations.acls import resources_of, wanted_acls
+from redbroker.operations.acls import build_acls, parse_resources
 from tests.support.console import QUICK, Site, running_console
 from tests.support.servers import Server
 
@@ -68,8 +68,8 @@ def text_of(response: httpx.Response) -> str:
 def acl(user: str, operations: str, *, deny: bool = False, **names: Any) -> dict[str, str]:
     """Return stored ACLs, for example `acl("ann", "read write", topic="orders")` or with `cluster=True`."""
     topics, groups, ids = ([names[each]] if each in names else [] for each in ("topic", "group", "id"))
-    resources = resources_of(topics, groups, ids, "cluster" in names)
-    return {each.pack(): "" for each in wanted_acls(user, False, False, operations.split(), resources, [], deny)}
+    resources = parse_resources(topics, groups, ids, "cluster" in names)
+    return {each.pack(): "" for each in build_acls(user, False, False, operations.split(), resources, [], deny)}
 
 
 def store(site: Site, **tables: Any) -> Security:

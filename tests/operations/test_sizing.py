@@ -20,7 +20,7 @@ from redbroker.operations.sizing import (
     UPLOAD_MS,
     Load,
     Prices,
-    need,
+    estimate_need,
 )
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -36,7 +36,7 @@ times = st.integers(60_000, 3_650 * DAY_MS)
 def test_every_byte_is_paid_for(load: Load, one: int, other: int) -> None:
     """Against a count by hand, in both tiers."""
     local_ms, keep_ms = sorted((one, other))
-    tiered = need(load, keep_ms, local_ms)
+    tiered = estimate_need(load, keep_ms, local_ms)
     assert tiered.bucket == pytest.approx(load.bytes_per_day * keep_ms / DAY_MS)
     assert tiered.maxmemory * FILLED_SHARE >= load.bytes_per_day * local_ms / DAY_MS * MEMORY_PER_BYTE * 0.999
     assert tiered.memory > tiered.maxmemory * load.copies
@@ -50,20 +50,20 @@ def test_every_byte_is_paid_for(load: Load, one: int, other: int) -> None:
 def test_more_never_costs_less(load: Load, one: int, other: int, tiered: bool) -> None:
     short, long = sorted((one, other))
     local_ms = min(short, HOUR_MS) if tiered else None
-    before = need(load, short, local_ms)
+    before = estimate_need(load, short, local_ms)
     for after in (
-        need(load, long, local_ms),
-        need(load._replace(bytes_per_day=load.bytes_per_day * 2), short, local_ms),
-        need(load._replace(partitions=load.partitions * 2), short, local_ms),
-        need(load._replace(copies=load.copies + 1), short, local_ms),
+        estimate_need(load, long, local_ms),
+        estimate_need(load._replace(bytes_per_day=load.bytes_per_day * 2), short, local_ms),
+        estimate_need(load._replace(partitions=load.partitions * 2), short, local_ms),
+        estimate_need(load._replace(copies=load.copies + 1), short, local_ms),
     ):
         assert after.cost >= before.cost * 0.999
 
 
 def test_the_example_of_the_documentation() -> None:
     load = Load(50e9, partitions=4, copies=2)
-    whole = need(load, 7 * DAY_MS)
-    tiered = need(load, 7 * DAY_MS, 4 * HOUR_MS)
+    whole = estimate_need(load, 7 * DAY_MS)
+    tiered = estimate_need(load, 7 * DAY_MS, 4 * HOUR_MS)
     assert whole.memory == pytest.approx(350e9 * 1.12 / 0.85 / 0.65 * 2)
     assert (whole.bucket, whole.puts, whole.gets, whole.storage_cost) == (0, 0, 0, 0)
     assert tiered.puts == pytest.approx(50e9 / OBJECT_BYTES * 365 / 12)
@@ -73,13 +73,13 @@ def test_the_example_of_the_documentation() -> None:
 
 def test_quiet_partitions_write_an_object_an_hour() -> None:
     quiet = Load(1e6, partitions=1_000, copies=1)
-    assert need(quiet, 7 * DAY_MS, 4 * HOUR_MS).puts == pytest.approx(1_000 * 730)
-    assert need(quiet, 7 * DAY_MS, HOUR_MS).puts == pytest.approx(1_000 * 730 * 2)
+    assert estimate_need(quiet, 7 * DAY_MS, 4 * HOUR_MS).puts == pytest.approx(1_000 * 730)
+    assert estimate_need(quiet, 7 * DAY_MS, HOUR_MS).puts == pytest.approx(1_000 * 730 * 2)
 
 
 def test_prices_are_multiplied_with_what_they_are_for() -> None:
     load = Load(50e9, partitions=4, copies=1)
-    tiered = need(load, 7 * DAY_MS, 4 * HOUR_MS, Prices(memory=2, storage=3, puts=5, gets=0))
+    tiered = estimate_need(load, 7 * DAY_MS, 4 * HOUR_MS, Prices(memory=2, storage=3, puts=5, gets=0))
     assert tiered.memory_cost == pytest.approx(tiered.memory / 2**30 * 2)
     assert tiered.storage_cost == pytest.approx(tiered.bucket / 2**30 * 3)
     assert tiered.requests_cost == pytest.approx(tiered.puts / 1e6 * 5)

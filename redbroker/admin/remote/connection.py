@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import orjson
 
@@ -12,71 +12,95 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.remote.brokers import Brokers, checked, is_lost
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports import PartitionRange
+    from redbroker.admin.reports.catalog import Report, Result
     from redbroker.remote.leaders import Part, Shape
     from redbroker.security.permissions import Permission
 
 RETRY_S = 30.0
 """For so long, a request is repeated. So after a worker that hangs, another one still gets it."""
-OF_TOPICS = {
+TOPIC_MESSAGES = {
     ErrorCode.UNKNOWN_TOPIC_ID: "The topic {} was deleted meanwhile. If it exists again, repeat the command.",
     ErrorCode.NOT_LEADER_OR_FOLLOWER: "The worker cannot reach Redis for {}, or it stops.",
 }
+"""Messages for errors that some responses have only as a code. `{}` is the name of the topic."""
 
 
 class PortConnection:
-    """Repeats the requests that have no response."""
+    """Sends requests to a worker, and repeats those that get no response."""
 
     def __init__(self, brokers: Brokers) -> None:
         self.brokers = brokers
 
-    async def ask(self, name: str, /, **fields: Any) -> Any:
-        """Return the response to a request that may be repeated; see `Channel.ask`."""
+    async def ask(self, api: str, /, **fields: Any) -> Any:
+        """Send a request, and return its response. If the connection is lost, repeat it for up to `RETRY_S`."""
         backoff = Backoff(0.05, 1.0)
-        return await backoff.retry(lambda: self.brokers.ask(name, **fields), is_lost, within_s=RETRY_S)
+        return await backoff.retry(lambda: self.brokers.ask(api, **fields), is_lost, within_s=RETRY_S)
 
-    async def ask_once(self, name: str, /, **fields: Any) -> Any:
-        """The same for a change that would fail the second time, or undo the change of another client."""
+    async def ask_once(self, api: str, /, **fields: Any) -> Any:
+        """Send a request that is never repeated, and return its response.
+
+        This is for a change that would fail the second time, or undo the change of another client. If the connection is
+        lost, the error says that the change may be stored.
+        """
         await self.ask("metadata", topics=[])  # so that the connection is not one that the worker has closed
         try:
-            return await self.brokers.ask(name, **fields)
+            return await self.brokers.ask(api, **fields)
         except KafkaError as error:
             if is_lost(error):
                 raise KafkaError(error.code, f"{error.message} The change may be stored: look first.") from None
             raise
 
-    async def ask_about(self, shape: Shape, parts: Sequence[Part], /, **fields: Any) -> list[Any]:
-        """The struct or the error of each partition of one topic. The request may be repeated."""
+    async def ask_about_partitions(self, shape: Shape, parts: Sequence[Part], /, **fields: Any) -> list[Any]:
+        """Send a request about partitions of one topic. Return for each its struct of the response, or its error.
+
+        `shape` names the API, and how it lists partitions. Each of `parts` is a topic, a partition, and its fields in
+        the request. The request may be repeated. An error of the whole response is raised.
+        """
         response = await self.ask(shape.api, **shape.fields(parts), **fields)
-        results = shape.results(self.brokers, parts, checked(response) if hasattr(response, "error_code") else response)
-        return [_worded(each, parts[0][0].name) if isinstance(each, KafkaError) else each for each in results]
+        if hasattr(response, "error_code"):
+            checked(response)
+        results = []
+        for result in shape.results(self.brokers, parts, response):
+            if isinstance(result, KafkaError):
+                topic = parts[0][0]
+                result = _add_message(result, topic.name)
+            results.append(result)
+        return results
 
     async def has_lost_login(self) -> bool:
-        """Whether the workers reject the password that they have accepted before."""
+        """Return whether the workers now reject the password that they have accepted before."""
         try:
             await self.ask("metadata", topics=[])
         except KafkaError as error:
             return error.code is ErrorCode.SASL_AUTHENTICATION_FAILED
         return False
 
-    async def report(
-        self, kind: str, name: str = "", ranges: Iterable[tuple[int, int, int]] = (), /, **options: str
-    ) -> Any:
-        """One of the reports in `reports/index.py`."""
-        wanted = [{"partition": number, "start": start, "end": end} for number, start, end in ranges]
-        pairs = [{"name": key, "value": value} for key, value in options.items()]
-        response = await self.ask("report", report=kind, name=name, ranges=wanted, options=pairs)
-        return orjson.loads(checked(response).json)
+    async def load_report(
+        self, report: Report[Result], name: str = "", ranges: Iterable[PartitionRange] = (), /, **options: str
+    ) -> Result:
+        """Ask the worker for a report of `reports/catalog.py`, and return its parsed JSON."""
+        range_structs = [{"partition": partition, "start": start, "end": end} for partition, start, end in ranges]
+        option_structs = [{"name": key, "value": value} for key, value in options.items()]
+        response = await self.ask("report", report=report.name, name=name, ranges=range_structs, options=option_structs)
+        return cast("Result", orjson.loads(checked(response).json))
 
-    async def error(self, result: Any, permission: Permission, name: str) -> KafkaError | None:
-        """The error of a result. If the client lacks the `right` on `name`, it says so: some APIs have no message."""
+    def parse_error(self, result: Any, permission: Permission, name: str) -> KafkaError | None:
+        """Return the error in a struct of a response, or None if it has none.
+
+        Some APIs have no error messages. So if the worker has denied the request, the message is built here, and says
+        that the client lacks `permission` on the resource `name`.
+        """
         error = self.brokers.error(result, (permission, name))
-        return error and _worded(error, name)
+        return _add_message(error, name) if error else None
 
-    async def refusal(self, permission: Permission, name: str) -> KafkaError:
-        """The error of a worker for a missing right."""
+    def build_permission_error(self, permission: Permission, name: str) -> KafkaError:
+        """Return the error that a worker sends if the client lacks this permission on the resource `name`."""
         return self.brokers.refusal(permission, name)
 
 
-def _worded(error: KafkaError, name: str) -> KafkaError:
-    is_bare = error.code in OF_TOPICS and error.message == KafkaError(error.code).message
-    return KafkaError(error.code, OF_TOPICS[error.code].format(name)) if is_bare else error
+def _add_message(error: KafkaError, topic_name: str) -> KafkaError:
+    """Return the error with its message from `TOPIC_MESSAGES`, if it has only the default message of its code."""
+    if error.code in TOPIC_MESSAGES and error.message == KafkaError(error.code).message:
+        return KafkaError(error.code, TOPIC_MESSAGES[error.code].format(topic_name))
+    return error

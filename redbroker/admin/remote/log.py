@@ -1,10 +1,11 @@
-"""The offsets and records of partitions."""
+"""Reads the offsets and records of partitions through the Kafka port, and deletes records."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Bounds, Read, ReadResult
 from redbroker.remote.fetches import FETCH, part_of, result_of
@@ -12,11 +13,15 @@ from redbroker.remote.log import ARRIVING_MS, DELETE_RECORDS, LIST_OFFSETS, TIME
 
 if TYPE_CHECKING:
     from redbroker.admin.remote.connection import PortConnection
+    from redbroker.admin.reports import PartitionRange
+    from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow
     from redbroker.engine.metadata.topic import Topic
 
 WAIT_S = 5.0
-NOTHING = ReadResult(-1, -1, -1, 0, [], 0)
+OMITTED_RESULT = ReadResult(-1, -1, -1, 0, [], 0)
 """The result of a partition that a response omits, because of a quota."""
+CONSUMER_REPLICA_ID = -1
+"""Kafka's `replica_id` in the requests of a client."""
 
 
 class RecordRequests:
@@ -24,45 +29,55 @@ class RecordRequests:
 
     connection: PortConnection
 
-    async def bounds(
+    async def load_bounds(
         self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
-        found = await self.connection.report("topic.bounds", topic.name)
-        missing: Any = {"error_code": ErrorCode.UNKNOWN_TOPIC_ID, "error_message": "The topic was created again."}
-        return [
-            KafkaError(ErrorCode(each["error_code"]), each["error_message"])
-            if "error_code" in each
-            else Bounds(*(each[name] for name in Bounds._fields))
-            for each in (found[number] if number < len(found) else missing for number in partitions)
-        ]
+        rows = await self.connection.load_report(catalog.TOPIC_BOUNDS, topic.name)
+        results: list[Bounds | KafkaError] = []
+        for partition in partitions:
+            if partition < len(rows):
+                results.append(_parse_bounds(rows[partition]))
+            else:
+                results.append(KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, "The topic was created again."))
+        return results
 
     async def find_time(
         self, topic: Topic, partitions: Iterable[int], time_ms: int
     ) -> Sequence[tuple[int, ...] | KafkaError | None]:
-        parts = [(topic, number, {"timestamp": max(0, time_ms)}) for number in partitions]
-        return [
-            each if isinstance(each, KafkaError) else (each.offset, each.timestamp) if each.offset >= 0 else None
-            for each in await self.connection.ask_about(LIST_OFFSETS, parts, replica_id=-1)
-        ]
+        timestamp = max(0, time_ms)  # negative ones have special meanings in ListOffsets
+        parts = [(topic, partition, {"timestamp": timestamp}) for partition in partitions]
+        results = await self.connection.ask_about_partitions(LIST_OFFSETS, parts, replica_id=CONSUMER_REPLICA_ID)
+        first_records: list[tuple[int, ...] | KafkaError | None] = []
+        for result in results:
+            if isinstance(result, KafkaError):
+                first_records.append(result)
+            elif result.offset >= 0:
+                first_records.append((result.offset, result.timestamp))
+            else:
+                first_records.append(None)
+        return first_records
 
-    async def count(self, topic: Topic, ranges: Sequence[tuple[int, int, int]]) -> list[int]:
-        return list(await self.connection.report("topic.counts", topic.name, ranges))
+    async def count_records(self, topic: Topic, ranges: Sequence[PartitionRange]) -> list[int]:
+        return await self.connection.load_report(catalog.TOPIC_COUNTS, topic.name, ranges)
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
-        parts = [(topic, number, {"offset": offset}) for number, offset in before.items()]
-        found = await self.connection.ask_about(DELETE_RECORDS, parts, timeout_ms=TIMEOUT_MS)
-        return [each if isinstance(each, KafkaError) else each.low_watermark for each in found]
+        parts = [(topic, partition, {"offset": offset}) for partition, offset in before.items()]
+        results = await self.connection.ask_about_partitions(DELETE_RECORDS, parts, timeout_ms=TIMEOUT_MS)
+        return [result if isinstance(result, KafkaError) else result.low_watermark for result in results]
 
     async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]:
-        return list(map(_result, reads, await self._fetch(reads, max_bytes, ARRIVING_MS)))
+        results = await self._fetch(reads, max_bytes=max_bytes, wait_ms=ARRIVING_MS)
+        return [_parse_fetch_result(read, result) for read, result in zip(reads, results, strict=False)]
 
     async def wait(self, reads: Sequence[tuple[Read, ReadResult]], timeout_s: float) -> None:
-        await self._fetch([read for read, _ in reads], 1, int(1_000 * min(timeout_s, WAIT_S)))
+        wait_ms = int(1_000 * min(timeout_s, WAIT_S))
+        await self._fetch([read for read, _ in reads], max_bytes=1, wait_ms=wait_ms)
 
-    async def _fetch(self, reads: Sequence[Read], max_bytes: int, wait_ms: int) -> list[Any]:
-        return await self.connection.ask_about(
+    async def _fetch(self, reads: Sequence[Read], *, max_bytes: int, wait_ms: int) -> list[Any]:
+        """Send a Fetch that waits up to `wait_ms` for a record. Return the struct or the error of each partition."""
+        return await self.connection.ask_about_partitions(
             FETCH,
-            [part_of(each) for each in reads],
+            [part_of(read) for read in reads],
             max_wait_ms=wait_ms,
             min_bytes=1,
             max_bytes=max_bytes,
@@ -70,12 +85,30 @@ class RecordRequests:
         )
 
 
-def _result(read: Read, found: Any) -> ReadResult | KafkaError:
-    code = found.code if isinstance(found, KafkaError) else None
+def _parse_bounds(row: BoundsRow | BoundsErrorRow) -> Bounds | KafkaError:
+    """Return the bounds, or the error, in a row of a worker's report."""
+    if "error_code" in row:
+        return KafkaError(ErrorCode(row["error_code"]), row["error_message"])
+    return Bounds(
+        log_start_offset=row["log_start_offset"],
+        high_watermark=row["high_watermark"],
+        leader_epoch=row["leader_epoch"],
+        nbytes=row["nbytes"],
+        max_timestamp=row["max_timestamp"],
+        log_end_offset=row["log_end_offset"],
+        last_stable_offset=row["last_stable_offset"],
+    )
+
+
+def _parse_fetch_result(read: Read, result: Any) -> ReadResult | KafkaError:
+    """Convert a partition of a Fetch response, or its error. One that was omitted because of a quota is empty."""
+    code = result.code if isinstance(result, KafkaError) else None
     if code is ErrorCode.KAFKA_STORAGE_ERROR:  # Fetch has no error messages
         return KafkaError(
             code,
             f"{read.topic.name}:{read.partition}: the worker cannot read offset {read.offset} from the bucket or"
             " from Redis. Its log has the reason.",
         )
-    return NOTHING if code is ErrorCode.THROTTLING_QUOTA_EXCEEDED else result_of(read, found)
+    if code is ErrorCode.THROTTLING_QUOTA_EXCEEDED:
+        return OMITTED_RESULT
+    return result_of(read, result)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.admin.remote.connection import RETRY_S
 from redbroker.admin.remote.through_engine import ThroughEngine
+from redbroker.admin.reports import catalog
 from redbroker.admin.topics import bounds_of
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -17,104 +18,158 @@ from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.wire.consumer_protocol import read_assignment
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports import PartitionRange
+    from redbroker.admin.reports.catalog import Report, Result
+    from redbroker.admin.reports.groups import GroupOffsets
     from redbroker.engine.log.log import Bounds
     from redbroker.engine.metadata.topic import Topic
 
-DESCRIBING = {
+DESCRIBE_APIS = {
     "consumer": ("consumer_group_describe", "group_ids"),
     "classic": ("describe_groups", "groups"),
     "share": ("share_group_describe", "group_ids"),
     "streams": ("streams_group_describe", "group_ids"),
 }
-"""The API for each type of group, and its field for the names."""
+"""The API that describes each type of group, and the field of its request for the names of the groups."""
+
+
+class _KafkaGroup(NamedTuple):
+    name: str
+    type: str
+    description: Any
+    """The struct of the group in the response of its API."""
 
 
 class OnKafka(ThroughEngine):
-    """Its reports have only the keys that the admin client reads."""
+    """A cluster of Apache Kafka. The reports that the admin client needs are built here, from Kafka's requests."""
 
-    async def report(
-        self, kind: str, name: str = "", ranges: Sequence[tuple[int, int, int]] = (), **options: str
-    ) -> Any:
-        if kind in ("topic.applications", "topic.work", "group.is_application"):
-            return []
-        if kind not in ("group.require_empty", "group.offsets", "group.snapshot"):
-            return await super().report(kind, name, ranges, **options)
-        type, group = await self._group(name)
-        if group is None or (kind == "group.require_empty" and not group.members):
-            return None
-        if kind == "group.require_empty":
+    async def load_report(
+        self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
+    ) -> Result:
+        """Build a report from Kafka's requests. It has only the keys that the admin client reads."""
+        result: object
+        if report.name in (catalog.TOPIC_APPLICATIONS.name, catalog.TOPIC_WORK.name):
+            result = []  # Kafka has no stream applications or queues of RedBroker
+        elif report.name == catalog.GROUP_IS_APPLICATION.name:
+            result = False
+        elif report.name == catalog.GROUP_REQUIRE_EMPTY.name:
+            await self._require_no_members(name)
+            result = None
+        elif report.name == catalog.GROUP_OFFSETS.name:
+            result = await self._build_offsets_report(name)
+        elif report.name == catalog.GROUP_SNAPSHOT.name:
+            result = await self._build_partial_snapshot(name)
+        else:
+            return await super().load_report(report, name, ranges, **options)
+        return cast("Result", result)
+
+    async def _require_no_members(self, name: str) -> None:
+        group = await self._find_group(name)
+        if group is not None and group.description.members:
             raise KafkaError(ErrorCode.NON_EMPTY_GROUP, f"Group {name} has members. Fix: stop its processes first.")
-        offsets = await self._offsets(name, type)
-        if kind == "group.offsets":
-            return {"share": type == "share", "offsets": [[*at, offset] for at, offset in offsets.items()]}
-        names = {topic for topic, _ in offsets} | _topics_of(type, group)
-        lag = 0
-        for topic in filter(None, map(self.topics().get, names)):
-            for number, log in enumerate(await bounds_of(self, topic)):
-                lag += max(0, log.high_watermark - max(log.log_start_offset, offsets.get((topic.name, number), 0)))
-        members = [{"member": each.member_id, "client": each.client_id} for each in group.members]
-        return {"type": type, "state": group.group_state, "members": members, "lag": lag}
 
-    async def bounds(
+    async def _build_offsets_report(self, name: str) -> GroupOffsets | None:
+        """Return where a group continues in each partition, or None if it does not exist."""
+        group = await self._find_group(name)
+        if group is None:
+            return None
+        offsets = await self._load_offsets(group)
+        rows = [(topic, partition, offset) for (topic, partition), offset in offsets.items()]
+        return {"share": group.type == "share", "offsets": rows}
+
+    async def _build_partial_snapshot(self, name: str) -> dict[str, object] | None:
+        """Return those keys of a `GroupSnapshot` that the admin client reads, or None if the group does not exist."""
+        group = await self._find_group(name)
+        if group is None:
+            return None
+        offsets = await self._load_offsets(group)
+        topic_names = {topic for topic, _ in offsets} | _list_assigned_topics(group)
+        existing_topics = self.topics()
+        lag = 0
+        for topic_name in topic_names:
+            topic = existing_topics.get(topic_name)
+            if topic is None:
+                continue
+            for partition, bounds in enumerate(await bounds_of(self, topic)):
+                next_offset = max(bounds.log_start_offset, offsets.get((topic_name, partition), 0))
+                lag += max(0, bounds.high_watermark - next_offset)
+        members = [{"member": member.member_id, "client": member.client_id} for member in group.description.members]
+        return {"type": group.type, "state": group.description.group_state, "members": members, "lag": lag}
+
+    async def load_bounds(
         self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
     ) -> list[Bounds | KafkaError]:
         await self.engine.topics.catch_up([topic.name])
-        return await self.engine.log.bounds([(topic, number) for number in partitions], fail_fast=fail_fast)
+        return await self.engine.log.bounds([(topic, partition) for partition in partitions], fail_fast=fail_fast)
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
-        return await self.engine.log.trim([(topic, *each) for each in before.items()])
+        return await self.engine.log.trim([(topic, partition, offset) for partition, offset in before.items()])
 
-    async def _configs(self, name: str) -> tuple[Mapping[str, str], Mapping[str, str]]:
-        found = [each for each in await self.described_configs(name) if each.value is not None]
-        own = {each.name: each.value for each in found if each.config_source == ConfigSource.TOPIC}
-        return own, {
-            **(self._topics[name].defaults or {}),
-            **{each.name: each.value for each in found if each.name not in own},
-        }
+    async def _load_configs(self, name: str) -> tuple[Mapping[str, str], Mapping[str, str]]:
+        """Return the configs that are set on a topic, and the defaults of the others, from DescribeConfigs."""
+        configs = [config for config in await self.described_configs(name) if config.value is not None]
+        own_configs = {config.name: config.value for config in configs if config.config_source == ConfigSource.TOPIC}
+        defaults = dict(self._topics[name].defaults or {})
+        defaults |= {config.name: config.value for config in configs if config.name not in own_configs}
+        return own_configs, defaults
 
     async def _change_group(self, api: str, name: str, /, **fields: Any) -> Any:
-        async with self.engine.brokers.coordinator(GROUP, name) as to:
-            return await self.connection.ask_once(api, to=to, **fields)
+        """Send a request that changes a group to its coordinator, once, and return the response."""
+        async with self.engine.brokers.coordinator(GROUP, name) as coordinator:
+            return await self.connection.ask_once(api, to=coordinator, **fields)
 
-    async def _group(self, name: str) -> tuple[str, Any]:
-        """The type and the description of a group, which is None if it does not exist."""
+    async def _find_group(self, name: str) -> _KafkaGroup | None:
+        """Try the API of each type of group until one knows this group. Return None if none does."""
         check_group_id(name)
-        for type, (api, field) in DESCRIBING.items():
+        for group_type, (api, names_field) in DESCRIBE_APIS.items():
             try:
-                return type, await self._ask_group(api, name, **{field: [name]})
+                description = await self._ask_coordinator(api, name, **{names_field: [name]})
             except KafkaError as error:
                 if error.code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
                     raise
-        return "", None
+            else:
+                return _KafkaGroup(name, group_type, description)
+        return None
 
-    async def _offsets(self, name: str, type: str) -> dict[tuple[str, int], int]:
-        if type != "share":
-            return {at: each.offset for at, each in (await self.engine.offsets.fetch(name)).items()}
-        found = await self._ask_group("describe_share_group_offsets", name, groups=[{"group_id": name}])
-        return {
-            (topic.topic_name, each.partition_index): each.start_offset
-            for topic in found.topics
-            for each in topic.partitions
-            if checked(each).start_offset >= 0
-        }
+    async def _load_offsets(self, group: _KafkaGroup) -> dict[tuple[str, int], int]:
+        """Return a group's committed offsets by (topic, partition). For a share group, these are its start offsets."""
+        if group.type != "share":
+            commits = await self.engine.offsets.fetch(group.name)
+            return {partition: commit.offset for partition, commit in commits.items()}
+        request_groups = [{"group_id": group.name}]
+        result = await self._ask_coordinator("describe_share_group_offsets", group.name, groups=request_groups)
+        offsets = {}
+        for topic in result.topics:
+            for partition in topic.partitions:
+                if checked(partition).start_offset >= 0:
+                    offsets[topic.topic_name, partition.partition_index] = partition.start_offset
+        return offsets
 
-    async def _ask_group(self, api: str, name: str, /, **fields: Any) -> Any:
+    async def _ask_coordinator(self, api: str, name: str, /, **fields: Any) -> Any:
+        """Send a request about one group to its coordinator, with retries. Return its struct, or raise its error."""
         brokers = self.engine.brokers
 
         async def ask() -> Any:
-            async with brokers.coordinator(GROUP, name) as to:
-                return brokers.check(
-                    (await brokers.ask(api, to=to, **fields)).groups[0], (Permission.DESCRIBE_GROUP, name)
-                )
+            async with brokers.coordinator(GROUP, name) as coordinator:
+                response = await brokers.ask(api, to=coordinator, **fields)
+                return brokers.check(response.groups[0], (Permission.DESCRIBE_GROUP, name))
 
         return await Backoff(0.05, 1.0).retry(ask, within_s=RETRY_S)
 
 
-def _topics_of(type: str, group: Any) -> set[str]:
-    """The topics that a group reads now."""
-    if type == "streams":
-        return {name for each in getattr(group.topology, "subtopologies", None) or () for name in each.source_topics}
-    if type == "classic":
-        given = [bytes(each.member_assignment) for each in group.members if group.protocol_type == "consumer"]
-        return {at.topic for each in given if each for at in read_assignment(each)}
-    return {topic.topic_name for each in group.members for topic in each.assignment.topic_partitions}
+def _list_assigned_topics(group: _KafkaGroup) -> set[str]:
+    """Return the topics that the members of a group read now. For a streams group, these are its source topics."""
+    description = group.description
+    topics: set[str] = set()
+    if group.type == "streams":
+        subtopologies = getattr(description.topology, "subtopologies", None) or ()
+        for subtopology in subtopologies:
+            topics.update(subtopology.source_topics)
+    elif group.type != "classic":
+        for member in description.members:
+            topics.update(topic.topic_name for topic in member.assignment.topic_partitions)
+    elif description.protocol_type == "consumer":  # the assignments of other protocols have other formats
+        for member in description.members:
+            if assignment := bytes(member.member_assignment):
+                topics.update(partition.topic for partition in read_assignment(assignment))
+    return topics

@@ -33,47 +33,55 @@ log = logging.getLogger(logger_name(__name__))
 BATCH_BYTES = 256 << 10
 QUOTA_WAIT_S = 600.0
 """Enough for a whole batch at 1 kB/s."""
-RECORD_BYTES = 20
+RECORD_OVERHEAD_BYTES = 20
 """About so many bytes has a record in a batch, besides its data."""
-SEQUENCES = 1 << 31
-REJECTED = {ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.INVALID_RECORD, ErrorCode.INVALID_TIMESTAMP}
+SEQUENCE_MODULUS = 1 << 31
+"""Kafka's sequence numbers begin again at 0 here."""
+ACKS_ALL = -1
+RECORD_ERRORS = {ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.INVALID_RECORD, ErrorCode.INVALID_TIMESTAMP}
 """Errors that one record of a batch can cause."""
 
-Waiting = tuple[Record, asyncio.Future[None]]
+PendingRecord = tuple[Record, asyncio.Future[None]]
+"""A record that is not sent yet, and the future that ends when it is stored."""
+PartitionKey = tuple[str, int]
+"""The name of a topic, and a partition."""
 
 
 class PortProducer:
     """Like the SDK's producer, but it sends only in `flush`, one batch after another.
 
-    If a topic rejects a record, the later ones of its partition fail, too. With `skips`, they are stored.
+    If a topic rejects a record, the later ones of its partition fail, too. With `skip_rejected`, they are stored.
     The SDK's producer cannot do that if the configs are hidden: it fails a whole batch, and stores the next one.
     """
 
-    def __init__(self, port: ThroughPort, *, acks: str = "all", codec: str = "auto", skips: bool = False) -> None:
+    def __init__(
+        self, port: ThroughPort, *, acks: str = "all", codec: str = "auto", skip_rejected: bool = False
+    ) -> None:
         self._port = port
-        self._acks = -1 if acks == "all" else 1
+        self._acks = ACKS_ALL if acks == "all" else 1
         self._codec = codec
-        self._skips = skips
-        self._waiting = defaultdict[tuple[str, int], list[Waiting]](list)
-        self._compression = defaultdict[tuple[str, int], AutoCompression](AutoCompression)
-        self._sequences = Counter[tuple[str, int]]()
-        self._producer: Any = None
-        self._spread = random.randrange(1 << 16)  # it selects the partition of records without a key
-        self._spread_bytes = 0
-        self._warned = False
-        self._stored = Counter[str]()
-        self._failed = Counter[str]()
-        self._flushing = asyncio.Lock()
+        self._skip_rejected = skip_rejected
+        self._pending = defaultdict[PartitionKey, list[PendingRecord]](list)
+        self._compression = defaultdict[PartitionKey, AutoCompression](AutoCompression)
+        self._next_sequences = Counter[PartitionKey]()
+        self._identity: Any = None  # the response of InitProducerId, with the producer id and epoch
+        # Records without a key go to the next partition after each flush, and after each BATCH_BYTES.
+        self._keyless_rotation = random.randrange(1 << 16)
+        self._keyless_bytes = 0
+        self._has_warned_of_quota = False
+        self._stored_counts = Counter[str]()
+        self._failed_counts = Counter[str]()
+        self._flush_lock = asyncio.Lock()
 
     async def __aenter__(self) -> PortProducer:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Nothing waits here: each caller flushes its records."""
+        """Do nothing: each caller flushes its own records."""
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:
-        """The numbers of stored and of failed records, by topic."""
-        return dict(self._stored), dict(self._failed)
+        """Return the numbers of stored and of failed records, by topic. The SDK's producer has this method, too."""
+        return dict(self._stored_counts), dict(self._failed_counts)
 
     def send_nowait(
         self,
@@ -85,23 +93,29 @@ class PortProducer:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> asyncio.Future[None]:
-        """Add a record for a topic that `port.find_topic` has found. The future ends when it is stored."""
+        """Add a record for the next `flush`, and return a future that ends when it is stored.
+
+        `port.find_topic` must have found the topic. Raises `KafkaError` if the record is too large for the topic, or
+        has no key although the topic is compacted.
+        """
         time_ms = time.time_ns() // 1_000_000 if timestamp_ms is None else timestamp_ms
-        record = Record(0, time_ms, key, value, headers)
-        known = self._port.topics()[topic]
-        count = known.partitions
-        limit = known.max_message_bytes
-        if 2 * _size(record) + HEADER_BYTES > limit and (nbytes := len(build_batch([record]))) > limit:
-            raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, limit, topic))
-        if known.compacted and key is None:
+        record = Record(0, time_ms, key, value, headers)  # it gets its offset in the batch later
+        metadata = self._port.topics()[topic]
+        bytes_max = metadata.max_message_bytes
+        may_be_too_large = 2 * _estimate_bytes(record) + HEADER_BYTES > bytes_max
+        if may_be_too_large:  # only then is the exact size worth an encoding
+            batch_bytes = len(build_batch([record]))
+            if batch_bytes > bytes_max:
+                raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", batch_bytes, bytes_max, topic))
+        if metadata.compacted and key is None:
             raise KafkaError(ErrorCode.INVALID_RECORD, f"{topic} is compacted, so its records need a key.")
         if partition is None and key is not None:
-            partition = partition_of(bytes(key), count)
+            partition = partition_of(bytes(key), metadata.partitions)
         elif partition is None:
-            partition = (self._spread + self._spread_bytes // BATCH_BYTES) % count
-            self._spread_bytes += _size(record)
+            partition = (self._keyless_rotation + self._keyless_bytes // BATCH_BYTES) % metadata.partitions
+            self._keyless_bytes += _estimate_bytes(record)
         delivery = asyncio.get_running_loop().create_future()
-        self._waiting[topic, partition].append((record, delivery))
+        self._pending[topic, partition].append((record, delivery))
         return delivery
 
     async def send(
@@ -113,124 +127,161 @@ class PortProducer:
         headers: Sequence[tuple[str, bytes | None]],
         partition: int | None = None,
     ) -> None:
-        """Send a record, together with those of other tasks."""
+        """Send a record, together with those of other tasks, and wait until it is stored. Raises `KafkaError`."""
         delivery = self.send_nowait(topic, value, key=key, headers=headers, partition=partition)
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # lets other tasks add their records
         await self.flush()
         delivery.result()
 
     async def flush(self) -> None:
-        """Send all records. After an error that may not last, the others fail with it, too."""
-        async with self._flushing:
-            waiting = self._waiting
-            self._waiting = defaultdict(list)
-            self._spread += 1
+        """Send all pending records, one partition after another, and end their futures.
+
+        If a partition fails with a retriable error in spite of its retries, the cluster has an outage. Then the
+        remaining partitions fail with the same error, without an attempt.
+        """
+        async with self._flush_lock:
+            pending = self._pending
+            self._pending = defaultdict(list)
+            self._keyless_rotation += 1
             outage: KafkaError | None = None
-            for place, entries in waiting.items():
-                error = await self._deliver(place, _batches(entries), outage)
+            for partition_key, records in pending.items():
+                error = await self._deliver(partition_key, _split_into_batches(records), outage)
                 outage = error if error and error.retriable else None
 
     async def ready(self) -> None:
-        """Make room for more records."""
+        """Make room for more records by sending the pending ones. The SDK's producer has this method, too."""
         await self.flush()
 
     async def _deliver(
-        self, place: tuple[str, int], batches: deque[list[Waiting]], error: KafkaError | None
+        self, partition_key: PartitionKey, batches: deque[list[PendingRecord]], error: KafkaError | None
     ) -> KafkaError | None:
-        """Store the batches of a partition. After an `error`, all others fail with it. Returns this error."""
+        """Store the batches of a partition in order, until one fails. The rest then fail with its error.
+
+        Return that error, or None. If `error` is set from the beginning, nothing is sent, and all batches fail with it.
+        A batch that is rejected because of one record is halved until this record is alone.
+        """
         while batches and error is None:
             batch = batches.popleft()
             try:
-                await self._store(place, [record for record, _ in batch])
+                await self._append_with_retries(partition_key, [record for record, _ in batch])
             except KafkaError as failure:
-                if failure.code in REJECTED and len(batch) > 1:  # find the record
-                    batches.extendleft((batch[len(batch) // 2 :], batch[: len(batch) // 2]))
+                is_caused_by_record = failure.code in RECORD_ERRORS
+                if is_caused_by_record and len(batch) > 1:
+                    middle = len(batch) // 2
+                    batches.appendleft(batch[middle:])
+                    batches.appendleft(batch[:middle])
                     continue
                 if failure.retriable:
-                    self._producer = None  # the batch may be stored, so its sequence cannot be used again
-                self._end(place, batch, failure)
-                error = None if self._skips and failure.code in REJECTED else failure
+                    self._identity = None  # the batch may be stored, so its sequence cannot be used again
+                self._end_deliveries(partition_key, batch, failure)
+                if not (self._skip_rejected and is_caused_by_record):
+                    error = failure
             else:
-                self._end(place, batch, None)
+                self._end_deliveries(partition_key, batch, error=None)
         for batch in batches:
-            self._end(place, batch, error)
+            self._end_deliveries(partition_key, batch, error)
         return error
 
-    async def _store(self, place: tuple[str, int], records: list[Record]) -> None:
-        """Append a batch, with retries. A small quota only slows it down."""
-        append = partial(Backoff(0.05, 1.0).retry, partial(self._append, place, records), _may_pass, within_s=RETRY_S)
+    async def _append_with_retries(self, partition_key: PartitionKey, records: list[Record]) -> None:
+        """Append a batch. Retry errors that can pass for `RETRY_S`, and a used up quota for `QUOTA_WAIT_S`.
 
-        def is_paused(error: KafkaError) -> bool:
-            if _is_quota(error) and not self._warned:
+        So a small quota only slows the command down.
+        """
+        append = partial(self._append, partition_key, records)
+        append_with_short_retries = partial(Backoff(0.05, 1.0).retry, append, _should_retry, within_s=RETRY_S)
+
+        def should_wait_for_quota(error: KafkaError) -> bool:
+            if not _is_quota_error(error):
+                return False
+            if not self._has_warned_of_quota:
                 log.warning("The quota for produced bytes is used up, so this command waits for it.")
-                self._warned = True
-            return _is_quota(error)
+                self._has_warned_of_quota = True
+            return True
 
-        await Backoff(0.25, 2.0).retry(append, is_paused, within_s=QUOTA_WAIT_S)
+        await Backoff(0.25, 2.0).retry(append_with_short_retries, should_wait_for_quota, within_s=QUOTA_WAIT_S)
 
-    def _end(self, place: tuple[str, int], batch: list[Waiting], error: KafkaError | None) -> None:
-        (self._failed if error else self._stored)[place[0]] += len(batch)
+    def _end_deliveries(
+        self, partition_key: PartitionKey, batch: list[PendingRecord], error: KafkaError | None
+    ) -> None:
+        """Count the records of a batch as stored, or with an `error` as failed, and end their futures."""
+        topic_name, _ = partition_key
+        counts = self._failed_counts if error else self._stored_counts
+        counts[topic_name] += len(batch)
         for _, delivery in batch:
             if error is None:
                 delivery.set_result(None)
             else:
                 delivery.set_exception(error)
-                delivery.exception()  # a caller stops at the first one; asyncio would log the others
+                delivery.exception()  # marks it as retrieved: a caller stops at the first, and asyncio would log others
 
-    async def _append(self, place: tuple[str, int], records: list[Record]) -> None:
+    async def _append(self, partition_key: PartitionKey, records: list[Record]) -> None:
+        """Send records as one idempotent batch, after getting a producer id if there is none. Raises `KafkaError`."""
+        topic_name, partition = partition_key
         connection = self._port.connection
-        topic = self._port.topics()[place[0]]
-        if self._producer is None:
+        topic = self._port.topics()[topic_name]
+        if self._identity is None:
             response = await connection.ask("init_producer_id", transactional_id=None)
-            if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
-                raise await connection.refusal(Permission.WRITE_TOPIC, topic.name)
-            self._producer = checked(response)
-            self._sequences.clear()
-        numbered = (record._replace(offset=number) for number, record in enumerate(records))
-        payload, count, _, first_ms, max_ms = join_records(numbered, 0)
+            if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # the user may write to no topic
+                raise connection.build_permission_error(Permission.WRITE_TOPIC, topic.name)
+            self._identity = checked(response)
+            self._next_sequences.clear()
+        numbered_records = (record._replace(offset=index) for index, record in enumerate(records))
+        payload, count, _, first_ms, max_ms = join_records(numbered_records, 0)
         batch = compressed_batch(
             payload,
             count,
             first_ms,
             max_ms,
             topic,
-            self._compression[place],
+            self._compression[partition_key],
             self._codec,
-            producer_id=self._producer.producer_id,
-            producer_epoch=self._producer.producer_epoch,
-            base_sequence=self._sequences[place] % SEQUENCES,
+            producer_id=self._identity.producer_id,
+            producer_epoch=self._identity.producer_epoch,
+            base_sequence=self._next_sequences[partition_key] % SEQUENCE_MODULUS,
         )
-        parts = [(topic, place[1], {"records": [batch]})]
-        [result] = await connection.ask_about(PRODUCE, parts, acks=self._acks, timeout_ms=10_000)
+        parts = [(topic, partition, {"records": [batch]})]
+        [result] = await connection.ask_about_partitions(PRODUCE, parts, acks=self._acks, timeout_ms=10_000)
         if isinstance(result, KafkaError):
-            if result.code is ErrorCode.NOT_LEADER_OR_FOLLOWER:  # the worker may stop
+            if result.code is ErrorCode.NOT_LEADER_OR_FOLLOWER:  # the worker may be stopping, so use another one
                 connection.brokers.avoid()
             raise result
-        self._sequences[place] += count
+        self._next_sequences[partition_key] += count
 
 
-def _may_pass(error: KafkaError) -> bool:
-    """Whether to send a batch again. After a lost connection, `ask` has done so."""
-    return error.retriable and not (is_lost(error) or _is_quota(error) or error.code is ErrorCode.UNKNOWN_TOPIC_ID)
+def _should_retry(error: KafkaError) -> bool:
+    """Return whether to send a batch again soon.
+
+    After a lost connection, `PortConnection.ask` has done so already. A used up quota has its own, longer retries.
+    """
+    if is_lost(error) or _is_quota_error(error) or error.code is ErrorCode.UNKNOWN_TOPIC_ID:
+        return False
+    return error.retriable
 
 
-def _is_quota(error: KafkaError) -> bool:
-    """Kafka has no error code for it: see `overdrawn` in `broker/quotas.py`."""
+def _is_quota_error(error: KafkaError) -> bool:
+    """Return whether a worker has rejected a batch because the quota for produced bytes is used up.
+
+    Kafka has no error code for that, so the message must show it (`broker/quotas.py`).
+    """
     return error.code is ErrorCode.KAFKA_STORAGE_ERROR and PRODUCER_BYTES in error.message
 
 
-def _size(record: Record) -> int:
-    headers = sum(len(name) + len(value or b"") for name, value in record.headers)
-    return RECORD_BYTES + len(record.key or b"") + len(record.value or b"") + headers
+def _estimate_bytes(record: Record) -> int:
+    """Return about how many bytes a record needs in a batch."""
+    header_bytes = sum(len(name) + len(value or b"") for name, value in record.headers)
+    return RECORD_OVERHEAD_BYTES + len(record.key or b"") + len(record.value or b"") + header_bytes
 
 
-def _batches(entries: list[Waiting]) -> deque[list[Waiting]]:
-    batches = deque[list[Waiting]]()
-    room = 0
-    for entry in entries:
-        if (nbytes := _size(entry[0])) > room:
+def _split_into_batches(pending_records: list[PendingRecord]) -> deque[list[PendingRecord]]:
+    """Split records into batches of at most about `BATCH_BYTES`. A larger record gets a batch of its own."""
+    batches = deque[list[PendingRecord]]()
+    free_bytes = 0
+    for pending in pending_records:
+        record, _ = pending
+        record_bytes = _estimate_bytes(record)
+        if record_bytes > free_bytes:
             batches.append([])
-            room = BATCH_BYTES
-        batches[-1].append(entry)
-        room -= nbytes
+            free_bytes = BATCH_BYTES
+        batches[-1].append(pending)
+        free_bytes -= record_bytes
     return batches

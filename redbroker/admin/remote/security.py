@@ -17,89 +17,145 @@ from redbroker.security.scram import ITERATIONS_NEW, SALT_BYTES, Mechanism
 if TYPE_CHECKING:
     from redbroker.admin.remote.connection import PortConnection
 
+CREATION_FIELDS = (
+    "resource_type",
+    "resource_pattern_type",
+    "resource_name",
+    "principal",
+    "host",
+    "operation",
+    "permission_type",
+)
+"""Kafka's names for the fields of an `AclBinding`, in their order."""
+FILTER_FIELDS = (
+    "resource_type_filter",
+    "pattern_type_filter",
+    "resource_name_filter",
+    "principal_filter",
+    "host_filter",
+    "operation",
+    "permission_type",
+)
+"""Kafka's names for the fields of an `AclFilter`, in their order."""
+
 
 class PortSecurity(ClusterSecurity):
-    """Those that the user may see."""
+    """The users, ACLs and quotas of a cluster, as far as the logged-in user may see and change them."""
 
     def __init__(self, connection: PortConnection) -> None:
         self._connection = connection
 
-    async def users(self) -> dict[str, list[Mechanism]]:
-        found = checked(await self._connection.ask("describe_user_scram_credentials")).results
-        return {each.user: [Mechanism(info.mechanism) for info in each.credential_infos] for each in found}
+    async def load_users(self) -> dict[str, list[Mechanism]]:
+        response = checked(await self._connection.ask("describe_user_scram_credentials"))
+        users = {}
+        for result in response.results:
+            users[result.user] = [Mechanism(info.mechanism) for info in result.credential_infos]
+        return users
 
     async def set_password(self, name: str, password: str, mechanisms: Collection[Mechanism]) -> None:
-        await self._change(name, (await self.users()).get(name, []), dict.fromkeys(mechanisms, password))
+        users = await self.load_users()
+        await self._replace_passwords(name, users.get(name, []), new_passwords=dict.fromkeys(mechanisms, password))
 
     async def delete_users(self, names: Collection[str]) -> None:
         """Delete users. The one who is logged in is the last, because this ends its connection."""
-        users = await self.users()
-        for name in sorted({*names}, key=lambda name: name == self._connection.brokers.target.user):
-            await self._change(name, users.get(name, []), {})
+        users = await self.load_users()
+        logged_in_user = self._connection.brokers.target.user
+        for name in sorted(set(names), key=lambda name: name == logged_in_user):
+            await self._replace_passwords(name, users.get(name, []), new_passwords={})
 
-    async def _change(self, name: str, old: Collection[Mechanism], new: Mapping[Mechanism, str]) -> None:
-        """As in Kafka, a request changes one mechanism of a user. That of this login is the last one."""
+    async def _replace_passwords(
+        self, name: str, old_mechanisms: Collection[Mechanism], new_passwords: Mapping[Mechanism, str]
+    ) -> None:
+        """Set the new passwords of a user, and delete those of its other mechanisms.
+
+        As in Kafka, a request changes only one mechanism of a user. The mechanism of this connection's login comes
+        last: if this is the logged-in user, that change ends the connection.
+        """
         login = self._connection.brokers.target
-        mechanisms = sorted({*old, *new}, key=lambda each: (each.sasl_name == login.mechanism, each in old, -each))
-        for done, each in enumerate(mechanisms):
-            entry: dict[str, Any] = {"name": name, "mechanism": each}
-            if each in new:
-                salt = secrets.token_bytes(SALT_BYTES)
-                salted = hashlib.pbkdf2_hmac(each.hash_name, new[each].encode(), salt, ITERATIONS_NEW)
-                entry |= {"iterations": ITERATIONS_NEW, "salt": salt, "salted_password": salted}
-            change = {"upsertions" if each in new else "deletions": [entry]}
+
+        def rank(mechanism: Mechanism) -> tuple[bool, bool, int]:
+            return mechanism.sasl_name == login.mechanism, mechanism in old_mechanisms, -mechanism
+
+        mechanisms = sorted({*old_mechanisms, *new_passwords}, key=rank)
+        for mechanism in mechanisms:
+            fields = _build_credential_change(name, mechanism, new_passwords.get(mechanism))
             try:
-                checked((await self._connection.ask_once("alter_user_scram_credentials", **change)).results[0])
+                response = await self._connection.ask_once("alter_user_scram_credentials", **fields)
+                checked(response.results[0])
             except KafkaError as error:
-                own = name == login.user and each is mechanisms[-1]  # the worker closes the connection at once
-                if own and is_lost(error) and await self._connection.has_lost_login():
+                # The worker closes the connection at once, so a lost login shows that the change has succeeded.
+                ends_login = name == login.user and mechanism is mechanisms[-1]
+                if ends_login and is_lost(error) and await self._connection.has_lost_login():
                     return
-                if done:
-                    error.add_note(f"{name} may still have the old password for {each.sasl_name}: repeat the command.")
+                if mechanism is not mechanisms[0]:
+                    note = f"{name} may still have the old password for {mechanism.sasl_name}: repeat the command."
+                    error.add_note(note)
                 raise
 
-    async def acls(self) -> list[AclBinding]:
-        return [
-            AclBinding(
-                ResourceType(each.resource_type),
-                PatternType(each.pattern_type),
-                each.resource_name,
-                acl.principal,
-                acl.host,
-                Operation(acl.operation),
-                PermissionType(acl.permission_type),
-            )
-            for each in checked(await self._connection.ask("describe_acls", **_filter(AclFilter()))).resources
-            for acl in each.acls
-        ]
+    async def load_acls(self) -> list[AclBinding]:
+        match_all = _build_filter_fields(AclFilter())
+        response = checked(await self._connection.ask("describe_acls", **match_all))
+        bindings = []
+        for resource in response.resources:
+            bindings += [_parse_acl(resource, acl) for acl in resource.acls]
+        return bindings
 
     async def add_acls(self, acls: Collection[AclBinding]) -> None:
-        names = ("resource_type", "resource_pattern_type", "resource_name", "principal", "host", "operation")
-        creations = [dict(zip((*names, "permission_type"), each, strict=True)) for each in acls]
-        for result in (await self._connection.ask("create_acls", creations=creations)).results:
+        creations = [dict(zip(CREATION_FIELDS, acl, strict=True)) for acl in acls]
+        response = await self._connection.ask("create_acls", creations=creations)
+        for result in response.results:
             checked(result)
 
     async def remove_acls(self, acls: Collection[AclBinding]) -> None:
-        filters = [_filter(AclFilter(*each)) for each in acls]
-        for result in (await self._connection.ask("delete_acls", filters=filters)).filter_results:
+        filters = [_build_filter_fields(AclFilter(*acl)) for acl in acls]
+        response = await self._connection.ask("delete_acls", filters=filters)
+        for result in response.filter_results:
             checked(result)
 
-    async def quotas(self) -> Quotas:
-        return {
-            entity_of({part.entity_type: part.entity_name for part in each.entity}): {
-                value.key: value.value for value in each.values
-            }
-            for each in checked(await self._connection.ask("describe_client_quotas")).entries
-        }
+    async def load_quotas(self) -> Quotas:
+        response = checked(await self._connection.ask("describe_client_quotas"))
+        quotas = {}
+        for entry in response.entries:
+            entity = entity_of({part.entity_type: part.entity_name for part in entry.entity})
+            quotas[entity] = {quota.key: quota.value for quota in entry.values}
+        return quotas
 
     async def change_quotas(self, entity: QuotaEntity, values: Mapping[str, float | None]) -> None:
-        entry = {
-            "entity": [{"entity_type": kind, "entity_name": name} for kind, name in names_of(entity).items()],
-            "ops": [{"key": key, "value": float(value or 0), "remove": value is None} for key, value in values.items()],
-        }
-        checked((await self._connection.ask("alter_client_quotas", entries=[entry])).entries[0])
+        entity_parts = [
+            {"entity_type": entity_type, "entity_name": name} for entity_type, name in names_of(entity).items()
+        ]
+        operations = [
+            {"key": key, "value": float(value or 0), "remove": value is None} for key, value in values.items()
+        ]
+        response = await self._connection.ask(
+            "alter_client_quotas", entries=[{"entity": entity_parts, "ops": operations}]
+        )
+        checked(response.entries[0])
 
 
-def _filter(wanted: AclFilter) -> dict[str, Any]:
-    names = ("resource_type", "pattern_type", "resource_name", "principal", "host")
-    return dict(zip([*(f"{name}_filter" for name in names), "operation", "permission_type"], wanted, strict=True))
+def _build_credential_change(name: str, mechanism: Mechanism, password: str | None) -> dict[str, Any]:
+    """Return the fields of an AlterUserScramCredentials request that sets one password, or with None deletes it."""
+    entry = {"name": name, "mechanism": mechanism}
+    if password is None:
+        return {"deletions": [entry]}
+    salt = secrets.token_bytes(SALT_BYTES)
+    salted_password = hashlib.pbkdf2_hmac(mechanism.hash_name, password.encode(), salt, ITERATIONS_NEW)
+    return {"upsertions": [{**entry, "iterations": ITERATIONS_NEW, "salt": salt, "salted_password": salted_password}]}
+
+
+def _parse_acl(resource: Any, acl: Any) -> AclBinding:
+    """Combine a resource of a DescribeAcls response with one of its ACLs."""
+    return AclBinding(
+        resource_type=ResourceType(resource.resource_type),
+        pattern_type=PatternType(resource.pattern_type),
+        name=resource.resource_name,
+        principal=acl.principal,
+        host=acl.host,
+        operation=Operation(acl.operation),
+        permission=PermissionType(acl.permission_type),
+    )
+
+
+def _build_filter_fields(acl_filter: AclFilter) -> dict[str, Any]:
+    """Return a filter as the fields of DescribeAcls and DeleteAcls."""
+    return dict(zip(FILTER_FIELDS, acl_filter, strict=True))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.remote.connection import RETRY_S, PortConnection
 from redbroker.admin.remote.through_port import ThroughPort
+from redbroker.admin.reports import catalog
 from redbroker.admin.topics import require_deletable_records
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
@@ -25,33 +26,45 @@ if TYPE_CHECKING:
     from redbroker.settings.kafka_configs.values import ConfigValue
 
 
+NO_LEADER_EPOCH = -1
+
+
 class ThroughEngine(ThroughPort):
-    """A change of a topic returns when the engine knows of it."""
+    """A cluster that is reached with the connections of an SDK engine.
+
+    A change of a topic only returns when that engine knows of it, so that its producers and consumers do, too.
+    """
 
     def __init__(self, engine: RemoteEngine) -> None:
         super().__init__(engine.settings, PortConnection(engine.brokers))
         self.engine = engine
 
     async def described_configs(self, name: str) -> list[Any]:
-        """All configs of a topic, as DescribeConfigs has them."""
-        wanted = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None}]
-        [found] = (await self.connection.ask("describe_configs", resources=wanted)).results
-        return list(self.engine.brokers.check(found, (Permission.DESCRIBE_CONFIGS_TOPIC, name)).configs)
+        """Load all configs of a topic, as the structs of a DescribeConfigs response."""
+        resources = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None}]
+        response = await self.connection.ask("describe_configs", resources=resources)
+        [result] = response.results
+        self.engine.brokers.check(result, (Permission.DESCRIBE_CONFIGS_TOPIC, name))
+        return list(result.configs)
 
     async def committed(self, name: str) -> Mapping[TopicPartition, Committed]:
-        """Where a group of any type continues."""
-        found = await self.report("group.offsets", name)
-        if found and found["share"]:
-            return {TopicPartition(topic, number): Committed(at, -1, "") for topic, number, at in found["offsets"]}
+        """Load where a group of any type continues in each partition. Those of a share group have only an offset."""
+        report = await self.load_report(catalog.GROUP_OFFSETS, name)
+        if report and report["share"]:
+            return {
+                TopicPartition(topic, partition): Committed(offset, leader_epoch=NO_LEADER_EPOCH, metadata="")
+                for topic, partition, offset in report["offsets"]
+            }
         return await self.engine.offsets.fetch(name)
 
     async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
-        return list(await Backoff(0.05, 1.0).retry(lambda: self.engine.groups.list(types), within_s=RETRY_S))
+        groups = await Backoff(0.05, 1.0).retry(lambda: self.engine.groups.list(types), within_s=RETRY_S)
+        return list(groups)
 
     async def require_trimmable(self, name: str) -> None:
-        """Raise if the brokers would refuse DeleteRecords. `force` cannot change that."""
+        """Raise POLICY_VIOLATION if the brokers would refuse DeleteRecords for a topic. `force` cannot change that."""
         try:
-            require_deletable_records(await self._existing(name))
+            require_deletable_records(await self._require_topic(name))
         except UsageError as error:
             raise KafkaError(ErrorCode.POLICY_VIOLATION, f"{error}. With kafka://, force=True does not help.") from None
 
@@ -60,36 +73,43 @@ class ThroughEngine(ThroughPort):
     ) -> Topic:
         topic = await super().create_topic(name, partitions, configs, validate_only=validate_only)
         if not validate_only:
-            await self._known(name, lambda now: now and now.id == topic.id)
+            await self._wait_for_change(name, lambda current: current is not None and current.id == topic.id)
         return topic
 
     async def delete_topic(self, name: str) -> None:
-        topic = await self._existing(name)
+        topic = await self._require_topic(name)
         await super().delete_topic(name)
-        await self._known(name, lambda now: not now or now.id != topic.id)
+        await self._wait_for_change(name, lambda current: current is None or current.id != topic.id)
 
     async def add_partitions(self, name: str, to: int, *, validate_only: bool = False) -> Topic:
         topic = await super().add_partitions(name, to, validate_only=validate_only)
         if not validate_only:
-            await self._known(name, lambda now: now and now.partitions >= to)
+            await self._wait_for_change(name, lambda current: current is not None and current.partitions >= to)
         return topic
 
     async def alter_configs(
         self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
     ) -> Topic:
         topic = await super().alter_configs(name, put, unset, validate_only=validate_only)
+
+        def has_new_configs(current: Topic | None) -> bool:
+            if current is None:
+                return False
+            return current.configs == topic.configs or current.defaults is HIDDEN_CONFIGS  # hidden ones never arrive
+
         if not validate_only:
-            self.engine.topics.get(name)  # only the configs of topics in use are read again
-            await self._known(
-                name, lambda now: now and (now.configs == topic.configs or now.defaults is HIDDEN_CONFIGS)
-            )
+            self.engine.topics.get(name)  # marks it as in use: only the configs of such topics are read again
+            await self._wait_for_change(name, has_new_configs)
         return topic
 
-    async def _known(self, name: str, has_change: Callable[[Topic | None], object]) -> None:
-        """Wait for a stored change. It raises nothing: another client may have changed the topic again."""
-        end_s = time.monotonic() + 2 * SPREAD_S
+    async def _wait_for_change(self, name: str, has_change: Callable[[Topic | None], bool]) -> None:
+        """Reload the engine's topics until `has_change` accepts the topic `name`, which is None if it does not exist.
+
+        After a while this gives up without an error, because another client may have changed the topic again.
+        """
+        deadline_s = time.monotonic() + 2 * SPREAD_S
         backoff = Backoff(0.02, 0.25)
-        while time.monotonic() < end_s:
+        while time.monotonic() < deadline_s:
             with suppress(KafkaError):
                 await self.engine.topics.reload()
                 if has_change(self.engine.topics.all().get(name)):

@@ -19,12 +19,15 @@ from redbroker.remote.target import Target
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports import PartitionRange
+    from redbroker.admin.reports.catalog import Report, Result
     from redbroker.base.types import TopicPartition
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.settings.config import Settings
 
 
 class ThroughPort(TopicRequests, RecordRequests, Cluster):
-    """It has only what the user may see."""
+    """A `Cluster` that sends each call to a worker. It knows only what the logged-in user may see."""
 
     def __init__(self, settings: Settings, connection: PortConnection) -> None:
         super().__init__(connection)
@@ -34,7 +37,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
     @classmethod
     @asynccontextmanager
     async def open(cls, settings: Settings, password: Callable[[], str]) -> AsyncIterator[ThroughPort]:
-        """Connect, log in, and read the topics."""
+        """Connect to a worker, log in, and read the topics. The connection is closed at the end of the block."""
         brokers = Brokers(Target.of(settings, password), only_one=True)
         try:
             await brokers.open()
@@ -48,27 +51,35 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
     def security(self) -> PortSecurity:
         return PortSecurity(self.connection)
 
-    async def report(
-        self, kind: str, name: str = "", ranges: Sequence[tuple[int, int, int]] = (), **options: str
-    ) -> Any:
-        return await self.connection.report(kind, name, ranges, **options)
+    async def load_report(
+        self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
+    ) -> Result:
+        return await self.connection.load_report(report, name, ranges, **options)
 
-    async def applications(self) -> Collection[str]:
+    async def list_applications(self) -> Collection[str]:
+        """Return no ids: only Redis lists stream applications."""
         return ()
 
     async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
-        found = checked(await self.connection.ask("list_groups", types_filter=[*types])).groups
-        return [ListedGroup(each.group_id, each.group_type, each.protocol_type, each.group_state) for each in found]
+        response = checked(await self.connection.ask("list_groups", types_filter=list(types)))
+        return [
+            ListedGroup(group.group_id, group.group_type, group.protocol_type, group.group_state)
+            for group in response.groups
+        ]
 
     async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
         errors = {}
         for name in dict.fromkeys(names):
-            [result] = (await self._change_group("delete_groups", name, groups_names=[name])).results
-            errors[name] = await self.connection.error(result, Permission.DELETE_GROUP, name)
+            response = await self._change_group("delete_groups", name, groups_names=[name])
+            [result] = response.results
+            errors[name] = self.connection.parse_error(result, Permission.DELETE_GROUP, name)
         return [errors[name] for name in names]
 
     async def _change_group(self, api: str, name: str, /, **fields: Any) -> Any:
-        """Each worker serves each group."""
+        """Send a request that changes the group `name`, once, and return the response.
+
+        Each worker serves each group, so the name is not needed here. `OnKafka` uses it to find the coordinator.
+        """
         return await self.connection.ask_once(api, **fields)
 
     async def move_offsets(
@@ -79,30 +90,46 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         *,
         share: bool,
     ) -> None:
-        """If the user may not read one of the topics, none is moved."""
-        topics = {at.topic: self._topics[at.topic] for at in offsets}
-        for each in topics:
-            await self.require_readable(each)
-        field = "start_offset" if share else "committed_offset"
-        wanted: list[dict[str, Any]] = [
-            {"topic_name": each.name} if share else {"name": each.name, "topic_id": each.id} for each in topics.values()
-        ]
-        for each, entry in zip(topics, wanted, strict=True):
-            entry["partitions"] = [
-                {"partition_index": at.partition, field: offset} for at, offset in offsets.items() if at.topic == each
-            ]
-        api = "alter_share_group_offsets" if share else "offset_commit"
-        response = await self._change_group(api, name, group_id=name, topics=wanted)
-        for found in checked(response).responses if share else response.topics:
-            for result in found.partitions:
+        """Set offsets of a group without members. If the user may not read one of the topics, none is moved.
+
+        `planned` is ignored: Kafka's requests cannot compare the old offsets.
+        """
+        topics = {partition.topic: self._topics[partition.topic] for partition in offsets}
+        for topic_name in topics:
+            await self.require_readable(topic_name)
+        structs = [_build_offsets_struct(topic, offsets, share=share) for topic in topics.values()]
+        if share:
+            response = await self._change_group("alter_share_group_offsets", name, group_id=name, topics=structs)
+            topic_results = checked(response).responses
+        else:
+            response = await self._change_group("offset_commit", name, group_id=name, topics=structs)
+            topic_results = response.topics
+        for topic_result in topic_results:
+            for result in topic_result.partitions:
                 if result.error_code == ErrorCode.UNKNOWN_MEMBER_ID:
                     raise KafkaError(ErrorCode.NON_EMPTY_GROUP, f"Group {name} has a new member. Fix: stop it first.")
-                if error := await self.connection.error(result, Permission.READ_GROUP, name):
+                if error := self.connection.parse_error(result, Permission.READ_GROUP, name):
                     raise error
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        return str(checked(await self.connection.ask_once("change_queue", queue=queue, change=change, job=job)).outcome)
+        response = await self.connection.ask_once("change_queue", queue=queue, change=change, job=job)
+        return str(checked(response).outcome)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
-        fields = {"transactional_id": transactional_id, "transaction": number}
-        return bool(checked(await self.connection.ask_once("abort_transaction", **fields)).aborted)
+        response = await self.connection.ask_once(
+            "abort_transaction", transactional_id=transactional_id, transaction=number
+        )
+        return bool(checked(response).aborted)
+
+
+def _build_offsets_struct(topic: Topic, offsets: Mapping[TopicPartition, int], *, share: bool) -> dict[str, Any]:
+    """Return the offsets of one topic as a struct of OffsetCommit, or with `share`, of AlterShareGroupOffsets."""
+    offset_field = "start_offset" if share else "committed_offset"
+    partitions = [
+        {"partition_index": partition, offset_field: offset}
+        for (topic_name, partition), offset in offsets.items()
+        if topic_name == topic.name
+    ]
+    if share:
+        return {"topic_name": topic.name, "partitions": partitions}
+    return {"name": topic.name, "topic_id": topic.id, "partitions": partitions}

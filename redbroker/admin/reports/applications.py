@@ -1,4 +1,4 @@
-"""The stored descriptions of stream applications."""
+"""Loads the stored descriptions of stream applications."""
 
 from __future__ import annotations
 
@@ -12,30 +12,37 @@ if TYPE_CHECKING:
     from redbroker.streams.description import Application
 
 
-def applications_of(engine: Engine) -> Applications:
-    """The list of stream applications."""
+def get_application_store(engine: Engine) -> Applications:
+    """Return the object that reads and changes the descriptions of stream applications in Redis."""
     from redbroker.engine.streams.applications import Applications
 
     return Applications(engine.storage, engine.durability, engine.settings.key_prefix)
 
 
 async def described(engine: Engine, name: str) -> Application:
-    """The stored description of an application. Raises RESOURCE_NOT_FOUND, with a similar name if there is one."""
+    """Load the description of a stream application. Raises RESOURCE_NOT_FOUND, with a similar name if there is one."""
     from redbroker.streams.description import read_application
 
-    text = await applications_of(engine).read(name)
-    if text is None:
-        names = await applications_of(engine).all()
-        meant = did_you_mean(name, names, "; `redbroker streams list` shows all applications.")
-        raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"there is no stream application {name}{meant}")
-    return read_application(name, text)
+    store = get_application_store(engine)
+    description_json = await store.read(name)
+    if description_json is None:
+        names = await store.all()
+        suggestion = did_you_mean(name, names, "; `redbroker streams list` shows all applications.")
+        raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"there is no stream application {name}{suggestion}")
+    return read_application(name, description_json)
 
 
-async def applications_with(engine: Engine, topic: str) -> list[Application]:
-    """The stream applications that read a topic."""
+async def load_applications_reading(engine: Engine, topic: str) -> list[Application]:
+    """Load the descriptions of the stream applications that read a topic."""
     from redbroker.streams.description import read_application
 
-    texts = await applications_of(engine).all()
-    reading = {name: text for name, text in texts.items() if f'"{topic}"'.encode() in text}  # others may be unreadable
-    found = [read_application(name, text) for name, text in reading.items()]
-    return [each for each in found if any(topic in part.topics for part in each.parts)]
+    descriptions = await get_application_store(engine).all()
+    quoted_topic = f'"{topic}"'.encode()
+    readers = []
+    for name, description_json in descriptions.items():
+        if quoted_topic not in description_json:  # an unreadable description of another one must not raise here
+            continue
+        application = read_application(name, description_json)
+        if any(topic in subtopology.topics for subtopology in application.parts):
+            readers.append(application)
+    return readers

@@ -1,36 +1,47 @@
-"""All reports by their names. Commands of other versions ask for them, so names and JSON keys stay as they are."""
+"""The function that builds each report, by the name of the report."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from redbroker.admin.reports import Question, groups, memory, queues, topics, transactions, work
+from redbroker.admin.reports import Question, catalog, groups, lag, memory, queues, topics, transactions, work
+from redbroker.admin.reports.catalog import Report, Result
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
 
-REPORTS: Mapping[str, Callable[[Engine, Question], Awaitable[Any]]] = {
-    "topic.applications": topics.applications,
-    "topic.bounds": topics.bounds,
-    "topic.bucket_bytes": topics.bucket_bytes,
-    "topic.configs": topics.configs,
-    "topic.counts": topics.counts,
-    "topic.partitions": topics.partitions,
-    "topic.resent": topics.resent,
-    "topic.work": work.work,
-    "group.is_application": groups.is_application,
-    "group.hidden_retries": work.hidden_retries,
-    "group.lag": groups.lag,
-    "group.offsets": groups.offsets,
-    "group.require_empty": groups.empty,
-    "group.snapshot": groups.snapshot,
-    "groups.lag": groups.all_lags,
-    "queue": queues.snapshot,
-    "queue.jobs": queues.jobs,
-    "queues": queues.rows,
-    "memory": memory.report,
-    "transaction.abortable": transactions.abortable,
-    "transaction.snapshot": transactions.snapshot,
-    "transactions.rows": transactions.rows,
-}
+Builder = Callable[["Engine", Question], Awaitable[Result]]
+
+
+def _bind(report: Report[Result], build: Builder[Result]) -> tuple[str, Builder[object]]:
+    """Return an entry of `REPORTS`. The signature lets mypy check that `build` returns the type of the report."""
+    return report.name, build
+
+
+REPORTS: Mapping[str, Builder[object]] = dict(
+    [
+        _bind(catalog.TOPIC_APPLICATIONS, topics.load_readers),
+        _bind(catalog.TOPIC_BOUNDS, topics.load_bounds),
+        _bind(catalog.TOPIC_BUCKET_BYTES, topics.load_bucket_bytes),
+        _bind(catalog.TOPIC_CONFIGS, topics.load_configs),
+        _bind(catalog.TOPIC_COUNTS, topics.count_requested_records),
+        _bind(catalog.TOPIC_PARTITIONS, topics.load_partition_states),
+        _bind(catalog.TOPIC_RESENT, topics.load_resent_offsets),
+        _bind(catalog.TOPIC_WORK, work.load_work),
+        _bind(catalog.GROUP_IS_APPLICATION, groups.is_application),
+        _bind(catalog.GROUP_HIDDEN_RETRIES, work.count_hidden_retries),
+        _bind(catalog.GROUP_LAG, lag.load_group_lag),
+        _bind(catalog.GROUP_OFFSETS, groups.load_offsets),
+        _bind(catalog.GROUP_REQUIRE_EMPTY, groups.require_no_members),
+        _bind(catalog.GROUP_SNAPSHOT, groups.load_snapshot),
+        _bind(catalog.ALL_GROUPS_LAG, lag.load_all_lags),
+        _bind(catalog.QUEUE_SNAPSHOT, queues.load_snapshot),
+        _bind(catalog.QUEUE_JOBS, queues.load_jobs),
+        _bind(catalog.ALL_QUEUES, queues.load_all_rows),
+        _bind(catalog.MEMORY, memory.measure_memory),
+        _bind(catalog.TRANSACTION_ABORTABLE, transactions.load_abortable),
+        _bind(catalog.TRANSACTION_SNAPSHOT, transactions.load_snapshot),
+        _bind(catalog.ALL_TRANSACTIONS, transactions.load_all_rows),
+    ]
+)

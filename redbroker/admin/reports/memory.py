@@ -1,6 +1,7 @@
-"""What fills the memory of Redis.
+"""The report about what fills the memory of Redis.
 
-Partitions and stores are measured by their names. Nothing lists the other keys, so SCAN reads a sample of them.
+The keys of partitions and stores are known, so they are measured directly. Nothing lists the other keys, so SCAN reads
+a sample of them.
 """
 
 from __future__ import annotations
@@ -8,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Container
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Container, Iterable, Mapping
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
-from redbroker.admin.reports.applications import applications_of
+from redbroker.admin.reports.applications import get_application_store
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import AT_ONCE, FEW_SAMPLES, SAMPLES, partition_memory, usage
@@ -28,9 +29,12 @@ if TYPE_CHECKING:
     from redbroker.streams.description import Application
 
 OUTBOX = "(outbox)"
+"""The name of the row that `measure_stores` adds for the positions and the undelivered outputs of all tasks."""
 SCANNED_MAX = 20_000
+"""About so many keys of all masters are the sample."""
 PAGE_KEYS = 250
-PARTITIONS_FEW = 1_000
+FULLY_SAMPLED_PARTITIONS_MAX = 1_000
+"""With more partitions than this, each is measured with fewer samples."""
 KINDS = {
     "records": ("records", "Tiered storage moves older records to a bucket."),
     "jobs": ("jobs", "Finished jobs stay for keep=, a day by default: lower it. If many wait, start more processes."),
@@ -45,10 +49,45 @@ KINDS = {
     "unknown": ("not assigned", "Rounding of the allocator, other databases, and keys that were not measured."),
 }
 """The name of each kind for people, and advice. No advice may lose records, jobs or state."""
+KINDS_NAMED_BY_TOPIC = ("records", "jobs", "delayed")
+"""Parts of these kinds have the name of a topic. The others have that of a group, or none."""
+
+
+class MemoryRow(TypedDict):
+    """The memory of a topic, queue, group or store. Without a name, it is that of all others of its kind."""
+
+    kind: str
+    """A key of `KINDS`."""
+    name: str | None
+    memory_bytes: int
+    estimated: bool
+    store: str | None
+
+
+class MemoryReport(TypedDict):
+    """What fills the memory of all masters. The parts add up to `used_bytes`, and the largest one is first.
+
+    Without the permission to describe the cluster, `used_bytes` and `max_bytes` are None, and all parts have names.
+    """
+
+    used_bytes: int | None
+    max_bytes: int | None
+    notes: list[str]
+    """Sentences about what was not measured, or only estimated."""
+    parts: list[MemoryRow]
+
+
+class StoreRow(TypedDict):
+    """The size of a store of a stream application, over all its tasks."""
+
+    store: str
+    keys: int | None
+    memory_bytes: int
+    estimated: bool
 
 
 class Part(NamedTuple):
-    """The memory of a topic, queue, group or store. Without a name, it is that of all others of its kind."""
+    """A measurement that becomes a `MemoryRow`, or is added to one. An estimate can have fractions of bytes."""
 
     kind: str
     name: str | None
@@ -57,162 +96,311 @@ class Part(NamedTuple):
     store: str | None = None
 
 
-async def report(engine: Engine, asked: Question) -> dict[str, Any]:
-    """{used_bytes, max_bytes, notes, parts: [{kind, name, store, memory_bytes, estimated}]}, the largest part first.
+async def measure_memory(engine: Engine, request: Question) -> MemoryReport:
+    """Measure what fills the memory of Redis, as far as the reader may see it.
 
-    The parts add up to `used_bytes`. Without the right to describe the cluster, that is None, and all parts have names.
+    Raises `KafkaError` if Redis refuses MEMORY USAGE.
     """
-    sees_all = asked.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
-    notes = list[str]()
-    try:
-        await usage(engine.storage, [TaskKeys(engine.settings.key_prefix, "", "", 0).task])
-    except KafkaError as error:
-        raise KafkaError(error.code, f"Memory cannot be measured without MEMORY USAGE. {error.message}") from None
-    parts = [each async for each in _named(engine, asked, notes, sees_all)]
-    parts += await sampled(engine, KINDS if sees_all else ("results", "groups"), SCANNED_MAX, notes)
-    merged: dict[tuple[str, str | None, str | None], Part] = {}
-    for each in parts:
-        sees = asked.sees_topic if each.kind in ("records", "jobs", "delayed") else asked.sees_group
-        if each.name is not None and not sees(each.name):
-            each = each._replace(name=None, store=None)
-        if each.memory_bytes and (sees_all or each.name is not None):
-            before = merged.get(key := (each.kind, each.name, each.store), Part("", None, 0))
-            nbytes = before.memory_bytes + round(each.memory_bytes)
-            merged[key] = each._replace(memory_bytes=nbytes, estimated=before.estimated or each.estimated)
-    parts = [*merged.values()]
-    used = None
-    limit = None
-    if sees_all:
-        infos = [*map(parse_info, await asyncio.gather(*engine.storage.each_master("INFO", "memory").values()))]
-        fields = ("used_memory", "used_memory_overhead", "maxmemory")
-        used, overhead, limit = (sum(int(info.get(field, 0)) for info in infos) for field in fields)
-        parts = _with_rest(parts, used, overhead)
+    sees_cluster = request.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
+    await _require_memory_usage(engine)
+    notes: list[str] = []
+    parts = await _measure_partitions(engine, request, sees_cluster=sees_cluster)
+    parts += await _measure_applications(engine, request, notes, sees_cluster=sees_cluster)
+    sampled_kinds = KINDS if sees_cluster else ("results", "groups")
+    parts += await sampled(engine, sampled_kinds, SCANNED_MAX, notes)
+    parts = _merge_visible_parts(parts, request, sees_cluster=sees_cluster)
+
+    used_bytes = None
+    max_bytes = None
+    if sees_cluster:
+        replies = await asyncio.gather(*engine.storage.each_master("INFO", "memory").values())
+        infos = [parse_info(reply) for reply in replies]
+        used_bytes = _sum_field(infos, "used_memory")
+        max_bytes = _sum_field(infos, "maxmemory") or None  # 0 means that there is no limit
+        parts = _fit_to_used_memory(parts, used_bytes, _sum_field(infos, "used_memory_overhead"))
+
+    redacted_notes = [request.shown(note) for note in notes]
+    parts.sort(key=lambda part: -part.memory_bytes)
     return {
-        "used_bytes": used,
-        "max_bytes": limit or None,
-        "notes": [*dict.fromkeys(map(asked.shown, notes))],
-        "parts": [each._asdict() for each in sorted(parts, key=lambda each: -each.memory_bytes) if each.memory_bytes],
+        "used_bytes": used_bytes,
+        "max_bytes": max_bytes,
+        "notes": list(dict.fromkeys(redacted_notes)),
+        "parts": [_build_row(part) for part in parts if part.memory_bytes],
     }
 
 
-def _with_rest(parts: list[Part], used: int, overhead: int) -> list[Part]:
-    """Add what is not in keys. If the keys seem to need more than Redis uses, the estimates become smaller."""
-    if (measured := sum(each.memory_bytes for each in parts)) > used:
-        kept = [each for each in parts if not each.estimated]
-        if sum(each.memory_bytes for each in kept) > used - overhead:  # keys were deleted meanwhile
-            kept = []
-        sure = sum(each.memory_bytes for each in kept)
-        share = max(0, used - overhead - sure) / (measured - sure)
-        shrunk = (each for each in parts if not kept or each.estimated)
-        parts = kept + [each._replace(memory_bytes=int(each.memory_bytes * share), estimated=True) for each in shrunk]
-    rest = used - sum(each.memory_bytes for each in parts)
-    estimated = any(each.estimated for each in parts)
-    own = min(rest, overhead)
-    return [*parts, Part("redis", None, own, own < overhead), Part("unknown", None, rest - own, estimated)]
+async def _require_memory_usage(engine: Engine) -> None:
+    """Raise `KafkaError` if Redis refuses the command MEMORY USAGE, as some providers do."""
+    any_key = TaskKeys(engine.settings.key_prefix, "", "", 0).task
+    try:
+        await usage(engine.storage, [any_key])
+    except KafkaError as error:
+        raise KafkaError(error.code, f"Memory cannot be measured without MEMORY USAGE. {error.message}") from None
 
 
-async def _named(engine: Engine, asked: Question, notes: list[str], sees_all: bool) -> AsyncIterator[Part]:
-    """The parts of partitions and of stream applications."""
-    from redbroker.streams.description import read_application
+def _sum_field(infos: Iterable[Mapping[str, str]], field: str) -> int:
+    """Add up a field of the INFO replies of several masters."""
+    return sum(int(info.get(field, 0)) for info in infos)
 
+
+def _sum_bytes(parts: Iterable[Part]) -> float:
+    return sum(part.memory_bytes for part in parts)
+
+
+def _build_row(part: Part) -> MemoryRow:
+    return {
+        "kind": part.kind,
+        "name": part.name,
+        "memory_bytes": int(part.memory_bytes),
+        "estimated": part.estimated,
+        "store": part.store,
+    }
+
+
+def _merge_visible_parts(parts: Iterable[Part], request: Question, *, sees_cluster: bool) -> list[Part]:
+    """Add up the parts with the same kind, name and store, in whole bytes.
+
+    A part loses its name if the reader may not see that topic or group. Parts without a name are left out unless the
+    reader may describe the cluster.
+    """
+    merged: dict[tuple[str, str | None, str | None], Part] = {}
+    for part in parts:
+        is_visible = request.sees_topic if part.kind in KINDS_NAMED_BY_TOPIC else request.sees_group
+        if part.name is not None and not is_visible(part.name):
+            part = part._replace(name=None, store=None)
+        if not part.memory_bytes or (part.name is None and not sees_cluster):
+            continue
+        key = (part.kind, part.name, part.store)
+        memory_bytes: float = round(part.memory_bytes)
+        estimated = part.estimated
+        if earlier := merged.get(key):
+            memory_bytes += earlier.memory_bytes
+            estimated = earlier.estimated or estimated
+        merged[key] = part._replace(memory_bytes=memory_bytes, estimated=estimated)
+    return list(merged.values())
+
+
+def _fit_to_used_memory(parts: list[Part], used_bytes: int, overhead_bytes: int) -> list[Part]:
+    """Return parts that add up to the memory that Redis uses.
+
+    What is not in the measured keys becomes two more parts: the overhead of Redis itself, and the rest. If the keys
+    seem to need more than Redis uses, they are scaled down first.
+    """
+    if _sum_bytes(parts) > used_bytes:
+        parts = _scale_down(parts, used_bytes - overhead_bytes)
+    rest_bytes = used_bytes - _sum_bytes(parts)
+    redis_bytes = min(rest_bytes, overhead_bytes)
+    has_estimates = any(part.estimated for part in parts)
+    return [
+        *parts,
+        Part("redis", name=None, memory_bytes=redis_bytes, estimated=redis_bytes < overhead_bytes),
+        Part("unknown", name=None, memory_bytes=rest_bytes - redis_bytes, estimated=has_estimates),
+    ]
+
+
+def _scale_down(parts: list[Part], bytes_max: int) -> list[Part]:
+    """Shrink the estimated parts until all parts fit into `bytes_max`. If that is not enough, shrink all parts."""
+    exact_parts = [part for part in parts if not part.estimated]
+    parts_to_scale = [part for part in parts if part.estimated]
+    if _sum_bytes(exact_parts) > bytes_max:  # keys were deleted meanwhile
+        exact_parts = []
+        parts_to_scale = parts
+    free_bytes = max(0, bytes_max - _sum_bytes(exact_parts))
+    factor = free_bytes / _sum_bytes(parts_to_scale)
+    scaled_parts = [
+        part._replace(memory_bytes=int(part.memory_bytes * factor), estimated=True) for part in parts_to_scale
+    ]
+    return exact_parts + scaled_parts
+
+
+async def _measure_partitions(engine: Engine, request: Question, *, sees_cluster: bool) -> list[Part]:
+    """Return two parts for each partition: its records or jobs, and its delayed jobs.
+
+    Hidden topics are only measured if the reader may describe the cluster.
+    """
     await engine.topics.reload()
-    storage = engine.storage
+    topics = [topic for topic in engine.topics.all().values() if sees_cluster or request.sees_topic(topic.name)]
+    queue_topics: set[str] = set()
+    for group in await engine.groups.list(types=("share",)):
+        if request.sees_group(group.name):
+            queue_topics.update(level_names(group.name))
+    partitions = [(topic.name, partition) for topic in topics for partition in range(topic.partitions)]
+    samples = SAMPLES if len(partitions) <= FULLY_SAMPLED_PARTITIONS_MAX else FEW_SAMPLES
     prefix = engine.settings.key_prefix
-    topics = [each for each in engine.topics.all().values() if sees_all or asked.sees_topic(each.name)]
-    shared = await engine.groups.list(types=("share",))
-    queues = {name for each in shared if asked.sees_group(each.name) for name in level_names(each.name)}
-    wanted = [(each.name, n) for each in topics for n in range(each.partitions)]
-    samples = SAMPLES if len(wanted) <= PARTITIONS_FEW else FEW_SAMPLES
-    for some in split_into_chunks(wanted, AT_ONCE):
-        found = await asyncio.gather(*(partition_memory(storage, prefix, *each, samples) for each in some))
-        for (name, _), each in zip(some, found, strict=True):
-            yield Part("jobs" if name in queues else "records", name, each.records, each.records_estimated)
-            yield Part("delayed", name, each.delayed, each.delayed_estimated)
-    for name, text in (await applications_of(engine).all()).items():
-        if not (sees_all or asked.sees_group(name)):
-            continue
-        try:
-            for row in await store_sizes(engine, read_application(name, text)):
-                yield Part("state", name, row["memory_bytes"], row["estimated"], row["store"])
-        except KafkaError as error:
-            notes.append(f"Some state of streams is not measured. {error.message if asked.sees_group(name) else ''}")
-
-
-async def sampled(engine: Engine, kinds: Container[str], most: int, notes: list[str]) -> list[Part]:
-    """The parts that nothing lists, from about `most` keys of all masters. `notes` receives what is not measured."""
-    storage = engine.storage
-    prefix = re.escape(engine.settings.key_prefix)
-    kind_of = re.compile(
-        rf"{prefix}:\{{(?:[\w.-]+:\d+\}}:(?:{'|'.join(PartitionKeys.__slots__)})(?::.*)?|r:.*\}}:(?P<results>result)"
-        rf"|g:(?P<groups>.*)\}}:.*|(?P<transactions>x):.*|s:.*)"
-        rf"|(?P<cluster>{prefix}(?:-security)?:\{{meta\}}:.*|rb-copies.*)|(?P<other>.*)",
-        re.S,
-    ).fullmatch
-    parts: list[Part] = []
-    for slot in storage.slots().values():
-        found: defaultdict[str, dict[bytes, str]] = defaultdict(dict)
-        try:
-            names, share = await _scan(engine, copies_key(slot), max(1, most // len(storage.slots())))
-        except KafkaError as error:
-            notes.append(f"Results, groups and other keys are not measured: that needs SCAN. {error.message}")
-            continue
-        if share > 1:
-            notes.append("Results, groups and other keys come from a sample, which can miss a single large key.")
-        for name in names:
-            if (match := kind_of(name.decode(errors="replace"))) and (kind := match.lastgroup) and kind in kinds:
-                found[kind][name] = match[kind]
-        for kind, keys in found.items():
-            sizes = Counter[str | None]()
-            try:
-                for some in split_into_chunks([*keys], PAGE_KEYS):
-                    owners = [keys[each] if kind == "groups" and share == 1 else None for each in some]
-                    if kind == "results":
-                        queues = await asyncio.gather(*(storage.call(each, "HGET", each, "queue") for each in some))
-                        owners = [each and each.decode() for each in queues]
-                    for owner, nbytes in zip(owners, await usage(storage, some), strict=True):
-                        sizes[owner] += nbytes
-            except KafkaError as error:
-                notes.append(f"Not measured: {KINDS[kind][0]}. {error.message}")
-            else:
-                parts += [Part(kind, name, n * share, share > 1 or kind == "other") for name, n in sizes.items()]
+    parts = []
+    for chunk in split_into_chunks(partitions, AT_ONCE):
+        calls = [partition_memory(engine.storage, prefix, name, partition, samples) for name, partition in chunk]
+        measurements = await asyncio.gather(*calls)
+        for (name, _), memory in zip(chunk, measurements, strict=True):
+            kind = "jobs" if name in queue_topics else "records"
+            parts.append(Part(kind, name, memory.records, memory.records_estimated))
+            parts.append(Part("delayed", name, memory.delayed, memory.delayed_estimated))
     return parts
 
 
-async def _scan(engine: Engine, master: bytes, most: int) -> tuple[list[bytes], float]:
-    """Some names on the master of a key, and for how many keys each of them stands."""
-    storage = engine.storage
-    cursor = b"0"
-    names = dict[bytes, None]()
-    for _ in range(0, most, PAGE_KEYS):
-        cursor, found = await storage.call(master, "SCAN", cursor, "COUNT", PAGE_KEYS)
-        names |= dict.fromkeys(found)
-        if cursor == b"0":
-            return [*names], 1
-    databases = parse_info(await storage.call(master, "INFO", "keyspace"))
-    counts = databases.get(f"db{storage.database}", "keys=0")
-    return [*names], max(len(names) + 1, int(re.split("[=,]", counts)[1])) / max(1, len(names))
+async def _measure_applications(
+    engine: Engine, request: Question, notes: list[str], *, sees_cluster: bool
+) -> list[Part]:
+    """Return a part for each store of each stream application. Append to `notes` if one cannot be measured.
+
+    Hidden applications are only measured if the reader may describe the cluster.
+    """
+    from redbroker.streams.description import read_application
+
+    descriptions = await get_application_store(engine).all()
+    parts = []
+    for name, description_json in descriptions.items():
+        if not (sees_cluster or request.sees_group(name)):
+            continue
+        try:
+            rows = await measure_stores(engine, read_application(name, description_json))
+        except KafkaError as error:
+            reason = error.message if request.sees_group(name) else ""
+            notes.append(f"Some state of streams is not measured. {reason}")
+        else:
+            parts += [Part("state", name, row["memory_bytes"], row["estimated"], row["store"]) for row in rows]
+    return parts
 
 
-async def store_sizes(engine: Engine, application: Application) -> list[dict[str, Any]]:
-    """{store, keys, memory_bytes, estimated} of each store, over all tasks. Raises if Redis refuses MEMORY USAGE.
+async def sampled(engine: Engine, kinds: Container[str], keys_max: int, notes: list[str]) -> list[Part]:
+    """Estimate the memory of the keys that nothing lists, from a sample of about `keys_max` keys of all masters.
 
-    The last one is `OUTBOX`, without `keys`: the positions of the tasks, and the outputs that they have not delivered.
+    These are the results of jobs, groups, transactions, metadata, and the keys of other programs. Only those of `kinds`
+    are measured. Sentences about what is not measured, or not exact, are appended to `notes`.
     """
     storage = engine.storage
-    stores: defaultdict[str, list[StoreSize]] = defaultdict(list)
-    own: list[StoreSize] = []
-    for part in application.parts:
-        tasks = [TaskKeys(engine.settings.key_prefix, application.id, part.name, n) for n in range(part.partitions)]
-        for name in part.stores:
-            stores[name] += [await store_size(storage, keys, name, part.stores) for keys in tasks]
-        own.append(await measure(storage, "HLEN", [keys.task for keys in tasks]))
-        own.append(await measure(storage, "LLEN", [keys.outbox for keys in tasks]))
-    return [
-        {
-            "store": name,
-            "keys": None if name == OUTBOX else size.entries,
-            "memory_bytes": size.nbytes,
-            "estimated": size.estimated,
-        }
-        for name, size in zip([*stores, OUTBOX], map(total, [*stores.values(), own]), strict=True)
+    key_pattern = _compile_key_pattern(engine.settings.key_prefix)
+    parts: list[Part] = []
+    for slot in storage.slots().values():
+        keys_max_of_master = max(1, keys_max // len(storage.slots()))
+        try:
+            keys, weight = await _scan_sample(engine, copies_key(slot), keys_max_of_master)
+        except KafkaError as error:
+            notes.append(f"Results, groups and other keys are not measured: that needs SCAN. {error.message}")
+            continue
+        is_sample = weight > 1
+        if is_sample:
+            notes.append("Results, groups and other keys come from a sample, which can miss a single large key.")
+        for kind, captures in _classify_keys(keys, key_pattern, kinds).items():
+            try:
+                bytes_by_owner = await _measure_by_owner(engine, kind, captures, is_sample=is_sample)
+            except KafkaError as error:
+                label, _advice = KINDS[kind]
+                notes.append(f"Not measured: {label}. {error.message}")
+                continue
+            estimated = is_sample or kind == "other"
+            parts += [Part(kind, owner, nbytes * weight, estimated) for owner, nbytes in bytes_by_owner.items()]
+    return parts
+
+
+def _compile_key_pattern(key_prefix: str) -> re.Pattern[str]:
+    """Return a pattern that matches every key of Redis. The name of the capture group that matches is the key's kind.
+
+    No capture group matches for the keys of partitions and of stream applications, because they are measured directly.
+    The capture group `groups` has the name of the consumer group or share group.
+    """
+    prefix = re.escape(key_prefix)
+    partition_suffixes = "|".join(PartitionKeys.__slots__)
+    after_opening_brace = [
+        rf"[\w.-]+:\d+\}}:(?:{partition_suffixes})(?::.*)?",
+        r"r:.*\}:(?P<results>result)",
+        r"g:(?P<groups>.*)\}:.*",
+        r"(?P<transactions>x):.*",
+        r"s:.*",
     ]
+    alternatives = [
+        rf"{prefix}:\{{(?:{'|'.join(after_opening_brace)})",
+        rf"(?P<cluster>{prefix}(?:-security)?:\{{meta\}}:.*|rb-copies.*)",
+        r"(?P<other>.*)",
+    ]
+    return re.compile("|".join(alternatives), re.DOTALL)
+
+
+def _classify_keys(
+    keys: Iterable[bytes], key_pattern: re.Pattern[str], kinds: Container[str]
+) -> dict[str, dict[bytes, str]]:
+    """Return kind -> key -> what the pattern has captured of this key. Keys of other kinds are left out."""
+    captures_by_kind: defaultdict[str, dict[bytes, str]] = defaultdict(dict)
+    for key in keys:
+        match = key_pattern.fullmatch(key.decode(errors="replace"))
+        if match and match.lastgroup and match.lastgroup in kinds:
+            captures_by_kind[match.lastgroup][key] = match[match.lastgroup]
+    return captures_by_kind
+
+
+async def _measure_by_owner(
+    engine: Engine, kind: str, captures: Mapping[bytes, str], *, is_sample: bool
+) -> Counter[str | None]:
+    """Measure keys of one kind, and add up their bytes by the queue or group that owns them, or else under None.
+
+    `captures` has the keys; for the kind `groups`, its values are the names of the groups. A sample says too little
+    about a single group, so then groups are not named.
+    """
+    storage = engine.storage
+    bytes_by_owner = Counter[str | None]()
+    for keys in split_into_chunks(list(captures), PAGE_KEYS):
+        owners: list[str | None]
+        if kind == "results":
+            queues = await asyncio.gather(*(storage.call(key, "HGET", key, "queue") for key in keys))
+            owners = [queue.decode() if queue else None for queue in queues]
+        elif kind == "groups" and not is_sample:
+            owners = [captures[key] for key in keys]
+        else:
+            owners = [None] * len(keys)
+        sizes = await usage(storage, keys)
+        for owner, nbytes in zip(owners, sizes, strict=True):
+            bytes_by_owner[owner] += nbytes
+    return bytes_by_owner
+
+
+async def _scan_sample(engine: Engine, routing_key: bytes, keys_max: int) -> tuple[list[bytes], float]:
+    """Scan about `keys_max` keys of the master that has `routing_key`.
+
+    Return them and their weight: the number of keys of this master that each stands for. It is 1 if these are all.
+    """
+    storage = engine.storage
+    cursor = b"0"
+    keys: dict[bytes, None] = {}  # SCAN can return a key twice
+    for _ in range(0, keys_max, PAGE_KEYS):
+        cursor, page = await storage.call(routing_key, "SCAN", cursor, "COUNT", PAGE_KEYS)
+        keys |= dict.fromkeys(page)
+        if cursor == b"0":
+            return list(keys), 1
+    databases = parse_info(await storage.call(routing_key, "INFO", "keyspace"))
+    statistics = databases.get(f"db{storage.database}", "keys=0")  # such as keys=12,expires=0
+    key_count = int(re.split("[=,]", statistics)[1])
+    key_count = max(len(keys) + 1, key_count)  # the scan has not ended, so the weight must be above 1
+    return list(keys), key_count / max(1, len(keys))
+
+
+async def measure_stores(engine: Engine, application: Application) -> list[StoreRow]:
+    """Measure each store of a stream application, over all tasks. Raises `KafkaError` if Redis refuses MEMORY USAGE.
+
+    The last row is `OUTBOX`, without `keys`: the positions of the tasks, and the outputs that they have not delivered.
+    """
+    storage = engine.storage
+    prefix = engine.settings.key_prefix
+    sizes_by_store: defaultdict[str, list[StoreSize]] = defaultdict(list)
+    outbox_sizes: list[StoreSize] = []
+    for subtopology in application.parts:
+        task_keys = [
+            TaskKeys(prefix, application.id, subtopology.name, partition) for partition in range(subtopology.partitions)
+        ]
+        for store in subtopology.stores:
+            sizes = sizes_by_store[store]
+            for keys in task_keys:
+                sizes.append(await store_size(storage, keys, store, subtopology.stores))
+        outbox_sizes.append(await measure(storage, "HLEN", [keys.task for keys in task_keys]))
+        outbox_sizes.append(await measure(storage, "LLEN", [keys.outbox for keys in task_keys]))
+    rows = [_build_store_row(store, total(sizes)) for store, sizes in sizes_by_store.items()]
+    rows.append(_build_store_row(OUTBOX, total(outbox_sizes)))
+    return rows
+
+
+def _build_store_row(store: str, size: StoreSize) -> StoreRow:
+    return {
+        "store": store,
+        "keys": None if store == OUTBOX else size.entries,
+        "memory_bytes": size.nbytes,
+        "estimated": size.estimated,
+    }

@@ -1,29 +1,19 @@
 """Reports about job queues. A queue is a share group that reads the topic with its name.
 
 A queue with priorities also reads `NAME.high` and `NAME.low`. Jobs that failed for the last time are in `NAME.dlq`.
-Reports about one queue are None if it does not exist.
 
-    row        {queue, waiting, delayed, running, retrying, dead_letters, workers, oldest_s, paused, error}
-    snapshot   a row, the snapshot of the group (groups.py), and {schedules: [{name, topic, every, tz, next_ms}],
-               next_delayed: [{due_ms, id, unique, key, value}], configs: {name: value},
-               functions: [{function, per_minute, succeeded, failed, mean_s, longest_s}]}
-
-`workers` is the number of processes, and `oldest_s` the age of the oldest job that is not finished. Dead letters that
-were resent do not count. `configs` are those of the group, which limit workers with Kafka's clients. If a partition
-cannot be read, `error` has the reason, and the numbers are None. Without the right to them, `dead_letters`,
-`next_delayed` and `configs` are None. A worker returns only the beginning of a large job, with `is_cut`.
-
-The modules of jobs are imported when a report needs them: each worker and command would load pydantic.
+The modules of jobs are imported only when a report needs them. Otherwise, each worker and command would load pydantic.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, cast
 
 from redbroker.admin.reports import Question, groups
-from redbroker.admin.reports.topics import records_in_ranges
+from redbroker.admin.reports.groups import GroupSnapshot
+from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
 from redbroker.base.logs import text_or_base64
 from redbroker.base.types import split_into_chunks
@@ -36,133 +26,319 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-AT_ONCE = 50
-DELAYED_SHOWN = 10
-SHOWN_BYTES = 65_536
-NUMBERS = (*groups.BACKLOG, "dead_letters", "workers", "oldest_s")
+QUEUES_AT_ONCE = 50
+DELAYED_JOBS_MAX = 10
+"""A snapshot has so many of the next delayed jobs."""
+DELAYED_JOB_BYTES_MAX = 65_536
+"""A worker sends so many bytes of the key, and of the value, of a delayed job."""
+NUMBER_KEYS: Final = ("waiting", "running", "retrying", "delayed", "dead_letters", "workers", "oldest_s")
+"""The keys of a `QueueRow` that have numbers."""
+
+
+class QueueRow(TypedDict):
+    """The numbers of a queue. If a partition cannot be read, they are None, and `error` has the reason."""
+
+    queue: str
+    waiting: int | None
+    running: int | None
+    retrying: int | None
+    delayed: int | None
+    dead_letters: int | None
+    """Those that were resent do not count. None if the reader may not see their topic."""
+    workers: int | None
+    """The number of processes that work on the queue."""
+    oldest_s: float | None
+    """The age of the oldest job that is not finished."""
+    paused: bool
+    error: str | None
+
+
+class ScheduleRow(TypedDict):
+    """A schedule that sends jobs to a topic of a queue."""
+
+    name: str
+    topic: str
+    every: str
+    """A cron expression, or an interval such as `900000ms`."""
+    tz: str
+    next_ms: int
+
+
+class FunctionRow(TypedDict):
+    """The attempts of a job function in the last hour (`redbroker/jobs/activity.py`)."""
+
+    function: str
+    per_minute: float
+    succeeded: int
+    failed: int
+    mean_s: float
+    longest_s: float
+
+
+class DelayedJobRow(TypedDict):
+    """A job that waits for its time. A key or value that is not UTF-8 has the form `{"base64": …}`."""
+
+    due_ms: int
+    id: str
+    unique: str | None
+    key: str | dict[str, str] | None
+    value: str | dict[str, str] | None
+    is_cut: NotRequired[bool]
+    """True if a worker has sent only the beginning of a large key or value."""
+
+
+class QueueSnapshot(GroupSnapshot, QueueRow):
+    """The current state of a queue: the snapshot of its group, its row, and more details."""
+
+    schedules: list[ScheduleRow]
+    functions: list[FunctionRow]
+    configs: dict[str, str] | None
+    """The configs of the group, which limit workers with Kafka's clients. None without the permission to see them."""
+    next_delayed: list[DelayedJobRow] | None
+    """None unless the reader may read all topics of the queue."""
+
+
+class JobRow(TypedDict):
+    """An unfinished job (`redbroker/jobs/listing.py`). What is unknown, or does not apply, is None."""
+
+    name: str
+    id: str
+    unique: str | None
+    function: str | None
+    arguments: str | None
+    priority: str
+    record: str | None
+    state: str
+    sent_ms: int | None
+    due_ms: int | None
+    attempt: int
+    process: str | None
+    running_s: float | None
+    error: str | None
+
+
+class JobPage(TypedDict):
+    """A page of the jobs in one state."""
+
+    jobs: list[JobRow]
+    next: str | None
+    """The option `after` for the next page, or None on the last one."""
 
 
 def topic_names(topics: Collection[str], queue: str) -> list[str]:
-    """The topic of a queue, and those of its priorities that are among `topics`. A right on a queue needs them all."""
-    return [queue, *(each for each in (f"{queue}.high", f"{queue}.low") if each in topics)]
+    """Return the name of a queue's topic, and the names of its priority topics that are among `topics`.
+
+    A permission on a queue needs the same permission on all of them.
+    """
+    priority_topics = (f"{queue}.high", f"{queue}.low")
+    return [queue] + [name for name in priority_topics if name in topics]
 
 
-async def exists(engine: Engine, name: str) -> bool:
-    """Whether there is a queue with this name."""
+async def is_queue(engine: Engine, name: str) -> bool:
+    """Reload the topics, and return whether both a topic and a share group have this name."""
     await engine.topics.reload()  # an app may have just created it
-    group = await engine.groups.get(name) if engine.topics.get(name) else None
+    if not engine.topics.get(name):
+        return False
+    group = await engine.groups.get(name)
     return group is not None and group.type == "share"
 
 
-async def rows(engine: Engine, asked: Question) -> list[dict[str, Any]]:
-    """One row for each visible queue."""
+async def load_all_rows(engine: Engine, request: Question) -> list[QueueRow]:
+    """Return a row for each queue whose group and topic the reader may see, sorted by name."""
     await engine.topics.reload()
-    names = [each.name for each in await engine.groups.list(types=("share",)) if engine.topics.get(each.name)]
-    return await rows_of(engine, sorted(filter(asked.sees_topic, filter(asked.sees_group, names))), asked)
+    share_groups = await engine.groups.list(types=("share",))
+    names = [group.name for group in share_groups if engine.topics.get(group.name)]
+    visible_names = [name for name in names if request.sees_group(name) and request.sees_topic(name)]
+    return await load_rows(engine, sorted(visible_names), request)
 
 
-async def rows_of(engine: Engine, names: Collection[str], asked: Question) -> list[dict[str, Any]]:
-    """One row for each of these queues."""
-
-    async def row(name: str) -> dict[str, Any]:
-        if not all(map(asked.sees_topic, topic_names(engine.topics.all(), name))):
-            raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not describe the topics of its priorities.")
-        if (seen := await groups.snapshot(engine, asked._replace(name=name))) is None:
-            raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, "It was just deleted.")
-        return await _row(engine, seen, asked)
-
-    rows: list[dict[str, Any]] = []
-    for some in split_into_chunks(list(names), AT_ONCE):
-        for name, found in zip(some, await values(map(row, some)), strict=True):
-            known = {"queue": name} | dict.fromkeys(NUMBERS) | {"paused": engine.topics.configs.is_paused(name)}
-            rows.append(known | {"error": asked.shown(str(found))} if isinstance(found, KafkaError) else found)
+async def load_rows(engine: Engine, names: Collection[str], request: Question) -> list[QueueRow]:
+    """Return a row for each of these queues. One that cannot be read has a row with the error."""
+    rows: list[QueueRow] = []
+    for chunk in split_into_chunks(list(names), QUEUES_AT_ONCE):
+        results = await values(_load_row(engine, name, request) for name in chunk)
+        for name, result in zip(chunk, results, strict=True):
+            if isinstance(result, KafkaError):
+                rows.append(_build_error_row(engine, name, request.shown(str(result))))
+            else:
+                rows.append(result)
     return rows
 
 
-async def snapshot(engine: Engine, asked: Question) -> dict[str, Any] | None:
-    """The current state of a queue."""
-    from redbroker.jobs.activity import functions_of
-    from redbroker.jobs.changes import QueueChanges
-    from redbroker.jobs.timetable import times_of
-
-    name = asked.name
-    if not await exists(engine, name) or (seen := await groups.snapshot(engine, asked)) is None:
-        return None
-    topics = QueueChanges(engine, name).topics
-    schedules = [
-        {"name": key, "topic": topic.name, "every": every, "tz": tz, "next_ms": each.next_ms}
-        for topic in topics
-        for key, each in sorted((await engine.delayed.schedules(topic)).items())
-        for every, tz in [times_of(each.text)]
-    ]
-    reads = all(asked.allows(Permission.READ_TOPIC, topic.name) for topic in topics)
-    configs = dict(sorted(engine.topics.configs.of_group(name).items()))
-    return (
-        seen
-        | await _row(engine, seen, asked)
-        | {
-            "schedules": schedules,
-            "functions": await functions_of(engine, name),
-            "configs": configs if asked.allows(Permission.DESCRIBE_CONFIGS_GROUP, name) else None,
-            "next_delayed": await _next_delayed(engine, topics) if reads else None,
-        }
-    )
+async def _load_row(engine: Engine, name: str, request: Question) -> QueueRow:
+    """Return the row of a queue. Raises `KafkaError` if it is gone, or if the reader may not see all its topics."""
+    if not all(map(request.sees_topic, topic_names(engine.topics.all(), name))):
+        raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not describe the topics of its priorities.")
+    group_snapshot = await groups.load_snapshot(engine, request._replace(name=name))
+    if group_snapshot is None:
+        raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, "It was just deleted.")
+    return await _summarize_group(engine, group_snapshot, request)
 
 
-async def jobs(engine: Engine, asked: Question) -> dict[str, Any] | None:
-    """A page of `redbroker/jobs/listing.py`, for the options `state`, `after` and `limit`. Raises `UsageError`."""
-    from redbroker.jobs.listing import list_jobs
-
-    state, after, limit = (asked.options.get(name, "") for name in ("state", "after", "limit"))
-    if not (limit.isdecimal() and len(limit) < 10):
-        raise UsageError(f"a page cannot have {limit[:20] or 'no number of'} jobs")
-    is_queue = await exists(engine, asked.name)
-    if not all(asked.allows(Permission.READ_TOPIC, each) for each in topic_names(engine.topics.all(), asked.name)):
-        raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not read all topics of the queue.")
-    return await list_jobs(engine, asked.name, state, after=after, limit=int(limit)) if is_queue else None
-
-
-async def _next_delayed(engine: Engine, topics: Collection[Topic]) -> list[dict[str, Any]]:
-    """The first jobs that wait for their time. Only these are loaded, because jobs can be large."""
-    partitions = [(topic, number) for topic in topics for number in range(topic.partitions)]
-    times = await values(engine.delayed.after(*each, 0, "", DELAYED_SHOWN) for each in partitions)
-    known = [(at, some) for at, some in enumerate(times) if not isinstance(some, KafkaError)]
-    first = sorted((job, at, skip) for at, some in known for skip, job in enumerate(some))[:DELAYED_SHOWN]
-    rows = list[dict[str, Any]]()
-    most = SHOWN_BYTES if engine.workers.node_id >= 0 else None
-    for (_, id), at, skip in first:
-        with contextlib.suppress(KafkaError):
-            rows += [
-                {"due_ms": each.due_ms, "id": each.id, "unique": each.unique or None}
-                | {"key": text_or_base64(key and key[:most]), "value": text_or_base64(value and value[:most])}
-                | ({"is_cut": True} if most and max(len(key or b""), len(value or b"")) > most else {})
-                for each in await engine.delayed.next(*partitions[at], 1, skip)
-                if each.id == id  # otherwise the queue has just changed
-                for _, _, key, value, _ in iter_records(each.batch)
-            ]
-    return rows
-
-
-async def _row(engine: Engine, seen: Mapping[str, Any], asked: Question) -> dict[str, Any]:
-    """The row of a queue, from the snapshot of its group."""
-    name = seen["group"]
-    dlq = engine.topics.configs.letters_of(name)
+def _build_error_row(engine: Engine, name: str, error: str) -> QueueRow:
     return {
         "queue": name,
-        **{state: sum(row[state] for row in seen["partitions"]) for state in groups.BACKLOG},
-        "dead_letters": await _dead_letters(engine, dlq) if asked.sees_topic(dlq) else None,
-        "workers": len(seen["members"]),
-        "oldest_s": seen["lag_s"],
+        "waiting": None,
+        "running": None,
+        "retrying": None,
+        "delayed": None,
+        "dead_letters": None,
+        "workers": None,
+        "oldest_s": None,
+        "paused": engine.topics.configs.is_paused(name),
+        "error": error,
+    }
+
+
+async def _summarize_group(engine: Engine, group_snapshot: GroupSnapshot, request: Question) -> QueueRow:
+    """Return the row of a queue: add up the partitions in the snapshot of its group, and count its dead letters."""
+    name = group_snapshot["group"]
+    partitions = group_snapshot["partitions"]
+    dead_letter_topic = engine.topics.configs.letters_of(name)
+    dead_letters = None
+    if request.sees_topic(dead_letter_topic):
+        dead_letters = await _count_dead_letters(engine, dead_letter_topic)
+    return {
+        "queue": name,
+        "waiting": sum(row["waiting"] or 0 for row in partitions),
+        "running": sum(row["running"] or 0 for row in partitions),
+        "retrying": sum(row["retrying"] or 0 for row in partitions),
+        "delayed": sum(row["delayed"] or 0 for row in partitions),
+        "dead_letters": dead_letters,
+        "workers": len(group_snapshot["members"]),
+        "oldest_s": group_snapshot["lag_s"],
         "paused": engine.topics.configs.is_paused(name),
         "error": None,
     }
 
 
-async def _dead_letters(engine: Engine, name: str) -> int:
-    """The records of a topic that were not resent."""
-    if (topic := engine.topics.get(name)) is None:
+async def _count_dead_letters(engine: Engine, topic_name: str) -> int:
+    """Count the records of a topic that were not resent. A topic that does not exist has none."""
+    topic = engine.topics.get(topic_name)
+    if topic is None:
         return 0
-    bounds = map(raised, await engine.log.bounds([(topic, number) for number in range(topic.partitions)]))
-    ranges = [(number, each.log_start_offset, each.high_watermark) for number, each in enumerate(bounds)]
-    resent = [(await load_resent(engine.storage, engine.log.partitions.get(topic, n))).count(*at) for n, *at in ranges]
-    return sum(await records_in_ranges(engine, topic, ranges)) - sum(resent)
+    results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
+    ranges = [
+        (partition, bounds.log_start_offset, bounds.high_watermark)
+        for partition, bounds in enumerate(map(raised, results))
+    ]
+    resent_count = 0
+    for partition, start, end in ranges:
+        resent_offsets = await load_resent(engine.storage, engine.log.partitions.get(topic, partition))
+        resent_count += resent_offsets.count(start, end)
+    stored_count = sum(await count_records_in_ranges(engine, topic, ranges))
+    return stored_count - resent_count
+
+
+async def load_snapshot(engine: Engine, request: Question) -> QueueSnapshot | None:
+    """Return the current state of the requested queue, or None if it does not exist."""
+    from redbroker.jobs.activity import functions_of
+    from redbroker.jobs.changes import QueueChanges
+
+    name = request.name
+    if not await is_queue(engine, name):
+        return None
+    group_snapshot = await groups.load_snapshot(engine, request)
+    if group_snapshot is None:
+        return None
+    topics = QueueChanges(engine, name).topics
+    schedules = await _load_schedules(engine, topics)
+    may_read_jobs = all(request.allows(Permission.READ_TOPIC, topic.name) for topic in topics)
+    configs = dict(sorted(engine.topics.configs.of_group(name).items()))
+    row = await _summarize_group(engine, group_snapshot, request)
+    functions = cast("list[FunctionRow]", await functions_of(engine, name))
+    may_see_configs = request.allows(Permission.DESCRIBE_CONFIGS_GROUP, name)
+    next_delayed = await _load_next_delayed(engine, topics) if may_read_jobs else None
+    return {
+        **group_snapshot,
+        **row,
+        "schedules": schedules,
+        "functions": functions,
+        "configs": configs if may_see_configs else None,
+        "next_delayed": next_delayed,
+    }
+
+
+async def _load_schedules(engine: Engine, topics: Collection[Topic]) -> list[ScheduleRow]:
+    """Return the schedules of these topics. Those of one topic are sorted by name."""
+    from redbroker.jobs.timetable import times_of
+
+    rows: list[ScheduleRow] = []
+    for topic in topics:
+        schedules = await engine.delayed.schedules(topic)
+        for name, schedule in sorted(schedules.items()):
+            every, tz = times_of(schedule.text)
+            rows.append({"name": name, "topic": topic.name, "every": every, "tz": tz, "next_ms": schedule.next_ms})
+    return rows
+
+
+async def _load_next_delayed(engine: Engine, topics: Collection[Topic]) -> list[DelayedJobRow]:
+    """Return the `DELAYED_JOBS_MAX` delayed jobs of these topics that are due first. Unreadable ones are left out.
+
+    Jobs can be large. So this first lists only the times and ids in each partition, and then loads the earliest jobs.
+    """
+    partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
+    from_the_beginning = (0, "")  # a time and an id before those of all jobs
+    listings = await values(
+        engine.delayed.after(topic, partition, *from_the_beginning, DELAYED_JOBS_MAX) for topic, partition in partitions
+    )
+    candidates = []
+    for partition_index, listing in enumerate(listings):
+        if isinstance(listing, KafkaError):
+            continue
+        for rank, (due_ms, job_id) in enumerate(listing):
+            candidates.append((due_ms, job_id, partition_index, rank))
+    rows: list[DelayedJobRow] = []
+    for _, job_id, partition_index, rank in sorted(candidates)[:DELAYED_JOBS_MAX]:
+        topic, partition = partitions[partition_index]
+        with contextlib.suppress(KafkaError):
+            rows += await _load_delayed_job(engine, topic, partition, rank, job_id)
+    return rows
+
+
+async def _load_delayed_job(
+    engine: Engine, topic: Topic, partition: int, rank: int, job_id: str
+) -> list[DelayedJobRow]:
+    """Load the delayed job that has `rank` earlier ones in its partition, and return its row in a list.
+
+    The list is empty if that job no longer has the id `job_id`, because the queue has just changed.
+    """
+    is_worker = engine.workers.node_id >= 0
+    bytes_max = DELAYED_JOB_BYTES_MAX if is_worker else None
+    rows = []
+    for job in await engine.delayed.next(topic, partition, 1, rank):
+        if job.id != job_id:
+            continue
+        for _, _, key, value, _ in iter_records(job.batch):
+            row: DelayedJobRow = {
+                "due_ms": job.due_ms,
+                "id": job.id,
+                "unique": job.unique or None,
+                "key": None if key is None else text_or_base64(key[:bytes_max]),
+                "value": None if value is None else text_or_base64(value[:bytes_max]),
+            }
+            if bytes_max and max(len(key or b""), len(value or b"")) > bytes_max:
+                row["is_cut"] = True
+            rows.append(row)
+    return rows
+
+
+async def load_jobs(engine: Engine, request: Question) -> JobPage | None:
+    """Return the page of a queue's jobs that the options `state`, `after` and `limit` select. None without the queue.
+
+    Raises `UsageError` for a wrong option, and TOPIC_AUTHORIZATION_FAILED unless the reader may read all its topics.
+    """
+    from redbroker.jobs.listing import list_jobs
+
+    state = request.options.get("state", "")
+    after = request.options.get("after", "")
+    limit = request.options.get("limit", "")
+    if not (limit.isdecimal() and len(limit) < 10):
+        raise UsageError(f"a page cannot have {limit[:20] or 'no number of'} jobs")
+    exists = await is_queue(engine, request.name)  # this reloads the topics, which the next check needs
+    topics = topic_names(engine.topics.all(), request.name)
+    if not all(request.allows(Permission.READ_TOPIC, topic) for topic in topics):
+        raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not read all topics of the queue.")
+    if not exists:
+        return None
+    return cast(JobPage, await list_jobs(engine, request.name, state, after=after, limit=int(limit)))

@@ -1,132 +1,209 @@
-"""Reports about a topic. A list has one item for each partition. They raise UNKNOWN_TOPIC_OR_PARTITION."""
+"""Reports about one topic. All but `load_readers` raise UNKNOWN_TOPIC_OR_PARTITION if it does not exist."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict, final
 
-from redbroker.admin.reports.applications import applications_with
+from redbroker.admin.reports.applications import load_applications_reading
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.offset_ranges import load_resent
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.values import static_configs
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import Question
+    from redbroker.admin.reports import PartitionRange, Question
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
 COUNT_CALLS_MAX = 200
-"""Calls for each partition with transactions. So about 100,000 batches are exact, and the rest counts by offsets."""
+"""Calls to Redis that count the records of one partition with transactions.
+
+So about 100,000 batches are counted exactly, and the rest by their offsets.
+"""
 
 
-async def bounds(engine: Engine, asked: Question) -> list[dict[str, Any]]:
-    """The fields of `Bounds`, or {error_code, error_message}."""
-    topic = await known_topic(engine, asked)
-    return [
-        {"error_code": each.code, "error_message": asked.shown(each.message)}
-        if isinstance(each, KafkaError)
-        else each._asdict()
-        for each in await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
-    ]
+@final
+class BoundsRow(TypedDict):
+    """Where the log of a partition starts and ends: the fields of `Bounds`."""
+
+    log_start_offset: int
+    high_watermark: int
+    leader_epoch: int
+    nbytes: int
+    max_timestamp: int
+    log_end_offset: int
+    last_stable_offset: int
 
 
-async def counts(engine: Engine, asked: Question) -> list[int]:
-    """The number of records in each of the ranges, which are in different partitions."""
-    topic = await known_topic(engine, asked)
-    require_ranges(topic, asked)
-    return await records_in_ranges(engine, topic, asked.ranges)
+@final
+class BoundsErrorRow(TypedDict):
+    """Why the bounds of a partition cannot be read."""
+
+    error_code: int
+    error_message: str
 
 
-def require_ranges(topic: Topic, asked: Question) -> None:
-    """Raise INVALID_REQUEST unless the ranges are in different partitions of the topic."""
-    valid = {number for number, start, _ in asked.ranges if 0 <= number < topic.partitions and start >= 0}
-    if len(valid) != len(asked.ranges):
+class PartitionState(TypedDict):
+    """Which worker leads a partition, and how much memory it needs."""
+
+    leader: int | None
+    """The node id of the worker, or None if no worker runs."""
+    memory: int | None
+    """The bytes in Redis, or None if Redis refuses to measure them."""
+
+
+class TopicConfigs(TypedDict):
+    """The configs of a topic, and the broker configs that are their defaults. `describe_topic` combines them."""
+
+    own: dict[str, str]
+    """The configs that are set on the topic."""
+    dynamic: dict[str, str]
+    """The broker configs that are stored in the cluster."""
+    static: dict[str, str]
+    """The broker configs that come from the settings."""
+    copies: str
+    """What acks=all waits for without min.insync.replicas, in words."""
+
+
+class TopicReader(TypedDict):
+    """A stream application that reads a topic."""
+
+    id: str | None
+    """None if the reader of the report may not see the application."""
+    has_state: bool
+    """Whether it has stores for the partitions of this topic."""
+
+
+async def load_bounds(engine: Engine, request: Question) -> list[BoundsRow | BoundsErrorRow]:
+    """Return the bounds of each partition of the requested topic, or the error that reading them has caused."""
+    topic = await require_topic(engine, request)
+    results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
+    rows: list[BoundsRow | BoundsErrorRow] = []
+    for result in results:
+        if isinstance(result, KafkaError):
+            rows.append(BoundsErrorRow(error_code=result.code, error_message=request.shown(result.message)))
+        else:
+            rows.append(
+                BoundsRow(
+                    log_start_offset=result.log_start_offset,
+                    high_watermark=result.high_watermark,
+                    leader_epoch=result.leader_epoch,
+                    nbytes=result.nbytes,
+                    max_timestamp=result.max_timestamp,
+                    log_end_offset=result.log_end_offset,
+                    last_stable_offset=result.last_stable_offset,
+                )
+            )
+    return rows
+
+
+async def count_requested_records(engine: Engine, request: Question) -> list[int]:
+    """Count the records in each range of the request. Raises INVALID_REQUEST unless each is in another partition."""
+    topic = await require_topic(engine, request)
+    require_valid_ranges(topic, request.ranges)
+    return await count_records_in_ranges(engine, topic, request.ranges)
+
+
+def require_valid_ranges(topic: Topic, ranges: Sequence[PartitionRange]) -> None:
+    """Raise INVALID_REQUEST unless each range is in another partition of the topic, and starts at 0 or later."""
+    valid_partitions = {partition for partition, start, _ in ranges if 0 <= partition < topic.partitions and start >= 0}
+    if len(valid_partitions) != len(ranges):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"Each range must be in another partition of {topic.name}.")
 
 
-async def records_in_ranges(
-    engine: Engine, topic: Topic, ranges: Sequence[tuple[int, int, int]], calls_max: int = COUNT_CALLS_MAX
+async def count_records_in_ranges(
+    engine: Engine, topic: Topic, ranges: Sequence[PartitionRange], calls_max: int = COUNT_CALLS_MAX
 ) -> list[int]:
-    """The records that consumers receive in each (partition, start, end). If it cannot be read, its offsets."""
-    wanted = [(topic, number, start, max(start, end)) for number, start, end in ranges]
+    """Count the records that consumers receive in each (partition, start, end): no markers, and no aborted records.
+
+    For a range that cannot be read, the result is its number of offsets.
+    """
+    topic_ranges = [(topic, partition, start, max(start, end)) for partition, start, end in ranges]
+    counts = await engine.status.count(topic_ranges, calls_max)
     return [
-        end - start if found is None else found.records
-        for (_, _, start, end), found in zip(wanted, await engine.status.count(wanted, calls_max), strict=True)
+        end - start if count is None else count.records
+        for (_, _, start, end), count in zip(topic_ranges, counts, strict=True)
     ]
 
 
-async def bucket_bytes(engine: Engine, asked: Question) -> list[int] | None:
-    """The bytes in the bucket; None if the topic is not tiered. Redis can have the newest of these records, too."""
-    topic = await known_topic(engine, asked)
+async def load_bucket_bytes(engine: Engine, request: Question) -> list[int] | None:
+    """Return the bytes that each partition has in the bucket, or None if the topic is not tiered.
+
+    Redis can have the newest of these records, too.
+    """
+    topic = await require_topic(engine, request)
     if not topic.tiered:
         return None
-    states = await engine.status.partitions([(topic, number) for number in range(topic.partitions)])
-    return [each.bucket_bytes if each else 0 for each in states]
+    states = await engine.status.partitions([(topic, partition) for partition in range(topic.partitions)])
+    return [state.bucket_bytes if state else 0 for state in states]
 
 
-async def partitions(engine: Engine, asked: Question) -> list[dict[str, Any]]:
-    """{leader, memory}: the node id of the worker, or None without any, and the bytes in Redis, or None."""
-    topic = await known_topic(engine, asked)
-    workers = engine.workers
+async def load_partition_states(engine: Engine, request: Question) -> list[PartitionState]:
+    """Return the leader and the memory of each partition of the requested topic."""
+    topic = await require_topic(engine, request)
     try:
         sizes: Sequence[int | None] = await engine.log.memory(topic)
     except KafkaError as error:
         if error.retriable:
             raise
         sizes = [None] * topic.partitions  # some providers refuse MEMORY USAGE
-    return [
-        {
-            "leader": workers.leader(topic.name, number, asked.listener).node_id if workers.live() else None,
-            "memory": memory,
-        }
-        for number, memory in enumerate(sizes)
-    ]
+    states: list[PartitionState] = []
+    for partition, memory_bytes in enumerate(sizes):
+        leader_id = None
+        if engine.workers.live():
+            leader_id = engine.workers.leader(topic.name, partition, request.listener).node_id
+        states.append({"leader": leader_id, "memory": memory_bytes})
+    return states
 
 
-async def resent(engine: Engine, asked: Question) -> list[str]:
-    """The offsets of the dead letters that were sent again, as `OffsetRanges` writes them."""
-    topic = await known_topic(engine, asked)
-    logs = [engine.log.partitions.get(topic, number) for number in range(topic.partitions)]
-    return [*map(str, await asyncio.gather(*(load_resent(engine.storage, each) for each in logs)))]
+async def load_resent_offsets(engine: Engine, request: Question) -> list[str]:
+    """Return for each partition the offsets of the dead letters that were resent, as `OffsetRanges` formats them."""
+    topic = await require_topic(engine, request)
+    partitions = [engine.log.partitions.get(topic, partition) for partition in range(topic.partitions)]
+    resent_offsets = await asyncio.gather(*(load_resent(engine.storage, partition) for partition in partitions))
+    return [str(offsets) for offsets in resent_offsets]
 
 
-async def configs(engine: Engine, asked: Question) -> dict[str, Any]:
-    """{own, dynamic, static, copies}: the arguments of `describe_topic`, and the result of `default_copies`."""
-    synonyms = {each.name for config in TOPIC_CONFIGS.values() for each in config.synonyms}
-
-    def defaults(broker: Mapping[str, str]) -> dict[str, str]:
-        return {name: value for name, value in broker.items() if name in synonyms}
-
+async def load_configs(engine: Engine, request: Question) -> TopicConfigs:
+    """Return the configs that are set on the requested topic, and the broker configs that are their defaults."""
+    topic = await require_topic(engine, request)
     return {
-        "own": dict((await known_topic(engine, asked)).configs),
-        "dynamic": defaults(engine.topics.configs.broker),
-        "static": defaults(static_configs(engine.settings)),
-        "copies": default_copies(engine),
+        "own": dict(topic.configs),
+        "dynamic": _select_topic_defaults(engine.topics.configs.broker),
+        "static": _select_topic_defaults(static_configs(engine.settings)),
+        "copies": describe_default_copies(engine),
     }
 
 
-def default_copies(engine: Engine) -> str:
-    """What acks=all waits for without min.insync.replicas. Kafka's default is 1, but here it is all copies."""
+def _select_topic_defaults(broker_configs: Mapping[str, str]) -> dict[str, str]:
+    """Return those broker configs that are the default of a topic config. Kafka calls them its synonyms."""
+    synonyms = {synonym.name for config in TOPIC_CONFIGS.values() for synonym in config.synonyms}
+    return {name: value for name, value in broker_configs.items() if name in synonyms}
+
+
+def describe_default_copies(engine: Engine) -> str:
+    """Say which copies acks=all waits for without min.insync.replicas. Kafka's default is 1, but here it is all."""
     durability = engine.durability
-    return f"all copies (now {durability.replication_factor})" if durability.waits_for_all else str(durability)
+    if durability.waits_for_all:
+        return f"all copies (now {durability.replication_factor})"
+    return str(durability)
 
 
-async def applications(engine: Engine, asked: Question) -> list[dict[str, Any]]:
-    """{id, has_state} of each stream application that reads the topic. `id` is None if it is not visible."""
-    return [
-        {
-            "id": each.id if asked.sees_group(each.id) else None,
-            "has_state": any(asked.name in part.topics and part.stores for part in each.parts),
-        }
-        for each in await applications_with(engine, asked.name)
-    ]
+async def load_readers(engine: Engine, request: Question) -> list[TopicReader]:
+    """Return a row for each stream application that reads the requested topic."""
+    rows: list[TopicReader] = []
+    for application in await load_applications_reading(engine, request.name):
+        has_state = any(request.name in subtopology.topics and subtopology.stores for subtopology in application.parts)
+        visible_id = application.id if request.sees_group(application.id) else None
+        rows.append({"id": visible_id, "has_state": has_state})
+    return rows
 
 
-async def known_topic(engine: Engine, asked: Question) -> Topic:
-    """The topic of a report."""
-    topic = await engine.topics.find(asked.name)
+async def require_topic(engine: Engine, request: Question) -> Topic:
+    """Return the topic that a request names, or raise UNKNOWN_TOPIC_OR_PARTITION."""
+    topic = await engine.topics.find(request.name)
     if topic is None:
-        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {asked.name}")
+        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {request.name}")
     return topic

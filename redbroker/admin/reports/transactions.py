@@ -1,13 +1,13 @@
-"""Reports about transactions, and how to end one that holds up consumers."""
+"""Reports about transactions, and the checks for aborting one that holds up consumers."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
 from uuid import UUID
 
-from redbroker.admin.reports.topics import records_in_ranges
+from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean, raised
 from redbroker.machines.transaction import LATER_STATE, Transaction
 from redbroker.security.permissions import Permission
@@ -17,110 +17,187 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-ATTEMPTS = 5
+FINISH_ATTEMPTS = 5
+FINISH_DELAY_S = 0.2
 PRODUCERS_MAX = 100_000
+"""At most so many producers of a partition are searched for that of a transaction."""
 
 
-async def rows(engine: Engine, asked: Question) -> list[dict[str, Any]]:
-    """The `row` of each visible transactional id."""
-    names = list(filter(asked.sees_transaction, await engine.transactions.names()))
-    found = await engine.transactions.get_all(names)
-    return [_visible(row(engine, name, each), asked) for name, each in found.items()]
+class TransactionRow(TypedDict):
+    """The last transaction of a transactional id."""
+
+    transactional_id: str
+    state: str
+    open_s: float | None
+    """For how long it has been open. None if it has ended."""
+    timeout_s: float
+    producer_id: int
+    producer_epoch: int
+    topics: list[str]
+    groups: list[str]
+    """The groups whose offsets it commits."""
 
 
-async def snapshot(engine: Engine, asked: Question) -> dict[str, Any]:
-    """The `row` of a transactional id, with its `partitions`. As in DescribeProducers, their offsets need Read."""
-    found = await existing(engine, asked.name, asked.sees_transaction)
-    visible = [
-        each if asked.allows(Permission.READ_TOPIC, each["topic"]) else each | {"first_offset": None, "withheld": None}
-        for each in await partitions(engine, found)
-        if asked.sees_topic(each["topic"])
-    ]
-    return _visible(row(engine, asked.name, found), asked) | {"partitions": visible}
+class TransactionPartitionRow(TypedDict):
+    """A partition of an open transaction. Its offsets are None unless the reader may read the topic."""
+
+    topic: str
+    partition: int
+    first_offset: int | None
+    """Where the transaction begins in this partition. None before its first record there."""
+    withheld: int | None
+    """The number of records from there on, which consumers with read_committed do not receive yet."""
 
 
-async def abortable(engine: Engine, asked: Question) -> dict[str, Any]:
-    """{number, open_s} of a transaction that can be aborted. Raises `KafkaError` for others."""
-    found = await existing(engine, asked.name, asked.sees_transaction)
-    check_abortable(asked.name, found)
-    return {"number": found.number, "open_s": row(engine, asked.name, found)["open_s"]}
+class TransactionSnapshot(TransactionRow):
+    """A transaction with its partitions."""
+
+    partitions: list[TransactionPartitionRow]
 
 
-def _visible(seen: dict[str, Any], asked: Question) -> dict[str, Any]:
-    topics = filter(asked.sees_topic, seen["topics"])
-    groups = filter(asked.sees_group, seen["groups"])
-    return seen | {"topics": [*topics], "groups": [*groups]}
+class AbortableTransaction(TypedDict):
+    """An open transaction whose outcome is not decided yet."""
+
+    number: int
+    """Pass it to `Cluster.abort_transaction`, so that no later transaction of the same id is aborted."""
+    open_s: float | None
 
 
-def check_abortable(name: str, found: Transaction) -> None:
-    """Raise `KafkaError` if the transaction is not open, or if its outcome is decided."""
-    if not found.is_known:
+class TransactionStart(NamedTuple):
+    """Where a transaction begins in a partition. `offset` is None before its first record there."""
+
+    topic: Topic
+    partition: int
+    offset: int | None
+
+
+async def load_all_rows(engine: Engine, request: Question) -> list[TransactionRow]:
+    """Return a row for each transactional id that the reader may see."""
+    names = await engine.transactions.names()
+    visible_names = [name for name in names if request.sees_transaction(name)]
+    transactions = await engine.transactions.get_all(visible_names)
+    return [_build_visible_row(engine, name, transaction, request) for name, transaction in transactions.items()]
+
+
+async def load_snapshot(engine: Engine, request: Question) -> TransactionSnapshot:
+    """Return the last transaction of the requested id, with the partitions that the reader may see.
+
+    As in DescribeProducers, their offsets need the permission Read. Raises TRANSACTIONAL_ID_NOT_FOUND.
+    """
+    transaction = await load_transaction(engine, request.name, request.sees_transaction)
+    visible_partitions = []
+    for partition_row in await load_partition_rows(engine, transaction):
+        if not request.sees_topic(partition_row["topic"]):
+            continue
+        if not request.allows(Permission.READ_TOPIC, partition_row["topic"]):
+            partition_row["first_offset"] = None
+            partition_row["withheld"] = None
+        visible_partitions.append(partition_row)
+    row = _build_visible_row(engine, request.name, transaction, request)
+    return {**row, "partitions": visible_partitions}
+
+
+async def load_abortable(engine: Engine, request: Question) -> AbortableTransaction:
+    """Return the number and the age of the requested transaction. Raises `KafkaError` unless it can be aborted."""
+    transaction = await load_transaction(engine, request.name, request.sees_transaction)
+    check_abortable(request.name, transaction)
+    row = build_transaction_row(engine, request.name, transaction)
+    return {"number": transaction.number, "open_s": row["open_s"]}
+
+
+def _build_visible_row(engine: Engine, name: str, transaction: Transaction, request: Question) -> TransactionRow:
+    """Return the row of a transaction, without the topics and groups that the reader may not see."""
+    row = build_transaction_row(engine, name, transaction)
+    row["topics"] = [topic for topic in row["topics"] if request.sees_topic(topic)]
+    row["groups"] = [group for group in row["groups"] if request.sees_group(group)]
+    return row
+
+
+def check_abortable(name: str, transaction: Transaction) -> None:
+    """Raise `KafkaError` if the transaction is not open, if its outcome is decided, or if its state is unknown here."""
+    if not transaction.is_known:
         raise LATER_STATE
-    if found.deadline_ms is None:
-        raise KafkaError(ErrorCode.INVALID_TXN_STATE, f"{name} has no open transaction; its state is {found.state}")
+    if transaction.deadline_ms is None:
+        message = f"{name} has no open transaction; its state is {transaction.state}"
+        raise KafkaError(ErrorCode.INVALID_TXN_STATE, message)
 
 
-async def finish(engine: Engine, name: str) -> None:
-    """Wait until consumers can continue. A worker writes the markers that are still missing then."""
-    for _ in range(ATTEMPTS):
+async def wait_until_finished(engine: Engine, name: str) -> None:
+    """Write the markers of a transaction whose outcome is decided, so that consumers can continue.
+
+    After `FINISH_ATTEMPTS` times CONCURRENT_TRANSACTIONS, this returns anyway. A worker then writes the missing ones.
+    """
+    for _ in range(FINISH_ATTEMPTS):
         try:
             await engine.transactions.finish(name)
             return
         except KafkaError as error:
             if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
                 raise
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(FINISH_DELAY_S)
 
 
-async def existing(engine: Engine, name: str, visible: Callable[[str], bool] = bool) -> Transaction:
-    """The last transaction of an id. Raises TRANSACTIONAL_ID_NOT_FOUND, with a similar id that is `visible`."""
-    found = await engine.transactions.get(name)
-    if found is None:
-        others = list(filter(visible, await engine.transactions.names()))
-        meant = did_you_mean(name, others, "; `redbroker transaction list` shows all.")
-        raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND, f"there is no transactional id {name}{meant}")
-    return found
+async def load_transaction(engine: Engine, name: str, is_visible: Callable[[str], bool] = bool) -> Transaction:
+    """Return the last transaction of a transactional id.
+
+    Raises TRANSACTIONAL_ID_NOT_FOUND, whose message suggests a similar id among those that `is_visible` accepts.
+    """
+    transaction = await engine.transactions.get(name)
+    if transaction is None:
+        visible_names = list(filter(is_visible, await engine.transactions.names()))
+        suggestion = did_you_mean(name, visible_names, "; `redbroker transaction list` shows all.")
+        raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND, f"there is no transactional id {name}{suggestion}")
+    return transaction
 
 
-def row(engine: Engine, name: str, found: Transaction) -> dict[str, Any]:
-    """A transaction as one JSON value. `open_s` is null if it has ended."""
-    topics = {engine.topics.by_id(UUID(topic_id)) for topic_id, _ in found.partitions}
+def build_transaction_row(engine: Engine, name: str, transaction: Transaction) -> TransactionRow:
+    """Return the row of a transaction, with all its groups, and all its topics that still exist."""
+    topics = {engine.topics.by_id(UUID(topic_id)) for topic_id, _ in transaction.partitions}
+    open_s = None
+    if transaction.is_open:
+        open_s = transaction.open_ms(engine.transactions.now_ms(name)) / 1000
     return {
         "transactional_id": name,
-        "state": found.state,
-        "open_s": found.open_ms(engine.transactions.now_ms(name)) / 1000 if found.is_open else None,
-        "timeout_s": found.timeout_ms / 1000,
-        "producer_id": found.producer.id,
-        "producer_epoch": found.producer.epoch,
+        "state": transaction.state,
+        "open_s": open_s,
+        "timeout_s": transaction.timeout_ms / 1000,
+        "producer_id": transaction.producer.id,
+        "producer_epoch": transaction.producer.epoch,
         "topics": sorted(topic.name for topic in topics if topic is not None),
-        "groups": sorted(found.groups),
+        "groups": sorted(transaction.groups),
     }
 
 
-async def first_offsets(engine: Engine, found: Transaction) -> list[tuple[Topic, int, int | None]]:
-    """The partitions of an open transaction, and where it begins in each: None before its first record there."""
-    topics = ((engine.topics.by_id(UUID(topic_id)), number) for topic_id, number in found.partitions)
-    wanted = sorted(
-        ((topic, number) for topic, number in topics if topic is not None), key=lambda each: (each[0].name, each[1])
-    )
-    places = []
-    for (topic, number), known in zip(wanted, await engine.log.producers(wanted, PRODUCERS_MAX), strict=True):
-        offsets = [each.first_open_offset for each in raised(known) if each.id == found.producer.id]
-        places.append((topic, number, offsets[0] if offsets and offsets[0] >= 0 else None))
-    return places
+async def load_transaction_starts(engine: Engine, transaction: Transaction) -> list[TransactionStart]:
+    """Return where an open transaction begins in each of its partitions, in their order. Deleted topics are omitted."""
+    partitions = []
+    for topic_id, partition in transaction.partitions:
+        topic = engine.topics.by_id(UUID(topic_id))
+        if topic is not None:
+            partitions.append((topic, partition))
+    partitions.sort(key=lambda pair: (pair[0].name, pair[1]))
+    results = await engine.log.producers(partitions, PRODUCERS_MAX)
+    starts = []
+    for (topic, partition), producers in zip(partitions, results, strict=True):
+        producer = next((producer for producer in raised(producers) if producer.id == transaction.producer.id), None)
+        first_offset = None
+        if producer is not None and producer.first_open_offset >= 0:
+            first_offset = producer.first_open_offset
+        starts.append(TransactionStart(topic, partition, first_offset))
+    return starts
 
 
-async def partitions(engine: Engine, found: Transaction) -> list[dict[str, Any]]:
-    """A row for each partition of an open transaction, without those of deleted topics.
+async def load_partition_rows(engine: Engine, transaction: Transaction) -> list[TransactionPartitionRow]:
+    """Return for each partition of an open transaction where it begins, and how many records it withholds.
 
-    `first_offset` is where the transaction begins there, and null before its first record. `withheld` is the number of
-    records from there on.
+    Partitions of deleted topics are left out.
     """
-    places = await first_offsets(engine, found)
-    bounds = await engine.log.bounds([(topic, number) for topic, number, _ in places])
-    rows = []
-    for (topic, number, first), bound in zip(places, bounds, strict=True):
-        end = raised(bound).high_watermark
-        withheld = sum(await records_in_ranges(engine, topic, [] if first is None else [(number, first, end)]))
-        rows.append({"topic": topic.name, "partition": number, "first_offset": first, "withheld": withheld})
+    starts = await load_transaction_starts(engine, transaction)
+    results = await engine.log.bounds([(start.topic, start.partition) for start in starts])
+    rows: list[TransactionPartitionRow] = []
+    for (topic, partition, first_offset), bounds in zip(starts, results, strict=True):
+        high_watermark = raised(bounds).high_watermark
+        ranges = [] if first_offset is None else [(partition, first_offset, high_watermark)]
+        withheld = sum(await count_records_in_ranges(engine, topic, ranges))
+        rows.append({"topic": topic.name, "partition": partition, "first_offset": first_offset, "withheld": withheld})
     return rows

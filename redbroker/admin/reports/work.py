@@ -1,13 +1,14 @@
-"""Whose work is in a topic, and how much of it is done. `admin/effects.py` turns this into sentences."""
+"""Reports about whose work is in a topic, and how much of it is done. `admin/effects.py` turns this into sentences."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 
-from redbroker.admin.reports.applications import applications_with
-from redbroker.admin.reports.topics import known_topic, records_in_ranges, require_ranges
+from redbroker.admin.reports.applications import load_applications_reading
+from redbroker.admin.reports.topics import count_records_in_ranges, require_topic, require_valid_ranges
 from redbroker.base.errors import raised
 from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, may_be_stem, retry_stems
 from redbroker.base.types import TopicPartition
@@ -17,109 +18,225 @@ from redbroker.machines.share_group import ShareGroup
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import Question
+    from redbroker.admin.reports import PartitionRange, Question
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-NUMBERS = ("open", "done", "cancelled", "delayed", "schedules")
+WorkKind = Literal["jobs", "letters", "retries", "source", "internal"]
+"""What the records of a topic are to their owner: the jobs or dead letters of a queue, the retries of a group, or the
+source topic or an internal topic of a stream application."""
 
 
-async def work(engine: Engine, asked: Question) -> list[dict[str, Any]]:
-    """{kind, owner, begins_at_end} of each owner, with the `NUMBERS` of the ranges. A hidden one has only its kind.
+class WorkRow(TypedDict):
+    """The work that a queue, group or stream application has in some ranges of a topic.
 
-    `delayed` jobs, also due ones, and `schedules` wait outside of the topic. They count for the whole partition.
+    If the reader may not see the owner, it is None, and the row has no other key but `kind`.
     """
-    topic = await known_topic(engine, asked)
-    found = list[dict[str, Any]]()
-    require_ranges(topic, asked)
-    for kind, owner in await _owners(engine, topic.name):
-        if not asked.sees_group(owner):
-            found.append({"kind": kind, "owner": None})
-            continue
-        counts = Counter[str]()
-        configs = engine.topics.configs
-        bounds = await engine.log.bounds([(topic, number) for number, _, _ in asked.ranges], fail_fast=True)
-        for (number, start, end), log in zip(asked.ranges, map(raised, bounds), strict=True):
-            span = max(start, log.log_start_offset), min(end, log.high_watermark)
-            counts.update(await _count(engine, kind, owner, topic, number, *span))
-        at_end = configs.group_settings(owner).group_share_auto_offset_reset == "latest" and not configs.is_queue(owner)
-        found.append({"kind": kind, "owner": owner, "begins_at_end": at_end} | {each: counts[each] for each in NUMBERS})
-    return found
+
+    kind: WorkKind
+    owner: str | None
+    begins_at_end: NotRequired[bool]
+    """Whether a share group with this name would skip the existing records if it had no offsets."""
+    open: NotRequired[int]
+    """The records that are not finished, not read, or not resent."""
+    done: NotRequired[int]
+    cancelled: NotRequired[int]
+    delayed: NotRequired[int]
+    """The delayed jobs, also due ones. They wait outside of the topic, so they count for the whole partition."""
+    schedules: NotRequired[int]
+    """The schedules of the topic. They wait outside of it, too, and count for partition 0."""
 
 
-async def hidden_retries(engine: Engine, asked: Question) -> dict[str, int]:
-    """The records that wait in retry topics of a group and the option `topic`, and that its members may not read."""
-    source = asked.options.get("topic", "")
-    found = Counter[str]()
-    stems = retry_stems(source, asked.name) if asked.allows(Permission.READ_TOPIC, source) else ()
+class _Counts(NamedTuple):
+    """The numbers of a `WorkRow` for one partition."""
+
+    open: int
+    done: int = 0
+    cancelled: int = 0
+    delayed: int = 0
+    schedules: int = 0
+
+
+async def load_work(engine: Engine, request: Question) -> list[WorkRow]:
+    """Return a row for each queue, group or application that has work in a topic, counted in the requested ranges."""
+    topic = await require_topic(engine, request)
+    require_valid_ranges(topic, request.ranges)
+    rows: list[WorkRow] = []
+    for kind, owner in await _find_owners(engine, topic.name):
+        if request.sees_group(owner):
+            rows.append(await _load_row(engine, kind, owner, topic, request.ranges))
+        else:
+            rows.append({"kind": kind, "owner": None})
+    return rows
+
+
+async def _load_row(
+    engine: Engine, kind: WorkKind, owner: str, topic: Topic, ranges: Sequence[PartitionRange]
+) -> WorkRow:
+    """Count the work of one owner in these ranges, as far as they are inside their logs."""
+    configs = engine.topics.configs
+    results = await engine.log.bounds([(topic, partition) for partition, _, _ in ranges], fail_fast=True)
+    all_counts = []
+    for (partition, start, end), result in zip(ranges, results, strict=True):
+        bounds = raised(result)
+        stored_range = (partition, max(start, bounds.log_start_offset), min(end, bounds.high_watermark))
+        all_counts.append(await _count_work(engine, kind, owner, topic, stored_range))
+    resets_to_latest = configs.group_settings(owner).group_share_auto_offset_reset == "latest"
+    return {
+        "kind": kind,
+        "owner": owner,
+        "begins_at_end": resets_to_latest and not configs.is_queue(owner),
+        "open": sum(counts.open for counts in all_counts),
+        "done": sum(counts.done for counts in all_counts),
+        "cancelled": sum(counts.cancelled for counts in all_counts),
+        "delayed": sum(counts.delayed for counts in all_counts),
+        "schedules": sum(counts.schedules for counts in all_counts),
+    }
+
+
+async def count_hidden_retries(engine: Engine, request: Question) -> dict[str, int]:
+    """Count the waiting records in those retry topics of a group that the reader, one of its members, may not read.
+
+    The option `topic` names the topic whose records are retried. The result is empty unless the reader may read that
+    one, and it omits retry topics in which nothing waits.
+    """
+    source_topic = request.options.get("topic", "")
+    if not request.allows(Permission.READ_TOPIC, source_topic):
+        return {}
+    stems = retry_stems(source_topic, request.name)  # the names of its retry topics, without `.retry-N`
+    waiting = Counter[str]()
     for name, topic in list(engine.topics.all().items()):
-        if name.rpartition(".retry-")[0] in stems and not asked.allows(Permission.READ_TOPIC, name):
-            bounds = await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
-            for number, log in enumerate(map(raised, bounds)):
-                span = log.log_start_offset, log.high_watermark
-                found[name] += (await _count(engine, "retries", asked.name, topic, number, *span))["open"]
-    return dict(+found)
+        stem, _, _ = name.rpartition(".retry-")
+        if stem not in stems or request.allows(Permission.READ_TOPIC, name):
+            continue
+        results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
+        for partition, bounds in enumerate(map(raised, results)):
+            whole_log = (partition, bounds.log_start_offset, bounds.high_watermark)
+            counts = await _count_work(engine, "retries", request.name, topic, whole_log)
+            waiting[name] += counts.open
+    return {name: count for name, count in waiting.items() if count > 0}
 
 
-async def queue_with(engine: Engine, topic: str) -> str | None:
-    """The queue whose jobs are in a topic, also if its group was deleted."""
-    names = dict.fromkeys((topic, queue_of(topic)))
-    if configured := next(filter(engine.topics.configs.is_queue, names), None):
-        return configured
-    for name in names:
+async def find_queue_of_topic(engine: Engine, topic: str) -> str | None:
+    """Return the name of the queue whose jobs are in a topic, also if its group was deleted. None if there is none."""
+    candidates = dict.fromkeys((topic, queue_of(topic)))  # `mails.high` can be a queue, or a priority of `mails`
+    for name in candidates:
+        if engine.topics.configs.is_queue(name):
+            return name
+    for name in candidates:
         group = await engine.groups.get(name)
         if isinstance(group, ShareGroup) and (topic == name or topic in group.read_topics):
             return name
     return None
 
 
-async def _owners(engine: Engine, topic: str) -> list[tuple[str, str]]:
-    found = [
-        ("internal" if any(topic in part.internal for part in each.parts) else "source", each.id)
-        for each in await applications_with(engine, topic)
-    ]
-    if queue := await queue_with(engine, topic):
-        found.append(("jobs", queue))
-    elif topic.endswith(".dlq") and (queue := await queue_with(engine, topic.removesuffix(".dlq"))):
-        found.append(("letters", queue))
-    elif retry := re.fullmatch(r"(.+)\.retry-[0-9]+", topic):
-        sources = [each for each in engine.topics.all() if retry[1].startswith(f"{each[:STEM_TOPIC_LENGTH]}.")]
-        names = {each.name for each in await engine.groups.list()}
-        possible = [each for each in engine.topics.all() if may_be_stem(retry[1], each)]
-        names = {name for name in names for each in possible if retry[1] in retry_stems(each, name)}
-        found += [("retries", name) for name in sorted(names) or [retry[1][len(each) + 1 :] for each in sources[:1]]]
-    elif not found and topic.endswith(("-changelog", "-repartition")):  # of Kafka Streams
-        names = {each.name for each in await engine.groups.list() if topic.startswith(f"{each.name}-")}
-        found += [("internal", name) for name in sorted(names, key=len)[-1:]]
+async def _find_owners(engine: Engine, topic: str) -> list[tuple[WorkKind, str]]:
+    """Return each queue, group and stream application that has work in a topic, as (kind of work, its name)."""
+    owners: list[tuple[WorkKind, str]] = []
+    for application in await load_applications_reading(engine, topic):
+        is_internal = any(topic in subtopology.internal for subtopology in application.parts)
+        owners.append(("internal" if is_internal else "source", application.id))
+
+    if queue := await find_queue_of_topic(engine, topic):
+        owners.append(("jobs", queue))
+    elif queue := await _find_queue_of_dead_letters(engine, topic):
+        owners.append(("letters", queue))
+    elif retry_match := re.fullmatch(r"(.+)\.retry-[0-9]+", topic):
+        groups = await _find_retrying_groups(engine, stem=retry_match[1])
+        owners += [("retries", group) for group in groups]
+    elif not owners and topic.endswith(("-changelog", "-repartition")):
+        group = await _find_kafka_streams_group(engine, topic)
+        if group is not None:
+            owners.append(("internal", group))
+
     configs = engine.topics.configs
-    keys = (DLQ, "errors.deadletterqueue.topic.name")
-    named = [("letters", name) for name in configs.groups() if topic in map(configs.of_group(name).get, keys)]
-    return [*dict.fromkeys(found + named)]
+    for group in configs.groups():
+        group_configs = configs.of_group(group)
+        if topic in (group_configs.get(DLQ), group_configs.get("errors.deadletterqueue.topic.name")):
+            owners.append(("letters", group))
+    return list(dict.fromkeys(owners))
 
 
-async def _count(
-    engine: Engine, kind: str, owner: str, topic: Topic, number: int, start: int, end: int
-) -> dict[str, int]:
-    if kind == "letters":
-        resent = (await load_resent(engine.storage, engine.log.partitions.get(topic, number))).count(start, end)
-        return {"open": sum(await records_in_ranges(engine, topic, [(number, start, end)])) - resent}
-    share = engine.shares.of(topic, number, owner)
-    at = TopicPartition(topic.name, number)
+async def _find_queue_of_dead_letters(engine: Engine, topic: str) -> str | None:
+    """Return the name of the queue if a topic is called `QUEUE.dlq`, else None."""
+    if not topic.endswith(".dlq"):
+        return None
+    return await find_queue_of_topic(engine, topic.removesuffix(".dlq"))
+
+
+async def _find_retrying_groups(engine: Engine, stem: str) -> list[str]:
+    """Return the groups whose retry topics are called `STEM.retry-N`. A stem is made of a topic and a group.
+
+    If no existing group has this stem, the name is taken from the stem: what follows the first topic that fits.
+    """
+    prefix_topics = [topic for topic in engine.topics.all() if stem.startswith(f"{topic[:STEM_TOPIC_LENGTH]}.")]
+    group_names = {group.name for group in await engine.groups.list()}
+    possible_topics = [topic for topic in engine.topics.all() if may_be_stem(stem, topic)]
+
+    def has_stem(group: str) -> bool:
+        return any(stem in retry_stems(topic, group) for topic in possible_topics)
+
+    retrying_groups = sorted(filter(has_stem, group_names))
+    if not retrying_groups and prefix_topics:
+        group_start = len(prefix_topics[0]) + len(".")
+        return [stem[group_start:]]
+    return retrying_groups
+
+
+async def _find_kafka_streams_group(engine: Engine, topic: str) -> str | None:
+    """Return the group that owns an internal topic of Kafka Streams: the longest name that the topic begins with."""
+    names = [group.name for group in await engine.groups.list() if topic.startswith(f"{group.name}-")]
+    return max(names, key=len, default=None)
+
+
+async def _count_work(engine: Engine, kind: WorkKind, owner: str, topic: Topic, offsets: PartitionRange) -> _Counts:
+    """Count the open and the finished work of an owner in a range of one partition."""
     if kind == "jobs":
-        next_offset = (state := await share.describe()).next_offset
-    else:
-        next_offset = max((each.offset for each in (await engine.offsets.fetch(owner, [at])).values()), default=0)
-    ranges = [(number, start, min(end, next_offset)), (number, max(start, next_offset), end)]
-    read, new = await records_in_ranges(engine, topic, ranges)
-    if kind != "jobs":
-        return {"open": new, "done": read}
-    held = sum(max(0, min(last + 1, end) - max(first, start)) for first, last in await share.all_held())
-    cancelled = await share.count_cancelled(start, end - 1)
-    passed = cancelled and await share.count_cancelled(start, min(end, next_offset) - 1)
-    return {
-        "open": max(0, held + new - cancelled + passed),
-        "done": max(0, read - held - passed),
-        "cancelled": cancelled,
-        "delayed": state.later + state.late,
-        "schedules": 0 if number else await engine.delayed.count_schedules(topic),
-    }
+        return await _count_jobs(engine, owner, topic, offsets)
+    partition, start, end = offsets
+    if kind == "letters":
+        resent_offsets = await load_resent(engine.storage, engine.log.partitions.get(topic, partition))
+        [stored_count] = await count_records_in_ranges(engine, topic, [offsets])
+        return _Counts(open=stored_count - resent_offsets.count(start, end))
+    commits = await engine.offsets.fetch(owner, [TopicPartition(topic.name, partition)])
+    committed_offset = max((commit.offset for commit in commits.values()), default=0)
+    read_count, unread_count = await _count_around(engine, topic, offsets, committed_offset)
+    return _Counts(open=unread_count, done=read_count)
+
+
+async def _count_jobs(engine: Engine, queue: str, topic: Topic, offsets: PartitionRange) -> _Counts:
+    """Count the jobs of a queue in a range of one partition, by their state.
+
+    The queue has not acquired the jobs from its `next_offset` on, so they are open. The earlier ones are done, unless
+    it still holds them because they run or wait for another attempt. Cancelled jobs are neither open nor done.
+    """
+    partition, start, end = offsets
+    share = engine.shares.of(topic, partition, queue)
+    state = await share.describe()
+    acquired_count, new_count = await _count_around(engine, topic, offsets, state.next_offset)
+    held_count = 0
+    for first_held, last_held in await share.all_held():
+        overlap = min(last_held + 1, end) - max(first_held, start)
+        held_count += max(0, overlap)
+    cancelled_count = await share.count_cancelled(start, end - 1)
+    cancelled_acquired = 0
+    if cancelled_count:
+        cancelled_acquired = await share.count_cancelled(start, min(end, state.next_offset) - 1)
+    cancelled_new = cancelled_count - cancelled_acquired
+    schedule_count = await engine.delayed.count_schedules(topic) if partition == 0 else 0
+    return _Counts(
+        open=max(0, held_count + new_count - cancelled_new),
+        done=max(0, acquired_count - held_count - cancelled_acquired),
+        cancelled=cancelled_count,
+        delayed=state.later + state.late,
+        schedules=schedule_count,
+    )
+
+
+async def _count_around(engine: Engine, topic: Topic, offsets: PartitionRange, split_offset: int) -> tuple[int, int]:
+    """Return how many records of a range are before `split_offset`, and how many are at or after it."""
+    partition, start, end = offsets
+    range_before = (partition, start, min(end, split_offset))
+    range_after = (partition, max(start, split_offset), end)
+    count_before, count_after = await count_records_in_ranges(engine, topic, [range_before, range_after])
+    return count_before, count_after

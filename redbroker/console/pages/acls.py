@@ -17,8 +17,16 @@ from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.pages.security import ROWS_MAX, as_field, security_of, stored_acls
 from redbroker.console.rendering import page
-from redbroker.operations.acls import check_resource, grouped, kind_name, resources_of, row_of, wanted_acls, word_of
-from redbroker.operations.names import check_typed, doubt_about, user_name
+from redbroker.operations.acls import (
+    build_acl_row,
+    build_acls,
+    check_resource,
+    format_as_word,
+    format_resource_type,
+    group_acls,
+    parse_resources,
+)
+from redbroker.operations.names import check_single_name, check_typable, parse_user_name
 from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     ANY_NAME,
@@ -38,8 +46,10 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
 
-KINDS = {kind_name(permission.resource_type): permission.resource_type for permission in Permission}
-OPERATIONS = [word_of(each) for each in sorted({Operation.ALL, *(permission.operation for permission in Permission)})]
+KINDS = {format_resource_type(permission.resource_type): permission.resource_type for permission in Permission}
+OPERATIONS = [
+    format_as_word(each) for each in sorted({Operation.ALL, *(permission.operation for permission in Permission)})
+]
 """Those that some API checks."""
 COLUMNS: Mapping[str, Callable[[list[AclBinding]], Any]] = {
     "user": lambda same: same[0].principal,
@@ -56,14 +66,16 @@ async def acls(request: Request) -> Response:
     name = query.get("name", "").strip()
     prefix = name != ANY_NAME and name.endswith("*")
     wanted = AclFilter(KINDS.get(kind, ResourceType.ANY), PatternType.MATCH, name.removesuffix("*" * prefix) or None)
-    found = (acl for acl in stored_acls(request) if wanted.matches(acl) and listing.fits(user_name(acl.principal)))
-    rows = rows_of(listing.page(grouped(found)))
+    found = (
+        acl for acl in stored_acls(request) if wanted.matches(acl) and listing.fits(parse_user_name(acl.principal))
+    )
+    rows = rows_of(listing.page(group_acls(found)))
     return page(request, "security/acls.html", rows=rows, listing=listing, kinds=KINDS, kind=kind, name=name)
 
 
-def rows_of(lists: Iterable[list[AclBinding]]) -> list[dict[str, str]]:
+def rows_of(lists: Iterable[list[AclBinding]]) -> list[dict[str, object]]:
     """Return the rows of a table. `like` names the ACLs of a row in a URL."""
-    return [row_of(same) | {"principal": same[0].principal, "like": like(same[0]).pack()} for same in lists]
+    return [build_acl_row(same) | {"principal": same[0].principal, "like": like(same[0]).pack()} for same in lists]
 
 
 def like(acl: AclBinding) -> AclBinding:
@@ -83,24 +95,24 @@ def described_by(request: Request) -> tuple[list[AclBinding], list[str]]:
     """Return the ACLs that the URL describes, and warnings about them. Raises `UsageError`."""
     query = {name: text for name, value in request.query_params.items() if (text := value.strip())}
     topics, groups, ids, hosts = ([query[each]] if each in query else [] for each in ("topic", "group", "id", "host"))
-    user = user_name(query.get("user", ""))
+    user = parse_user_name(query.get("user", ""))
     warnings = []
     if not user:
         raise UsageError("name a user, or * for all")
-    check_typed(user, as_field("user"), user=True)
+    check_typable(user, as_field("user"), user=True)
     if user not in RESERVED and not fields_of(console_of(request).engine.security.users, user):
-        doubt_about(user, as_field("user"))
+        check_single_name(user, as_field("user"))
         if "=" not in user and visitor_of(request).sees_cluster:
             warnings.append(f"there is no password for {user} yet. Users with tokens need none")
-    resources = resources_of(topics, groups, ids, "cluster" in query)
+    resources = parse_resources(topics, groups, ids, "cluster" in query)
     operations = [word for word in OPERATIONS if word in request.query_params.getlist("operation")]
     deny = query.get("permission") == "deny"
-    wanted = wanted_acls(user, "producer" in query, "consumer" in query, operations, resources, hosts, deny, as_field)
+    wanted = build_acls(user, "producer" in query, "consumer" in query, operations, resources, hosts, deny, as_field)
     for kind, pattern, name in resources:
-        check_typed(name, as_field(word_of(kind)))
+        check_typable(name, as_field(format_as_word(kind)))
         warnings.append(check_resource(kind, pattern, name, as_field))
         if all(acl.resource_type is not kind for acl in wanted):
-            warnings.append(f"these roles contain no right for the {kind_name(kind)} {name}")
+            warnings.append(f"these roles contain no right for the {format_resource_type(kind)} {name}")
     return wanted, [*filter(None, warnings)]
 
 
@@ -138,7 +150,7 @@ async def ask_to_add(request: Request) -> Response:
         query=query,
         operations=OPERATIONS,
         error=sentence_of(error),
-        rows=rows_of(grouped(wanted)),
+        rows=rows_of(group_acls(wanted)),
         count=len(wanted),
         warnings=warnings,
         locks_out=locks_out(request, [*stored, *wanted]),
@@ -151,7 +163,7 @@ async def add(request: Request) -> Response:
     wanted, _ = described_by(request)
     if new := {acl.pack(): "" for acl in wanted if acl not in stored}:
         await cluster_of(request).security.change(acls=new)
-    query = urlencode({"name": user_name(wanted[0].principal), "result": "acls"})
+    query = urlencode({"name": parse_user_name(wanted[0].principal), "result": "acls"})
     return RedirectResponse(f"/access/user?{query}", 303)
 
 
@@ -165,7 +177,7 @@ async def ask_to_remove(request: Request) -> Response:
         request,
         "security/acl_remove.html",
         row=rows_of([found])[0],
-        operations=[word_of(acl.operation) for acl in found],
+        operations=[format_as_word(acl.operation) for acl in found],
         locks_out=locks_out(request, {*stored}.difference(found)),
     )
 
@@ -183,11 +195,11 @@ async def remove(request: Request) -> Response:
     """`POST /access/acls/remove?like=…`: the form has a field for each operation to remove."""
     form = await form_of(request)
     found = same_row(await acls_to_change(request), request.query_params.get("like", ""))
-    chosen = [acl for acl in found if word_of(acl.operation) in form]
+    chosen = [acl for acl in found if format_as_word(acl.operation) in form]
     if not chosen:
         raise UsageError("Nothing was removed; fix: go back, and select an operation.")
     await cluster_of(request).security.change(acls={acl.pack(): None for acl in chosen})
-    query = urlencode({"q": user_name(chosen[0].principal), "result": len(chosen)})
+    query = urlencode({"q": parse_user_name(chosen[0].principal), "result": len(chosen)})
     return RedirectResponse(f"/access/acls?{query}", 303)
 
 

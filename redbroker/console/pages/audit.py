@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from starlette.routing import Route
 
-from redbroker.admin.moments import moment_ms
+from redbroker.admin.moments import parse_time_ms
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.broker.audit import Event, line_of_command, line_of_note
 from redbroker.console.context import console_of, visitor_of
@@ -103,7 +103,7 @@ async def read(engine: Engine, parts: Iterable[Part]) -> Found:
 def time_of(asked: Mapping[str, str], name: str, otherwise: float) -> float:
     """Return the time that a parameter has, in ms. Without scripts, browsers send no time zone, and pages show UTC."""
     try:
-        return moment_ms(asked[name], UTC) if asked.get(name) else otherwise
+        return parse_time_ms(asked[name], UTC) if asked.get(name) else otherwise
     except ValueError:
         raise UsageError(f'"{asked[name][:40]}" is not a time; fix: write it as 2026-01-31 12:00.') from None
 

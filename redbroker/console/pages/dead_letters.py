@@ -16,16 +16,16 @@ from redbroker.console.pages.message import HEADERS_MAX
 from redbroker.console.rendering import page
 from redbroker.console.values import TEXT_CHARS, indented, shown
 from redbroker.operations.dead_letters.letters import (
-    Letter,
-    cause_kind,
-    dead_letter_topics,
-    letters,
-    recent,
-    resent_of,
-    span_of,
-    waiting_in,
+    DeadLetter,
+    count_dead_letters,
+    find_dead_letter_topics,
+    generalize_cause,
+    load_resent_offsets,
+    read_dead_letters,
+    read_recent,
+    resolve_span,
 )
-from redbroker.operations.dead_letters.retries import waiting_retries
+from redbroker.operations.dead_letters.retries import find_waiting_retries
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -55,14 +55,14 @@ async def dead_letters(request: Request) -> Response:
     rows: list[dict[str, Any]] = []
     deadline_s = time.monotonic() + RECENT_S  # later rows have no newest letter
     for topic in topics[:TOPICS_MAX]:
-        waiting, resent = await waiting_in(console.cluster, topic)
-        _, ends = await span_of(console.cluster, topic, ())
-        newest = (await recent(console.cluster, topic, ends, 1, deadline_s - time.monotonic())).letters
+        waiting, resent = await count_dead_letters(console.cluster, topic)
+        _, ends = await resolve_span(console.cluster, topic, ())
+        newest = (await read_recent(console.cluster, topic, ends, 1, deadline_s - time.monotonic())).letters
         rows.append({"topic": topic.name, "waiting": waiting, "resent": resent, "newest": next(iter(newest), None)})
     rows.sort(key=lambda row: -row["newest"].record.timestamp if row["newest"] else 0)
     retries = [
         each
-        for each in await waiting_retries(console.engine)
+        for each in await find_waiting_retries(console.engine)
         if visitor.allows(Permission.READ_TOPIC, each.topic) and visitor.sees_group(each.group)
     ]
     return page(
@@ -95,7 +95,7 @@ async def _dead_letter_topics(console: Console, visitor: Visitor) -> tuple[list[
     unchecked = sorted(readable, key=order)
     found = []
     while unchecked and time.monotonic() < deadline_s:
-        found += await dead_letter_topics(console.cluster, unchecked[:TOPICS_AT_ONCE])
+        found += await find_dead_letter_topics(console.cluster, unchecked[:TOPICS_AT_ONCE])
         del unchecked[:TOPICS_AT_ONCE]
     return found, len(unchecked)
 
@@ -108,19 +108,19 @@ async def topic_letters(request: Request) -> Response:
     cause = request.query_params.get("cause", "")
     every = request.query_params.get("all") == "1"
     before = request.query_params.get("before", "")
-    _, ends = await span_of(console.cluster, topic, ())
-    found = await recent(console.cluster, topic, offsets_of(before, ends), RECENT_MAX, RECENT_S)
-    resent = await resent_of(console.cluster, topic)
+    _, ends = await resolve_span(console.cluster, topic, ())
+    found = await read_recent(console.cluster, topic, offsets_of(before, ends), RECENT_MAX, RECENT_S)
+    resent = await load_resent_offsets(console.cluster, topic)
 
-    def is_resent(letter: Letter) -> bool:
+    def is_resent(letter: DeadLetter) -> bool:
         return letter.record.offset in resent[letter.partition]
 
     wanted = [(place, each) for place, each in enumerate(found.letters) if every or not is_resent(each)]
-    causes = Counter(cause_kind(each.header("cause")) for _, each in wanted)
-    matching = [each for each in wanted if not cause or cause_kind(each[1].header("cause")) == cause]
+    causes = Counter(generalize_cause(each.get_failure_header("cause")) for _, each in wanted)
+    matching = [each for each in wanted if not cause or generalize_cause(each[1].get_failure_header("cause")) == cause]
     rows = matching[:ROWS]
-    older = found.ends_after(rows[-1][0] + 1 if len(matching) > ROWS else len(found.letters))
-    waiting, sent = await waiting_in(console.cluster, topic)
+    older = found.find_ends_after(rows[-1][0] + 1 if len(matching) > ROWS else len(found.letters))
+    waiting, sent = await count_dead_letters(console.cluster, topic)
     problem = await console.load_schemas(each.record for _, each in rows)
     return page(
         request,
@@ -157,12 +157,12 @@ async def letter_page(
     visitor = visitor_of(request)
     found = None
     if place[0] < topic.partitions:
-        span = await span_of(console.cluster, topic, [place])
-        async for each in letters(console.cluster, topic, span):
+        span = await resolve_span(console.cluster, topic, [place])
+        async for each in read_dead_letters(console.cluster, topic, span):
             found = each
     if found is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"{topic.name} has no dead letter {place[0]}:{place[1]}.")
-    resent = found.record.offset in (await resent_of(console.cluster, topic))[found.partition]
+    resent = found.record.offset in (await load_resent_offsets(console.cluster, topic))[found.partition]
     return page(
         request,
         "dead_letters/letter.html",

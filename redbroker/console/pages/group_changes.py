@@ -14,18 +14,19 @@ from starlette.routing import Route
 from redbroker.admin.effects import effects
 from redbroker.admin.groups import (
     Move,
-    carry_out,
+    apply_plan,
     delete_groups,
+    get_target_offsets,
     plan_seek,
     require_deletable,
     require_no_streams,
-    selected,
+    select_partitions,
     snapshot,
-    targets_of,
 )
-from redbroker.admin.lookups import topic_named
-from redbroker.admin.moments import moment_ms
+from redbroker.admin.lookups import get_topic
+from redbroker.admin.moments import parse_time_ms
 from redbroker.admin.positions import Position
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, visitor_of
@@ -71,7 +72,7 @@ async def show_seek(request: Request, refused: str = "") -> Response:
     }
     try:
         await require_no_streams(cluster, name, f"streams reset {name} --to start")
-        await cluster.report("group.require_empty", name)
+        await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     except UsageError as error:
         values["blocked"] = str(error)
     except KafkaError as error:
@@ -92,25 +93,25 @@ async def _preview(cluster: Cluster, visitor: Visitor, name: str, chosen: Mappin
     words = []
     if topic := chosen["topic"]:
         visitor.require(Permission.READ_TOPIC, topic)
-        known = topic_named(cluster, topic)
+        known = get_topic(cluster, topic)
         numbers = partition_numbers(chosen["partitions"], known.partitions)
         words = [f"{topic}:{number}" for number in numbers]
     elif chosen["partitions"]:
         raise UsageError("Choose the topic of these partitions.")
-    partitions, left_out = await selected(cluster, name, words)
+    partitions, left_out = await select_partitions(cluster, name, words)
     if not all(map(visitor.sees_topic, partitions)):
         raise UsageError("This group also reads topics that you may not see. Choose one of the others.")
     for each in partitions:
         visitor.require(Permission.READ_TOPIC, each)
     rows = await plan_seek(cluster, name, position, partitions)
     changes = [row["change"] or 0 for row in rows]
-    offsets = targets_of(rows)
+    offsets = get_target_offsets(rows)
     return {
         "effects": await effects(cluster, "seek", name, offsets, emptied=offsets if position.kind == "end" else ()),
         "rows": rows[:ROWS_MAX],
         "count": len(rows),
         "left_out": [*filter(visitor.sees_topic, left_out)],
-        "note": position.note,
+        "note": position.future_warning,
         "again": -sum(change for change in changes if change < 0),
         "skipped": sum(change for change in changes if change > 0),
         "plan": orjson.dumps([[row["topic"], row["partition"], row["from"], row["to"]] for row in rows]).decode(),
@@ -123,7 +124,7 @@ def position_of(kind: str, value: str) -> Position:
         return Position.parse(kind)
     if kind == "time":
         try:
-            return Position("time", moment_ms(value, UTC))
+            return Position("time", parse_time_ms(value, UTC))
         except ValueError:
             return Position.parse(f"@{value}")
     number = value.replace(",", "").replace("−", "-")
@@ -157,7 +158,7 @@ async def move(request: Request) -> Response:
     await require_no_streams(cluster, name, f"streams reset {name} --to start")
     rows = _plan(form.get("plan", ""))
     try:
-        await carry_out(cluster, name, rows, empties=request.query_params.get("to") == "end")
+        await apply_plan(cluster, name, rows, remove_delayed=request.query_params.get("to") == "end")
     except UsageError as error:
         return await show_seek(request, str(error))
     except KafkaError as error:

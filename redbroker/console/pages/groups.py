@@ -8,16 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
-from redbroker.admin.groups import not_found
+from redbroker.admin.groups import build_not_found_error
 from redbroker.admin.reports import Question
-from redbroker.admin.reports.groups import is_application, rows_of, snapshot
+from redbroker.admin.reports.groups import is_application, load_snapshot
+from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
 from redbroker.engine.log.log import values
-from redbroker.operations.wording import ranges
+from redbroker.operations.wording import format_ranges
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -60,20 +61,20 @@ async def groups(request: Request) -> Response:
     return page(request, "groups/groups.html", rows=rows, listing=listing, total=len(names))
 
 
-async def _lags(console: Console, names: list[str]) -> dict[str, list[Mapping[str, Any]] | None]:
+async def _lags(console: Console, names: list[str]) -> dict[str, list[LagRow] | None]:
     """The rows of `redbroker lag` for each group. None if they are unknown."""
     await console.history.refresh()
-    by_group: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
+    by_group: defaultdict[str, list[LagRow]] = defaultdict(list)
     for row in console.history.lag_rows:
         by_group[row["group"]].append(row)
     new = [name for name in names if name not in by_group][:GROUPS_MAX]
     for name, lag in zip(new, await console.engine.lags.read(new), strict=True):
         if not isinstance(lag, KafkaError):
-            by_group[name] = [*rows_of(name, lag)]
+            by_group[name] = [*build_lag_rows(name, lag)]
     return {name: by_group.get(name) for name in names}
 
 
-def _summary(name: str, state: str, lags: Sequence[Mapping[str, Any]] | None, visitor: Visitor) -> dict[str, Any]:
+def _summary(name: str, state: str, lags: Sequence[LagRow] | None, visitor: Visitor) -> dict[str, Any]:
     """One row per group. `lag` is None if it is unknown, or if a topic cannot be read."""
     seen = [row for row in lags or () if row["topic"] and visitor.sees_lag(row)]
     error = next((row["error"] for row in seen if row["error"]), None)
@@ -82,9 +83,9 @@ def _summary(name: str, state: str, lags: Sequence[Mapping[str, Any]] | None, vi
         "group": name,
         "state": state,
         "error": error,
-        "topics": sorted(row["topic"] for row in seen),
-        "lag": sum(row["lag"] for row in seen) if known else None,
-        "lag_s": max((row["lag_s"] for row in seen), default=0.0) if known else None,
+        "topics": sorted(row["topic"] or "" for row in seen),
+        "lag": sum(row["lag"] or 0 for row in seen) if known else None,
+        "lag_s": max((row["lag_s"] or 0.0 for row in seen), default=0.0) if known else None,
     }
 
 
@@ -110,14 +111,14 @@ async def group(request: Request) -> Response:
     visitor = visitor_of(request)
     name = request.query_params.get("name", "")
     visitor.require(Permission.DESCRIBE_GROUP, name)
-    found = await snapshot(console.engine, Question(name, sees_topic=visitor.sees_topic))
+    found = await load_snapshot(console.engine, Question(name, sees_topic=visitor.sees_topic))
     if found is None:
-        raise await not_found(cluster_of(request), name)
+        raise await build_not_found_error(cluster_of(request), name)
     partitions = found["partitions"]
-    members = found["members"][:MEMBERS_MAX]
-    for each in members:
+    members = [dict(member) for member in found["members"][:MEMBERS_MAX]]
+    for row, member in zip(members, found["members"], strict=False):
         for role in ("assigned", "standby"):
-            each[role] = {topic: ranges(numbers) for topic, numbers in each[role].items()}
+            row[role] = {topic: format_ranges(numbers) for topic, numbers in member[role].items()}
     behind = sorted(partitions, key=lambda row: -row["lag"])[:PARTITIONS_MAX]
     return page(
         request,

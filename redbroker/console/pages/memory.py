@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from starlette.routing import Route
 
 from redbroker.admin.reports import Question
-from redbroker.admin.reports.memory import KINDS, report
+from redbroker.admin.reports.memory import KINDS, measure_memory
 from redbroker.console.context import console_of, visitor_of
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import page
@@ -24,7 +24,7 @@ async def memory(request: Request) -> Response:
     visitor = visitor_of(request)
     listing = Listing(request, ROWS_MAX)
     asked = Question("", (), visitor.sees_topic, visitor.sees_group, shown=visitor.readable, allows=visitor.allows)
-    seen = await report(console_of(request).engine, asked)
+    seen = await measure_memory(console_of(request).engine, asked)
     return page(request, "memory.html", seen=seen, rows=listing.page(seen["parts"]), listing=listing, kinds=KINDS)
 
 

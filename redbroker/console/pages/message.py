@@ -69,7 +69,7 @@ async def message_at(engine: Engine, topic: Topic, partition: int, offset: int) 
         header = read_header(stored.batch)
         if header.control:
             return f"Offset {offset} belongs to an aborted transaction, or ends a transaction."
-        if record := Payload.of(stored, engine.settings.frame_bytes_max).at_offset(offset):
+        if record := Payload.decompress(stored, engine.settings.frame_bytes_max).find_record(offset):
             return Message(record, header, stored.leader_epoch)
     return f"The message at offset {offset} is deleted, because a newer one has the same key."
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
-from redbroker.admin.positions import Position, resolve
-from redbroker.admin.reports.topics import records_in_ranges
+from redbroker.admin.positions import Position, resolve_position
+from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import console_of, from_console, topic_of, visitor_of
@@ -98,7 +98,7 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
     starts = dict(ends)
     if not backwards:
         missing = bounds.keys() - given.keys()
-        starts |= await resolve(console.cluster, topic, Position.parse(query.start), missing, committed=True)
+        starts |= await resolve_position(console.cluster, topic, Position.parse(query.start), missing, committed=True)
     if not new_only:
         starts |= {partition: offset for partition, offset in given.items() if partition in bounds}
     floors = ends | given if new_only else None
@@ -126,8 +126,8 @@ async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
         "new_only": new_only,
         "left": got.left,
         "hidden": got.hidden,
-        "note": Position.parse(query.start).note,
-        "open": sum(await records_in_ranges(console.engine, topic, unstable, COUNT_CALLS_MAX)),
+        "note": Position.parse(query.start).future_warning,
+        "open": sum(await count_records_in_ranges(console.engine, topic, unstable, COUNT_CALLS_MAX)),
         "faults": faults + got.faults,
         "read": read,
         "count": found,
@@ -141,7 +141,7 @@ async def _until(console: Console, topic: Topic, query: Query, bounds: dict[int,
     end = Position.parse(f"@{query.until}")
     if start.kind == "time" and start.value >= end.value:
         raise UsageError("The end is not after the beginning; fix: choose a later time for Until, or clear it.")
-    ends = await resolve(console.cluster, topic, end, bounds, until=True)
+    ends = await resolve_position(console.cluster, topic, end, bounds, until=True)
     return {
         partition: bound._replace(last_stable_offset=min(bound.last_stable_offset, ends[partition]))
         for partition, bound in bounds.items()

@@ -33,10 +33,10 @@ from redbroker.console.pages.problems import (
 from redbroker.console.rendering import page
 from redbroker.engine.quorum.overview import Overview
 from redbroker.engine.quorum.overview import overview as voters_overview
-from redbroker.operations.dead_letters.letters import dead_letter_topics, waiting_in
-from redbroker.operations.doctor.exposure import ending_certificates
-from redbroker.operations.doctor.findings import Finding, alike
-from redbroker.operations.doctor.quorum_health import STOPPED, Health, health
+from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
+from redbroker.operations.doctor.exposure import find_expiring_certificates
+from redbroker.operations.doctor.findings import Finding, group_alike_findings
+from redbroker.operations.doctor.quorum_health import STOPPED, Health, assess_health
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -73,7 +73,7 @@ async def overview(request: Request) -> Response:
         lost=engine.topics.lost,
         live=len(engine.workers.live()),
         missing=missing,
-        certificates=ending_certificates(engine.workers.certificates()),
+        certificates=find_expiring_certificates(engine.workers.certificates()),
         emptied=engine.workers.saw_loss(),
         any_topic=bool(engine.topics.all()),
     )
@@ -89,7 +89,7 @@ async def overview(request: Request) -> Response:
     )
     topics = busiest(console, visitor)
     await count_messages(console, topics[:ROWS], "topic")
-    late = sorted((row for row in groups if row["lag"]), key=lambda row: -row["lag_s"])
+    late = sorted((row for row in groups if row["lag"]), key=lambda row: -(row["lag_s"] or 0))
     return page(
         request,
         "overview.html",
@@ -109,7 +109,7 @@ async def overview(request: Request) -> Response:
         group_count=len({row["group"] for row in groups}),
         late=late[:ROWS],
         late_count=len({row["group"] for row in late}),
-        findings=alike(findings) if isinstance(findings, list) else [],
+        findings=group_alike_findings(findings) if isinstance(findings, list) else [],
         rows=ROWS,
     )
 
@@ -146,8 +146,8 @@ async def new_letters(console: Console, visitor: Visitor) -> dict[str, int] | No
     ]
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
-            for topic in await dead_letter_topics(console.cluster, usual[:ROWS]):
-                waiting, _ = await waiting_in(console.cluster, topic)
+            for topic in await find_dead_letter_topics(console.cluster, usual[:ROWS]):
+                waiting, _ = await count_dead_letters(console.cluster, topic)
                 if waiting:
                     found[topic.name] = waiting
         return found
@@ -198,7 +198,7 @@ async def read_voters(engine: Engine) -> Overview | None:
 def voters_health(seen: Overview | None, *, expected: bool) -> Health | None:
     """Return whether the voters and copies are well; None if there should be no voters."""
     if seen is not None:
-        return health(seen)
+        return assess_health(seen)
     return NO_VOTER if expected else None
 
 

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
 from redbroker.engine.health.rejections import IN_SETTINGS, REJECTIONS, REJECTS_ALL, SHORTER
-from redbroker.operations.doctor.findings import STOPS_ALL, alike
+from redbroker.operations.doctor.findings import STOPS_ALL, group_alike_findings
 from redbroker.operations.doctor.quorum_health import STOPPED, WELL
-from redbroker.operations.wording import age, counted
+from redbroker.operations.wording import counted, format_duration
 
 if TYPE_CHECKING:
     from redbroker.operations.doctor.findings import Finding
@@ -165,7 +165,7 @@ def of_checks(findings: Sequence[Finding] | str | None, cluster: Iterable[Proble
         return
     explained = any(each.level == "bad" and each.part != "workers" for each in cluster)
     notes = 0
-    for each, servers in alike(findings):
+    for each, servers in group_alike_findings(findings):
         notes += each.level == "note"
         cause = f"{', '.join(servers)}: {each.sentence}"
         if each.level == "risk" and each.loses not in (REJECTS_ALL, STOPS_ALL):
@@ -188,7 +188,7 @@ def of_groups(rows: Sequence[Mapping[str, Any]], *, current: bool) -> Iterator[P
         if row["error"]:
             yield Problem("warn", "groups", group, f"The lag of group {group} cannot be read", row["error"])
         elif row["lag_s"] >= (STOPPED_S if empty else BEHIND_S):
-            effect = f"{counted(row['lag'], 'message')} of {row['topic']} wait, the oldest for {age(row['lag_s'])}."
+            effect = f"{counted(row['lag'], 'message')} of {row['topic']} wait, the oldest for {format_duration(row['lag_s'])}."
             effect += " Start its consumers." * empty
             sentence = f"Group {group} {'has no consumers' if empty else 'is behind'}"
             yield Problem("warn", "groups", group, sentence, effect)

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from redbroker.admin import queues as admin
 from redbroker.admin.reports import Question
-from redbroker.admin.reports.queues import rows_of, snapshot, topic_names
+from redbroker.admin.reports.queues import load_rows, load_snapshot, topic_names
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
@@ -42,8 +42,8 @@ async def queues(request: Request) -> Response:
     """`/queues?q=…&page=…`."""
     cluster = cluster_of(request)
     listing = Listing(request, QUEUES_MAX)
-    names = await admin.queue_names(cluster)
-    rows = await rows_of(cluster.engine, listing.page(filter(listing.fits, names)), _question(request))
+    names = await admin.list_queue_names(cluster)
+    rows = await load_rows(cluster.engine, listing.page(filter(listing.fits, names)), _question(request))
     dlq_of = cluster.engine.topics.configs.letters_of
     return page(request, "queues/queues.html", rows=rows, listing=listing, total=len(names), dlq_of=dlq_of)
 
@@ -59,8 +59,8 @@ async def queue(request: Request, refused: str = "") -> Response:
     topics = topic_names(engine.topics.all(), name)
     for each in topics:
         visitor.require(Permission.READ_TOPIC if state else Permission.DESCRIBE_TOPIC, each)
-    if (seen := await snapshot(engine, _question(request, name))) is None:
-        raise await admin.not_found(cluster_of(request), name)
+    if (seen := await load_snapshot(engine, _question(request, name))) is None:
+        raise await admin.build_not_found_error(cluster_of(request), name)
     values: dict[str, Any] = {
         "queue": seen,
         "state": state,

@@ -16,8 +16,8 @@ from redbroker.console.forms import form_of
 from redbroker.console.listing import Listing
 from redbroker.console.pages.security import ROWS_MAX, as_field, security_of
 from redbroker.console.rendering import page
-from redbroker.operations.names import check_typed, doubt_about
-from redbroker.operations.quotas import EACH, NAMES, amount, named, shown
+from redbroker.operations.names import check_single_name, check_typable
+from redbroker.operations.quotas import DEFAULT_ENTITY, QUOTA_NAMES, format_quota, parse_entity, parse_quota
 from redbroker.security.quotas import (
     CLIENT_KEYS,
     DEFAULT,
@@ -39,7 +39,9 @@ async def quotas(request: Request, form: Mapping[str, str] | None = None, error:
     """`/access/quotas?q=…&page=…`. With `user=…`, the form for a new quota is open, and has this user."""
     stored = unpack_quotas((await security_of(request, Permission.DESCRIBE_CONFIGS_CLUSTER)).quotas)
     listing = Listing(request, ROWS_MAX)
-    found = (entity for entity in stored if any(listing.fits(name or EACH) for name in entity if name is not None))
+    found = (
+        entity for entity in stored if any(listing.fits(name or DEFAULT_ENTITY) for name in entity if name is not None)
+    )
     entities = listing.page(sorted(found, key=lambda entity: [(name is None, name) for name in entity]))
     return page(
         request,
@@ -47,7 +49,7 @@ async def quotas(request: Request, form: Mapping[str, str] | None = None, error:
         status_of(error),
         rows=[(entity, texts_of(stored[entity])) for entity in entities],
         listing=listing,
-        names=NAMES.values(),
+        names=QUOTA_NAMES.values(),
         form=form or request.query_params,
         error=sentence_of(error),
     )
@@ -55,12 +57,12 @@ async def quotas(request: Request, form: Mapping[str, str] | None = None, error:
 
 def texts_of(values: Mapping[str, float]) -> dict[str, str]:
     """Return amounts as forms accept them, by the name of the field."""
-    return {name: shown(key, values[key]) or "" for key, name in NAMES.items() if key in values}
+    return {name: format_quota(key, values[key]) or "" for key, name in QUOTA_NAMES.items() if key in values}
 
 
 def keys_of(entity: QuotaEntity) -> dict[str, str]:
     """Return the quotas that an entity can have, with the names of their fields."""
-    return {key: name for key, name in NAMES.items() if key in (CLIENT_KEYS if entity.ip is None else IP_KEYS)}
+    return {key: name for key, name in QUOTA_NAMES.items() if key in (CLIENT_KEYS if entity.ip is None else IP_KEYS)}
 
 
 def limits_of(fields: Mapping[str, bytes], user: str) -> list[tuple[str, dict[str, str]]]:
@@ -78,14 +80,14 @@ def limits_of(fields: Mapping[str, bytes], user: str) -> list[tuple[str, dict[st
 
 def value_of(entity: QuotaEntity, key: str, text: str) -> float:
     """Return the amount in a field. Raises `UsageError` if the entity cannot have it."""
-    value = amount(text, key, as_field)
+    value = parse_quota(text, key, as_field)
     if key not in keys_of(entity):
         whom = "an address" if key in IP_KEYS else "a user or a client id"
-        raise UsageError(f"{as_field(NAMES[key])} is a quota only for {whom}")
+        raise UsageError(f"{as_field(QUOTA_NAMES[key])} is a quota only for {whom}")
     try:
         check_quota(entity, key, value)
     except KafkaError as error:
-        raise UsageError(error.message.replace(key, as_field(NAMES[key]))) from None
+        raise UsageError(error.message.replace(key, as_field(QUOTA_NAMES[key]))) from None
     return value
 
 
@@ -94,13 +96,13 @@ async def add(request: Request) -> Response:
     await security_of(request, Permission.ALTER_CONFIGS_CLUSTER, change=True)
     form = {name: text for name, value in (await form_of(request)).items() if (text := value.strip())}
     try:
-        entity = named(form.get("user"), form.get("client-id"), form.get("ip"), as_field)
-        check_typed(entity.user or "", as_field("user"), user=True)
-        check_typed(entity.client_id or "", as_field("client-id"))
+        entity = parse_entity(form.get("user"), form.get("client-id"), form.get("ip"), as_field)
+        check_typable(entity.user or "", as_field("user"), user=True)
+        check_typable(entity.client_id or "", as_field("client-id"))
         for kind in KINDS:
-            if form.get(kind, EACH) != EACH:
-                doubt_about(form[kind], as_field(kind), commas=kind == "client-id")
-        values = {key: value_of(entity, key, form[name]) for key, name in NAMES.items() if name in form}
+            if form.get(kind, DEFAULT_ENTITY) != DEFAULT_ENTITY:
+                check_single_name(form[kind], as_field(kind), allow_commas=kind == "client-id")
+        values = {key: value_of(entity, key, form[name]) for key, name in QUOTA_NAMES.items() if name in form}
         if not values:
             raise UsageError(f"no quota is given; fill in a limit, such as {as_field('produce')}")
     except (KafkaError, UsageError) as error:

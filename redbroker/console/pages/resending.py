@@ -20,7 +20,13 @@ from redbroker.console.forms import form_of
 from redbroker.console.pages.dead_letters import RECENT_MAX, RECENT_S, letter_page, offsets_of, offsets_text
 from redbroker.console.pages.produce import data_of
 from redbroker.console.rendering import page
-from redbroker.operations.dead_letters.letters import cause_kind, recent, resent_of, span_of, waiting_in
+from redbroker.operations.dead_letters.letters import (
+    count_dead_letters,
+    generalize_cause,
+    load_resent_offsets,
+    read_recent,
+    resolve_span,
+)
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 
@@ -40,16 +46,16 @@ async def ask(request: Request) -> Response:
     console = console_of(request)
     topic = await topic_of(request, Permission.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
-    starts, ends = await span_of(console.cluster, topic, ())
-    found = await recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
-    resent = await resent_of(console.cluster, topic)
+    starts, ends = await resolve_span(console.cluster, topic, ())
+    found = await read_recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
+    resent = await load_resent_offsets(console.cluster, topic)
     targets = Counter(
         letter.history.topic
         for letter in found.letters
         if letter.record.offset not in resent[letter.partition]
-        and (not cause or cause_kind(letter.header("cause")) == cause)
+        and (not cause or generalize_cause(letter.get_failure_header("cause")) == cause)
     )
-    waiting, _ = await waiting_in(console.cluster, topic)
+    waiting, _ = await count_dead_letters(console.cluster, topic)
     return page(
         request,
         "dead_letters/resend.html",
@@ -57,7 +63,7 @@ async def ask(request: Request) -> Response:
         cause=cause,
         targets=targets.most_common(),
         waiting=waiting,
-        complete=found.ends_after(len(found.letters)) is None,
+        complete=found.find_ends_after(len(found.letters)) is None,
         next=offsets_text(starts),
         ends=offsets_text(ends),
     )
@@ -83,7 +89,7 @@ async def send(request: Request) -> Response:
     except UsageError as error:
         typed = form["value"].replace("\r\n", "\n")
         return await letter_page(request, topic, places.pop(), fault=str(error), typed=typed)
-    starts, ends = await span_of(console.cluster, topic, places)
+    starts, ends = await resolve_span(console.cluster, topic, places)
     if "ends" in form:
         ends = offsets_of(form["ends"], ends)
         starts = {each: max(offset, starts[each]) for each, offset in offsets_of(form.get("next", ""), ends).items()}
@@ -104,8 +110,8 @@ async def send(request: Request) -> Response:
         busy = str(error)
     else:
         sent = sent + outcome.sent
-        left = left + outcome.left
-        following = outcome.next
+        left = left + outcome.skipped
+        following = outcome.next_offsets
     done = not busy and all(following[partition] >= end for partition, end in ends.items())
     if done and (gone := len(places) - sent.total() - left.total()) > 0:
         left["no longer in the topic"] += gone

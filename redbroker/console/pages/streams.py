@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
-from redbroker.admin.reports.applications import applications_of
+from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.streams import snapshot
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.access import Permission
@@ -43,7 +43,7 @@ COLUMNS: Mapping[str, Callable[[Any], Any]] = {
 
 async def visible_applications(request: Request, topic: str = "") -> dict[str, bytes]:
     """Return the descriptions that the visitor may know, by name. With a topic, only of those that use it."""
-    found = await applications_of(console_of(request).engine).all()
+    found = await get_application_store(console_of(request).engine).all()
     sees = visitor_of(request).sees_group
     part = f'"topic":"{topic}"'.encode() if topic else b""
     return {name: text for name, text in sorted(found.items()) if part in text and sees(name)}
@@ -82,7 +82,7 @@ async def application(request: Request) -> Response:
     engine = console_of(request).engine
     name = request.query_params.get("name", "")
     visitor_of(request).require(Permission.DESCRIBE_GROUP, name)
-    if (text := await applications_of(engine).read(name)) is None:
+    if (text := await get_application_store(engine).read(name)) is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"There is no stream application {name!r}.")
     values: dict[str, Any] = {"name": name, "has_group": await engine.groups.get(name) is not None, "seen": None}
     if _is_whole(request, found := read_application(name, text)):

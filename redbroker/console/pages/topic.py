@@ -8,8 +8,8 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.effects import effects
-from redbroker.admin.reports.topics import records_in_ranges
-from redbroker.admin.topics import alter_configs, readable_configs
+from redbroker.admin.reports.topics import count_records_in_ranges
+from redbroker.admin.topics import alter_configs, describe_configs_for_people
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, topic_of, visitor_of
@@ -20,7 +20,7 @@ from redbroker.console.pages.streams import visible_applications
 from redbroker.console.rendering import page
 from redbroker.console.summary import duration
 from redbroker.engine.health.status import COUNT_CALLS_MAX
-from redbroker.operations.wording import size
+from redbroker.operations.wording import format_size
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import INT_MAX, LONG_MAX, ConfigSource
 
@@ -46,7 +46,9 @@ async def partitions(request: Request) -> Response:
     logs = await console.engine.status.partitions([(topic, index) for index in shown])
     known = {index: log for index, log in zip(shown, logs, strict=True) if log}
     ranges = [(index, log.log_start_offset, log.log_end_offset) for index, log in known.items()]
-    counts = dict(zip(known, await records_in_ranges(console.engine, topic, ranges, COUNT_CALLS_MAX), strict=True))
+    counts = dict(
+        zip(known, await count_records_in_ranges(console.engine, topic, ranges, COUNT_CALLS_MAX), strict=True)
+    )
     rows = [
         {
             "partition": index,
@@ -77,7 +79,7 @@ def meaning(name: str, value: str | None) -> str:
         return "no limit"
     if name.endswith(".ms"):
         return duration(int(value))
-    return size(int(value)) if name.endswith(".bytes") else ""
+    return format_size(int(value)) if name.endswith(".bytes") else ""
 
 
 async def configs(request: Request) -> Response:
@@ -123,7 +125,7 @@ async def listed(
     topic = await topic_of(request, Permission.DESCRIBE_CONFIGS_TOPIC)
     visitor = visitor_of(request)
     described = sorted(
-        readable_configs(console_of(request).engine, topic),
+        describe_configs_for_people(console_of(request).engine, topic),
         key=lambda each: ("No effect" in each.documentation, each.source != ConfigSource.TOPIC, each.name),
     )
     return page(

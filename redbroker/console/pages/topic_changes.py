@@ -11,7 +11,7 @@ from starlette.routing import Route
 from redbroker.admin import topics
 from redbroker.admin.effects import effects
 from redbroker.admin.positions import Position
-from redbroker.admin.topics import bounds_of, plan_trim, records_in
+from redbroker.admin.topics import bounds_of, count_all_records, plan_trim
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Permission
@@ -63,7 +63,7 @@ async def forms(
         "topics/topic_change.html",
         status_of(error),
         topic=topic,
-        records=await records_in(cluster, topic),
+        records=await count_all_records(cluster, topic),
         warnings=await effects(cluster, "delete topic", topic.name),
         **more,
         may_grow=visitor.changes(Permission.ALTER_TOPIC, topic.name),

@@ -131,7 +131,7 @@ def rows_of(topics: Iterable[Topic], history: History, visitor: Visitor) -> list
     """Return the rows of the list. Values of topics that are not sampled yet are None."""
     groups: dict[str, list[Row]] = {}
     for row in history.lag_rows:
-        if visitor.sees_lag(row):
+        if visitor.sees_lag(row) and row["topic"] is not None:
             groups.setdefault(row["topic"], []).append(row)
     return [
         {

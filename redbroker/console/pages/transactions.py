@@ -11,7 +11,13 @@ from uuid import UUID
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.reports.transactions import check_abortable, existing, first_offsets, partitions, row
+from redbroker.admin.reports.transactions import (
+    build_transaction_row,
+    check_abortable,
+    load_partition_rows,
+    load_transaction,
+    load_transaction_starts,
+)
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Permission
@@ -87,7 +93,7 @@ def visible_part(request: Request, found: Transaction) -> Transaction:
 
 def summary(request: Request, name: str, found: Transaction) -> dict[str, Any]:
     """Return the row of a transaction. It hangs if it is open for a long time, or for longer than its time-out."""
-    known = row(console_of(request).engine, name, found)
+    known = build_transaction_row(console_of(request).engine, name, found)
     hangs = (known["open_s"] or 0) > min(HANGS_S, known["timeout_s"])
     return known | {"hangs": hangs, "partitions": len(found.partitions), "held_up": None}
 
@@ -104,7 +110,7 @@ async def held_up(request: Request, found: Transaction) -> list[str]:
     """
     console = console_of(request)
     visitor = visitor_of(request)
-    places = await first_offsets(console.engine, first_partitions(found))
+    places = await load_transaction_starts(console.engine, first_partitions(found))
     firsts = {TopicPartition(topic.name, number): first for topic, number, first in places if first is not None}
     topics = {at.topic for at in firsts}
     await console.history.refresh()
@@ -125,14 +131,14 @@ async def transaction_of(request: Request) -> tuple[str, Transaction]:
     name = request.query_params.get("id", "")
     visitor.require(Permission.DESCRIBE_TRANSACTIONAL_ID, name)
     await engine.topics.reload()
-    return name, visible_part(request, await existing(engine, name, visitor.sees_transaction))
+    return name, visible_part(request, await load_transaction(engine, name, visitor.sees_transaction))
 
 
 async def transaction(request: Request) -> Response:
     """`/transaction?id=…`. An id may contain any character, so it is no part of the path."""
     name, found = await transaction_of(request)
     try:
-        rows = await partitions(console_of(request).engine, first_partitions(found))
+        rows = await load_partition_rows(console_of(request).engine, first_partitions(found))
         groups = await held_up(request, found)
         error = ""
     except KafkaError as failure:  # a Redis master that does not reply is a usual reason why a transaction hangs
@@ -169,7 +175,7 @@ async def abort(request: Request) -> Response:
     name = request.query_params.get("id", "")
     visitor.require_change(Permission.WRITE_TRANSACTIONAL_ID, name)
     form = await form_of(request)
-    found = await existing(engine, name, visitor.sees_transaction)
+    found = await load_transaction(engine, name, visitor.sees_transaction)
     if form.get("number") != str(found.number) or not await cluster_of(request).abort_transaction(name, found.number):
         raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
     return RedirectResponse(f"/transaction?{urlencode({'id': name, 'result': 'aborted'})}", 303)

@@ -11,7 +11,7 @@ import anyio.to_thread
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.users import check_password, password_fields, removed_fields
+from redbroker.admin.users import build_password_fields, build_removal_fields, check_password
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import cluster_of, console_of, visitor_of
@@ -22,8 +22,8 @@ from redbroker.console.pages.acls import rows_of
 from redbroker.console.pages.quotas import limits_of
 from redbroker.console.pages.security import ROWS_MAX, as_field, security_of, stored_acls
 from redbroker.console.rendering import page
-from redbroker.operations.acls import grouped
-from redbroker.operations.names import check_plain, check_typed, user_name
+from redbroker.operations.acls import group_acls
+from redbroker.operations.names import check_typable, check_unquoted, parse_user_name
 from redbroker.security.acls import ANY_USER, CLUSTER_NAME, AclBinding
 from redbroker.security.scram import Mechanism
 from redbroker.security.users import (
@@ -87,7 +87,7 @@ async def user(request: Request, error: Exception | None = None) -> Response:
     listing = Listing(request, ROWS_MAX)
     if not name:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, "The address of this page names no user.")
-    acls = grouped(acl for acl in stored_acls(request) if acl.principal in (f"User:{name}", ANY_USER))
+    acls = group_acls(acl for acl in stored_acls(request) if acl.principal in (f"User:{name}", ANY_USER))
     acls.sort(key=lambda same: same[0].principal == ANY_USER)
     return page(
         request,
@@ -134,8 +134,8 @@ async def set_password(request: Request, name: str, form: Mapping[str, str], *, 
     check_password(password, len(password.encode()))
     if password != form.get("again"):
         raise UsageError("the two passwords differ; fix: type both again")
-    fields = await anyio.to_thread.run_sync(password_fields, name, password, mechanisms)
-    old = removed_fields(await users_to_change(request, name, exists=exists), [name])
+    fields = await anyio.to_thread.run_sync(build_password_fields, name, password, mechanisms)
+    old = build_removal_fields(await users_to_change(request, name, exists=exists), [name])
     await cluster_of(request).security.change(users=old | {field: new for field, new in fields.items() if new})
 
 
@@ -143,12 +143,12 @@ async def create(request: Request) -> Response:
     """`POST /access/users`. If a value is wrong, the form appears again with the reason."""
     visitor_of(request).require_managing(Permission.ALTER_CLUSTER)
     form = await form_of(request)
-    name = user_name(form.get("name", "").strip())
+    name = parse_user_name(form.get("name", "").strip())
     try:
         if problem := name_problem(name):
             raise UsageError(problem)
-        check_plain(name, as_field("name"))
-        check_typed(name, as_field("name"), user=True)
+        check_unquoted(name, as_field("name"))
+        check_typable(name, as_field("name"), user=True)
         await set_password(request, name, form, exists=False)
     except UsageError as error:
         return await listed(request, form, error)
@@ -194,7 +194,7 @@ async def delete(request: Request) -> Response:
     if form.get("confirm", "").strip() != name.strip():
         return await ask_to_delete(request, UsageError(f"Nothing was deleted. Type {name} to confirm."))
     acls = dict.fromkeys(acl.pack() for acl in own_acls(request, name)) if "acls" in form else {}
-    await cluster_of(request).security.change(users=removed_fields(stored, [name]), acls=acls)
+    await cluster_of(request).security.change(users=build_removal_fields(stored, [name]), acls=acls)
     return RedirectResponse(f"/access?{urlencode({'result': name})}", 303)
 
 

@@ -48,7 +48,7 @@ def field_pattern(console: Console, field: str, words: str, *, ignore_case: bool
     is_wanted = _comparison(words, wanted, str.lower if ignore_case else str)
 
     def matches(record: Record) -> bool:
-        decoded = schemas.decoded(record, "value")
+        decoded = schemas.decode(record, "value")
         try:
             value = _loaded(decoded.json if decoded else check_json(record.value or b""), wanted)
         except UNREADABLE:

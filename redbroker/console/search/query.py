@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
-from redbroker.admin.moments import moment_ms
+from redbroker.admin.moments import parse_time_ms
 from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def _with_zone(moment: str) -> str:
 def _until(word: str) -> str:
     """Return an end time in the form of `Query.until`."""
     try:
-        moment = datetime.fromtimestamp(moment_ms(_with_zone(word), UTC) / 1_000, UTC)
+        moment = datetime.fromtimestamp(parse_time_ms(_with_zone(word), UTC) / 1_000, UTC)
     except (ValueError, OverflowError, OSError):
         raise UsageError("The end is not a time; fix: write it as until=2026-01-31T12:00:00Z.") from None
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

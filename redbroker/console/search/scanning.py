@@ -295,7 +295,7 @@ class Scan:
                 aborted = len(stored.batch) == HEADER_BYTES and stored.base_offset in span
                 self._hidden += header.count if aborted else 0
                 return
-            payload = Payload.of(stored, self._engine.settings.frame_bytes_max, RECORDS_MAX)
+            payload = Payload.decompress(stored, self._engine.settings.frame_bytes_max, RECORDS_MAX)
             if self._pattern.find(payload.data, 0) < 0:
                 return
             count = len(payload.starts) - 1
@@ -305,7 +305,9 @@ class Scan:
                     block = range(count - block.stop, count - block.start)
                 found = self._candidates(payload, block)
                 yield (
-                    (found[::-1], payload.record(block[0])) if self._backwards else (found, payload.record(block[-1]))
+                    (found[::-1], payload.decode_at(block[0]))
+                    if self._backwards
+                    else (found, payload.decode_at(block[-1]))
                 )
         except KafkaError as error:
             self._damaged(partition, stored, error.message)
@@ -321,7 +323,7 @@ class Scan:
         place = block.start
         while place < block.stop and (hit := self._pattern.find(data, starts[place] - begin)) >= 0:
             place = bisect_right(starts, begin + hit, place, block.stop) - 1
-            found.append(payload.record(place))
+            found.append(payload.decode_at(place))
             place += 1
         return found
 

@@ -1,1 +1,1 @@
-"""Dead letters and waiting retries: finds them, and sends letters again."""
+"""Dead letters and waiting retries: finds them, and sends dead letters again."""

@@ -8,15 +8,16 @@ import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin.counts import records_between
-from redbroker.admin.positions import Position, resolve
+from redbroker.admin.counts import count_records_between
+from redbroker.admin.positions import Position, resolve_position
+from redbroker.admin.reports import catalog
 from redbroker.app.retries import PREFIX, History, history_of
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.offset_ranges import OffsetRanges
-from redbroker.engine.shares.dead_letters import PREFIX as KAFKA
-from redbroker.operations.records.nearest import nearest_record
+from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
+from redbroker.operations.records.nearest import read_nearest_record
 from redbroker.operations.records.reader import Reader
 from redbroker.wire.records import Record
 
@@ -27,199 +28,260 @@ if TYPE_CHECKING:
 TOPICS_AT_ONCE = 50
 """Number of topics whose newest batches are read at the same time, to find those with dead letters."""
 
-FIRST_PORTION = 25
-LAST_PORTION = 500
-"""How many offsets of a partition are read at once, from the newest on. Each read doubles it."""
+FIRST_CHUNK_SIZE = 25
+"""How many offsets of a partition `read_recent` reads first, from the newest on. Each read doubles it."""
+CHUNK_SIZE_MAX = 500
 RECENT_BYTES = 16 << 20
-VARIABLE = re.compile(r"(?<!\w)(?![45]\d\d(?![\w.:/@-]))[\w.:/@-]*\d[\w:/@-]*")
+"""After so many bytes of values, `read_recent` stops."""
+VARIABLE_WORD = re.compile(r"(?<!\w)(?![45]\d\d(?![\w.:/@-]))[\w.:/@-]*\d[\w:/@-]*")
 """A word with a digit, but not a status code of HTTP."""
-CAUSE_KIND_LENGTH = 200
+CAUSE_LENGTH_MAX = 200
 
 
-class Letter(NamedTuple):
+class DeadLetter(NamedTuple):
     """A dead letter, and the history that its headers describe."""
 
     partition: int
     record: Record
     history: History
 
-    def header(self, name: str) -> str:
-        """The text of a header that the failure added; empty if there is none."""
-        found = (value for key, value in self.record.headers if key == PREFIX + name)
-        return bytes(next(found, None) or b"").decode(errors="replace")
+    def get_failure_header(self, name: str) -> str:
+        """Return a header that the failure has added, such as `cause`, as a string. It is empty if there is none."""
+        for key, value in self.record.headers:
+            if key == PREFIX + name:
+                return bytes(value or b"").decode(errors="replace")
+        return ""
 
     @property
     def headers(self) -> list[tuple[str, bytes | None]]:
         """The record's own headers, without those that the failure added."""
-        return [each for each in self.record.headers if not each[0].startswith(PREFIX)]
+        return [(key, value) for key, value in self.record.headers if not key.startswith(PREFIX)]
 
 
-def letter_of(topic: Topic, partition: int, record: Record) -> Letter | None:
-    """The record as a dead letter; None for other records.
+def parse_dead_letter(topic: Topic, partition: int, record: Record) -> DeadLetter | None:
+    """Return a record as a dead letter, or None if its headers do not describe a last failure.
 
-    Those are records that wait in a retry topic, and letters that a client has sent to their own topic again, with all
-    their headers.
+    Records that wait in a retry topic are no dead letters. Neither are those that a client has sent to their original
+    topic again with all their headers.
     """
-    record = _translated(record)
+    record = _convert_share_group_headers(record)
     history = history_of(ConsumerRecord(topic.name, partition, *record))
     is_dead = history.attempts and not history.due_ms and history.topic != topic.name
-    return Letter(partition, record, history) if is_dead else None
+    return DeadLetter(partition, record, history) if is_dead else None
 
 
-def _translated(record: Record) -> Record:
-    """The record. If it is a letter of a share group, with the headers of other letters."""
-    kafka = {name.removeprefix(KAFKA): value or b"" for name, value in record.headers if name.startswith(KAFKA)}
-    if not {"topic", "partition", "offset"} <= kafka.keys():
-        return record
-    origin = b"%b/%b/%b/%d" % (kafka["topic"], kafka["partition"], kafka["offset"], max(0, record.timestamp))
-    found = {
-        "attempt": kafka.get("delivery.count", b"1"),
-        "group": kafka.get("group", b""),
-        "origin": origin,
-        "cause": kafka.get("message", b""),
+def _convert_share_group_headers(record: Record) -> Record:
+    """Return a dead letter of a Kafka share group with the failure headers of RedBroker's apps instead of Kafka's.
+
+    Other records are returned unchanged.
+    """
+    kafka_headers = {
+        key.removeprefix(KAFKA_PREFIX): value or b"" for key, value in record.headers if key.startswith(KAFKA_PREFIX)
     }
-    own = [each for each in record.headers if not each[0].startswith((KAFKA, PREFIX))]
-    return record._replace(headers=[*own, *((PREFIX + name, value) for name, value in found.items())])
+    if not all(name in kafka_headers for name in ("topic", "partition", "offset")):
+        return record
+    timestamp_ms = max(0, record.timestamp)
+    origin = b"%b/%b/%b/%d" % (
+        kafka_headers["topic"],
+        kafka_headers["partition"],
+        kafka_headers["offset"],
+        timestamp_ms,
+    )
+    failure_headers = [
+        (PREFIX + "attempt", kafka_headers.get("delivery.count", b"1")),
+        (PREFIX + "group", kafka_headers.get("group", b"")),
+        (PREFIX + "origin", origin),
+        (PREFIX + "cause", kafka_headers.get("message", b"")),
+    ]
+    own_headers = [(key, value) for key, value in record.headers if not key.startswith((KAFKA_PREFIX, PREFIX))]
+    return record._replace(headers=[*own_headers, *failure_headers])
 
 
-async def dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = None) -> list[Topic]:
-    """Those of the topics, or of all, whose newest record is a dead letter."""
+async def find_dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = None) -> list[Topic]:
+    """Return those of the topics, or of all, that the caller may read and whose newest record is a dead letter."""
     if topics is None:
         topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
-    topics = [each for each in topics if cluster.is_readable(each.name)]
-    found: list[Topic] = []
-    for some in split_into_chunks(topics, TOPICS_AT_ONCE):
-        dead = await asyncio.gather(*(_ends_dead(cluster, topic) for topic in some))
-        found += [topic for topic, is_dead in zip(some, dead, strict=True) if is_dead]
-    return found
+    readable_topics = [topic for topic in topics if cluster.is_readable(topic.name)]
+    dead_letter_topics: list[Topic] = []
+    for chunk in split_into_chunks(readable_topics, TOPICS_AT_ONCE):
+        results = await asyncio.gather(*(_ends_with_dead_letter(cluster, topic) for topic in chunk))
+        dead_letter_topics += [topic for topic, is_match in zip(chunk, results, strict=True) if is_match]
+    return dead_letter_topics
 
 
-async def _ends_dead(cluster: Cluster, topic: Topic) -> bool:
-    bounds = await cluster.bounds(topic, range(topic.partitions), fail_fast=True)
-    logs = {index: bound for index, bound in enumerate(bounds) if not isinstance(bound, KafkaError)}
-    newest = max(logs, key=lambda index: logs[index].max_timestamp, default=None)
-    if newest is None or logs[newest].high_watermark == logs[newest].log_start_offset:
+async def _ends_with_dead_letter(cluster: Cluster, topic: Topic) -> bool:
+    """Return whether the last record of the partition with the latest timestamp is a dead letter."""
+    results = await cluster.load_bounds(topic, range(topic.partitions), fail_fast=True)
+    logs = {partition: result for partition, result in enumerate(results) if not isinstance(result, KafkaError)}
+    if not logs:
         return False
-    last = await nearest_record(cluster, topic, newest, logs[newest].high_watermark - 1, -1)
-    return last is not None and letter_of(topic, newest, last) is not None
+    newest_partition = max(logs, key=lambda partition: logs[partition].max_timestamp)
+    log = logs[newest_partition]
+    if log.high_watermark == log.log_start_offset:
+        return False
+    record = await read_nearest_record(cluster, topic, newest_partition, log.high_watermark - 1, step=-1)
+    return record is not None and parse_dead_letter(topic, newest_partition, record) is not None
 
 
 Span = tuple[dict[int, int], dict[int, int]]
-"""First offset, and offset after the last, of each partition."""
+"""A part of a topic: the first offset of each partition, and the offset after the last one of each partition."""
 
 
-async def newest(cluster: Cluster, topic: Topic, count: int) -> Span:
-    """The last `count` records of each partition."""
-    positions = Position("last", count), Position("end")
-    starts, ends = [await resolve(cluster, topic, each, range(topic.partitions), committed=True) for each in positions]
+async def resolve_newest_span(cluster: Cluster, topic: Topic, count: int) -> Span:
+    """Return the start and end offsets of the last `count` records of each partition."""
+    partitions = range(topic.partitions)
+    starts = await resolve_position(cluster, topic, Position("last", count), partitions, committed=True)
+    ends = await resolve_position(cluster, topic, Position("end"), partitions, committed=True)
     return starts, ends
 
 
-async def span_of(cluster: Cluster, topic: Topic, chosen: Collection[tuple[int, int]]) -> Span:
-    """From the first to the last record chosen as (partition, offset); the whole topic if none is chosen."""
-    partitions = {partition for partition, _ in chosen} or range(topic.partitions)
-    starts, ends = [await resolve(cluster, topic, Position(kind), partitions) for kind in ("start", "end")]
-    for partition in partitions if chosen else ():
-        offsets = [offset for index, offset in chosen if index == partition]
-        starts[partition] = max(starts[partition], min(offsets))
-        ends[partition] = min(ends[partition], max(offsets) + 1)
+async def resolve_span(cluster: Cluster, topic: Topic, positions: Collection[tuple[int, int]]) -> Span:
+    """Return the start and end offsets that just include each (partition, offset), as far as the logs still have them.
+
+    Without any positions, return those of the whole topic.
+    """
+    selected_partitions = {partition for partition, _ in positions}
+    partitions = selected_partitions or range(topic.partitions)
+    starts = await resolve_position(cluster, topic, Position("start"), partitions)
+    ends = await resolve_position(cluster, topic, Position("end"), partitions)
+    for selected in selected_partitions:
+        offsets = [offset for partition, offset in positions if partition == selected]
+        starts[selected] = max(starts[selected], min(offsets))
+        ends[selected] = min(ends[selected], max(offsets) + 1)
     return starts, ends
 
 
-async def letters(cluster: Cluster, topic: Topic, span: Span) -> AsyncIterator[Letter]:
-    """The dead letters in a part of the topic; those of one partition in their order."""
-    reader = Reader(cluster, topic, *span)
-    while not reader.done:
-        for found in await reader.batches():
-            for record in reader.records(found):  # decodes one batch at a time: callers may stop early
-                if letter := letter_of(topic, found.partition, record):
-                    yield letter
+async def read_dead_letters(cluster: Cluster, topic: Topic, span: Span) -> AsyncIterator[DeadLetter]:
+    """Yield the dead letters in a part of a topic; those of one partition in their order. This changes `span`."""
+    starts, ends = span
+    reader = Reader(cluster, topic, starts, ends)
+    while not reader.is_done:
+        for batch in await reader.read_batches():
+            for record in reader.decode_records(batch):  # decodes one batch at a time: callers may stop early
+                if dead_letter := parse_dead_letter(topic, batch.partition, record):
+                    yield dead_letter
 
 
-async def resent_of(cluster: Cluster, topic: Topic) -> list[OffsetRanges]:
-    """For each partition, which letters were sent again."""
-    return [OffsetRanges(each) for each in await cluster.report("topic.resent", topic.name)]
+async def load_resent_offsets(cluster: Cluster, topic: Topic) -> list[OffsetRanges]:
+    """Return for each partition the offsets of the dead letters that were resent."""
+    formatted_ranges = await cluster.load_report(catalog.TOPIC_RESENT, topic.name)
+    return [OffsetRanges(ranges) for ranges in formatted_ranges]
 
 
-async def waiting_in(cluster: Cluster, topic: Topic) -> tuple[int, int]:
-    """The number of records that were not resent, and of those that were."""
-    starts, ends = await span_of(cluster, topic, ())
-    resent = sum(each.count(starts[index], ends[index]) for index, each in enumerate(await resent_of(cluster, topic)))
-    return sum((await records_between(cluster, topic, starts, ends)).values()) - resent, resent
+async def count_dead_letters(cluster: Cluster, topic: Topic) -> tuple[int, int]:
+    """Return how many records of a dead letter topic were not resent yet, and how many were."""
+    starts, ends = await resolve_span(cluster, topic, positions=())
+    resent_offsets = await load_resent_offsets(cluster, topic)
+    resent_count = sum(
+        offsets.count(starts[partition], ends[partition]) for partition, offsets in enumerate(resent_offsets)
+    )
+    stored_counts = await count_records_between(cluster, topic, starts, ends)
+    return sum(stored_counts.values()) - resent_count, resent_count
 
 
 # --- newest first ---------------------------------------------------------------------------------------------------
 
 
-class Recent(NamedTuple):
-    """The newest letters, the newest first. `ends` are the offsets before which nothing was read."""
+class RecentDeadLetters(NamedTuple):
+    """The newest dead letters of a topic, and where the older ones are."""
 
-    letters: list[Letter]
+    letters: list[DeadLetter]
+    """The newest one is first."""
     ends: dict[int, int]
+    """For each partition, the offset before which all dead letters are that `letters` does not have."""
     starts: dict[int, int]
     """The log start offsets."""
 
-    def ends_after(self, shown: int) -> dict[int, int] | None:
-        """The offsets before which the letters after the first `shown` are. None if there are no more records."""
+    def find_ends_after(self, shown_count: int) -> dict[int, int] | None:
+        """Return the `ends` for the next page, if this one shows only the first `shown_count` dead letters.
+
+        Return None if there are no older records.
+        """
         ends = dict(self.ends)
-        for letter in reversed(self.letters[shown:]):
-            ends[letter.partition] = max(ends[letter.partition], letter.record.offset + 1)
-        return ends if any(end > self.starts[partition] for partition, end in ends.items()) else None
+        for dead_letter in self.letters[shown_count:]:
+            ends[dead_letter.partition] = max(ends[dead_letter.partition], dead_letter.record.offset + 1)
+        has_older_records = any(end > self.starts[partition] for partition, end in ends.items())
+        return ends if has_older_records else None
 
 
-async def recent(cluster: Cluster, topic: Topic, ends: Mapping[int, int], count: int, seconds_max: float) -> Recent:
-    """Up to `count` letters before the offsets `ends`. Stops after `seconds_max` or RECENT_BYTES.
+async def read_recent(
+    cluster: Cluster, topic: Topic, ends: Mapping[int, int], count: int, seconds_max: float
+) -> RecentDeadLetters:
+    """Return up to `count` dead letters before the offsets `ends`, the newest first.
 
-    The letters of one partition keep their order, even if their timestamps do not.
+    Logs can only be read forward. So each partition is read in chunks that go further and further back, and the
+    partitions are merged by timestamp. The dead letters of one partition keep their order, even if their timestamps do
+    not. After the first chunk, this stops early when `seconds_max` or `RECENT_BYTES` are used up.
     """
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + seconds_max
-    portion = FIRST_PORTION
-    nbytes = 0
-    starts = await resolve(cluster, topic, Position("start"), ends)
-    lows = {partition: max(end, starts[partition]) for partition, end in ends.items()}
-    waiting: dict[int, list[Letter]] = {partition: [] for partition in ends}  # those read, the oldest first
-    found: list[Letter] = []
-    read = False
-    while len(found) < count:
-        unknown = [each for each in ends if not waiting[each] and lows[each] > starts[each]]
-        if unknown:
-            if read and (now_s() > deadline_s or nbytes > RECENT_BYTES):
+    log_starts = await resolve_position(cluster, topic, Position("start"), ends)
+    unread_ends = {partition: max(end, log_starts[partition]) for partition, end in ends.items()}
+    buffers: dict[int, list[DeadLetter]] = {partition: [] for partition in ends}  # read, not merged; the oldest first
+    merged: list[DeadLetter] = []
+    chunk_size = FIRST_CHUNK_SIZE
+    bytes_read = 0
+    has_read_chunk = False
+    while len(merged) < count:
+        # The newest dead letter is only known when each partition has one in its buffer, or is read to its start.
+        to_refill = [
+            partition for partition in ends if not buffers[partition] and unread_ends[partition] > log_starts[partition]
+        ]
+        if not to_refill:
+            newest = _pop_newest(buffers)
+            if newest is None:
                 break
-            before = {each: lows[each] for each in unknown}
-            after = {each: max(starts[each], lows[each] - portion) for each in unknown}
-            more = await _at_most(
-                letters(cluster, topic, (dict(after), before)), RECENT_BYTES if portion > 1 else math.inf
-            )
-            if more is None:
-                portion = 1
-                continue
-            read = True
-            lows |= after
-            for letter in more:
-                waiting[letter.partition].append(letter)
-                nbytes += len(letter.record.value or b"")
-            portion = min(2 * portion, LAST_PORTION)
+            merged.append(newest)
             continue
-        heads = [some[-1] for some in waiting.values() if some]
-        if not heads:
+        if has_read_chunk and (now_s() > deadline_s or bytes_read > RECENT_BYTES):
             break
-        newest_one = max(heads, key=lambda letter: letter.record.timestamp)
-        found.append(waiting[newest_one.partition].pop())
-    return Recent(found, lows | {each: some[-1].record.offset + 1 for each, some in waiting.items() if some}, starts)
+        chunk_ends = {partition: unread_ends[partition] for partition in to_refill}
+        chunk_starts = {
+            partition: max(log_starts[partition], end - chunk_size) for partition, end in chunk_ends.items()
+        }
+        bytes_max = RECENT_BYTES if chunk_size > 1 else math.inf
+        chunk = await _collect_within(read_dead_letters(cluster, topic, (dict(chunk_starts), chunk_ends)), bytes_max)
+        if chunk is None:  # its records are very large, so read one at a time
+            chunk_size = 1
+            continue
+        has_read_chunk = True
+        unread_ends |= chunk_starts
+        for dead_letter in chunk:
+            buffers[dead_letter.partition].append(dead_letter)
+            bytes_read += len(dead_letter.record.value or b"")
+        chunk_size = min(2 * chunk_size, CHUNK_SIZE_MAX)
+    buffered_ends = {partition: buffer[-1].record.offset + 1 for partition, buffer in buffers.items() if buffer}
+    return RecentDeadLetters(merged, ends=unread_ends | buffered_ends, starts=log_starts)
 
 
-async def _at_most(source: AsyncIterator[Letter], bytes_max: float) -> list[Letter] | None:
-    """The letters, or None if their values have more bytes. A few can fill the memory."""
-    found: list[Letter] = []
-    async for letter in source:
-        found.append(letter)
-        bytes_max -= len(letter.record.value or b"")
-        if bytes_max < 0:
+def _pop_newest(buffers: Mapping[int, list[DeadLetter]]) -> DeadLetter | None:
+    """Among the last dead letters of all partitions, remove and return the one with the latest timestamp, if any."""
+    candidates = [buffer[-1] for buffer in buffers.values() if buffer]
+    if not candidates:
+        return None
+    newest = max(candidates, key=lambda dead_letter: dead_letter.record.timestamp)
+    return buffers[newest.partition].pop()
+
+
+async def _collect_within(dead_letters: AsyncIterator[DeadLetter], bytes_max: float) -> list[DeadLetter] | None:
+    """Return the dead letters as a list, or None as soon as their values exceed `bytes_max`.
+
+    A few large ones could fill the memory.
+    """
+    collected: list[DeadLetter] = []
+    total_bytes = 0
+    async for dead_letter in dead_letters:
+        collected.append(dead_letter)
+        total_bytes += len(dead_letter.record.value or b"")
+        if total_bytes > bytes_max:
             return None
-    return found
+    return collected
 
 
-def cause_kind(cause: str) -> str:
-    """The cause without what differs from record to record: `ValueError: no order …`. HTTP errors keep their number."""
-    return VARIABLE.sub("…", cause.partition("\n")[0])[:CAUSE_KIND_LENGTH]
+def generalize_cause(cause: str) -> str:
+    """Return the first line of a cause without what differs from record to record: `ValueError: no order …`.
+
+    Each word with a digit is replaced, except the status codes of HTTP errors.
+    """
+    first_line, _, _ = cause.partition("\n")
+    return VARIABLE_WORD.sub("…", first_line)[:CAUSE_LENGTH_MAX]

@@ -1,10 +1,10 @@
 """Sends dead letters to the topics that they came from, for `redbroker dlq resend` and the console.
 
-A letter is sent without the headers of its failure, with its own key, value and headers. Which letters were sent is
-stored after each portion: a killed process repeats at most one. Only one process at a time resends the letters of a
-topic, so that two of them never send the same letter.
+A dead letter is sent with its own key, value and headers, without the headers of its failure. Which ones were sent is
+stored after each chunk, so a killed process repeats at most one chunk. Only one process at a time resends the dead
+letters of a topic, so that two of them never send the same one.
 
-A job of a queue is sent with its `unique` text, unless an unfinished job has the same text.
+A job of a queue is sent with its `unique` string, unless an unfinished job has the same string.
 """
 
 from __future__ import annotations
@@ -23,46 +23,54 @@ from redbroker.base.retry_topics import KEPT, RESUME
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
-from redbroker.operations.dead_letters.letters import Letter, Span, cause_kind, letters, resent_of, span_of
+from redbroker.operations.dead_letters.letters import (
+    DeadLetter,
+    Span,
+    generalize_cause,
+    load_resent_offsets,
+    read_dead_letters,
+    resolve_span,
+)
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.operations.dead_letters.senders import Sender
 
-PORTION = 100
-"""Letters per portion. As many may be sent twice if the process is killed."""
+CHUNK_SIZE = 100
+"""Dead letters per chunk. As many may be sent twice if the process is killed."""
 
 
 class BusyError(UsageError):
-    """Another process resends letters of the topic."""
+    """Another process resends dead letters of the topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Which letters to send: those at `places`, (partition, offset), or all. Only letters that were not sent before.
+    """Which dead letters to send. By default, all that were not sent before."""
 
-    `again`: at `places`, also those that were. `cause`: only letters whose `cause_kind` is this. `corrected` replaces
-    the value.
-    """
-
-    places: frozenset[tuple[int, int]] = frozenset()
+    positions: frozenset[tuple[int, int]] = frozenset()
+    """If not empty, only the dead letters at these (partition, offset)."""
     again: bool = False
+    """Also send those at `positions` that were sent before, or that are marked to be kept."""
     cause: str = ""
+    """If not empty, only those for which `generalize_cause` returns this."""
     corrected: bytes | None = None
+    """A value that replaces theirs."""
 
 
 @dataclass(slots=True)
-class Resending:
-    """What was sent. If the time was over before the end, the rest begins at the offsets `next`."""
+class ResendOutcome:
+    """What was sent, and what was not."""
 
     missing: set[tuple[int, int]]
-    """The chosen places without a letter."""
-    next: dict[int, int]
+    """The selected positions at which there is no dead letter."""
+    next_offsets: dict[int, int]
+    """Where the rest begins in each partition, if the time was over before the end."""
     sent: Counter[str] = field(default_factory=Counter)
-    """The number of letters sent per topic."""
-    left: Counter[str] = field(default_factory=Counter)
-    """The number of letters not sent per reason."""
+    """The number of sent dead letters by their destination topic."""
+    skipped: Counter[str] = field(default_factory=Counter)
+    """The number of selected dead letters that were not sent, by the reason."""
 
 
 async def resend(
@@ -73,133 +81,203 @@ async def resend(
     span: Span | None = None,
     seconds_max: float = math.inf,
     refusal: Callable[[str], str] = lambda topic: "",
-) -> Resending:
-    """Send letters, those of a part of the topic if `span` is given. Raises BusyError if another process does it.
+) -> ResendOutcome:
+    """Send the selected dead letters of the sender's topic to their original topics, and write that to the audit log.
 
-    `refusal` returns why nothing may be sent to a topic, or an empty text.
+    `span` limits this to a part of the topic, and after `seconds_max` it stops early. `advance` is called with the size
+    of each finished chunk. `refusal` returns why nothing may be sent to a topic, or an empty string.
+
+    Raises `BusyError` if another process resends dead letters of this topic.
     """
     cluster = sender.cluster
     topic = sender.topic
-    now_s = asyncio.get_running_loop().time
-    deadline_s = now_s() + seconds_max
+    deadline_s = asyncio.get_running_loop().time() + seconds_max
     async with (
-        _alone(sender),
+        _hold_lease(sender),
         sender.producer,
-        cluster.caller.changing("resend dead letters", topic=topic.name) as logged,
+        cluster.caller.changing("resend dead letters", topic=topic.name) as audit_fields,
     ):
-        resent = await resent_of(cluster, topic)
-        starts, ends = span or await span_of(cluster, topic, selection.places)
-        outcome = Resending(set(selection.places), dict(starts))
-        for partition, start in starts.items() if not (span or selection.places) else ():
-            resent[partition].drop_before(start)
-        portion: list[Letter] = []
-        looked = 0
-
-        async def finish() -> None:
-            await _uninterrupted(_send(sender, portion, resent, outcome))
-            advance(len(portion))
-            portion.clear()
-
+        resent_offsets = await load_resent_offsets(cluster, topic)
+        starts, ends = span or await resolve_span(cluster, topic, selection.positions)
+        if not span and not selection.positions:  # then these are the log starts, and earlier records are deleted
+            for partition, start in starts.items():
+                resent_offsets[partition].drop_before(start)
+        outcome = ResendOutcome(missing=set(selection.positions), next_offsets=dict(starts))
+        run = _ResendRun(sender, selection, resent_offsets, outcome, advance=advance, refusal=refusal)
         try:
-            async for letter in letters(cluster, topic, (dict(starts), dict(ends))):
-                if now_s() > deadline_s and looked >= PORTION:  # a slow call gets further, too
-                    break
-                looked += 1
-                outcome.next[letter.partition] = letter.record.offset + 1
-                if not _is_selected(letter, selection, resent, outcome):
-                    continue
-                letter = letter if selection.corrected is not None else _failed_part(letter)
-                if reason := await _obstacle(cluster, letter, refusal, is_named=selection.again):
-                    outcome.left[reason] += 1
-                    continue
-                if selection.corrected is not None:
-                    letter = letter._replace(record=letter.record._replace(value=selection.corrected))
-                portion.append(letter)
-                if len(portion) == PORTION:
-                    await finish()
-            else:
-                outcome.next = dict(ends)
-            await finish()
+            await run.send_span(starts, ends, deadline_s)
         except KafkaError as error:
-            twice = f" It may send up to {len(portion)} twice." if portion else ""
-            error.add_note(f"{counted(outcome.sent.total(), 'letter')} resent. To continue, repeat this.{twice}")
+            note = f"{counted(outcome.sent.total(), 'letter')} resent. To continue, repeat this."
+            if run.chunk:
+                note += f" It may send up to {len(run.chunk)} twice."
+            error.add_note(note)
             raise
         finally:
             if outcome.sent:
-                logged.update(letters=str(outcome.sent.total()), to=", ".join(outcome.sent))
+                audit_fields.update(letters=str(outcome.sent.total()), to=", ".join(outcome.sent))
         if not outcome.sent:
-            logged.clear()
+            audit_fields.clear()
     return outcome
 
 
-def _is_selected(letter: Letter, selection: Selection, resent: list[OffsetRanges], outcome: Resending) -> bool:
-    place = letter.partition, letter.record.offset
-    if selection.places and place not in selection.places:
-        return False
-    outcome.missing.discard(place)
-    if letter.record.offset in resent[letter.partition] and not selection.again:
-        if selection.places:
-            outcome.left["sent before"] += 1
-        return False
-    return not selection.cause or cause_kind(letter.header("cause")) == selection.cause
+class _ResendRun:
+    """Selects and sends the dead letters for one call of `resend`, and counts them in `outcome`."""
+
+    def __init__(
+        self,
+        sender: Sender,
+        selection: Selection,
+        resent_offsets: list[OffsetRanges],
+        outcome: ResendOutcome,
+        *,
+        advance: Callable[[int], Any],
+        refusal: Callable[[str], str],
+    ) -> None:
+        self._sender = sender
+        self._selection = selection
+        self._resent_offsets = resent_offsets
+        self._outcome = outcome
+        self._advance = advance
+        self._refusal = refusal
+        self.chunk: list[DeadLetter] = []
+        """The dead letters that are sent next, or right now."""
+
+    async def send_span(self, starts: dict[int, int], ends: dict[int, int], deadline_s: float) -> None:
+        """Read the dead letters between these offsets, and send the selected ones in chunks.
+
+        Stop when the clock of the event loop has passed `deadline_s`, but examine at least `CHUNK_SIZE` dead letters:
+        so a slow call gets further, too.
+        """
+        now_s = asyncio.get_running_loop().time
+        examined_count = 0
+        span = (dict(starts), dict(ends))  # reading changes them
+        async for dead_letter in read_dead_letters(self._sender.cluster, self._sender.topic, span):
+            if now_s() > deadline_s and examined_count >= CHUNK_SIZE:
+                break
+            examined_count += 1
+            self._outcome.next_offsets[dead_letter.partition] = dead_letter.record.offset + 1
+            if self._check_selected(dead_letter):
+                await self._add_to_chunk(dead_letter)
+            if len(self.chunk) == CHUNK_SIZE:
+                await self._flush_chunk()
+        else:
+            self._outcome.next_offsets = dict(ends)
+        await self._flush_chunk()
+
+    def _check_selected(self, dead_letter: DeadLetter) -> bool:
+        """Return whether the selection includes a dead letter.
+
+        If the selection names its position, the outcome notes that it is not missing, and whether it was sent before.
+        """
+        selection = self._selection
+        position = (dead_letter.partition, dead_letter.record.offset)
+        if selection.positions and position not in selection.positions:
+            return False
+        self._outcome.missing.discard(position)
+        was_resent = dead_letter.record.offset in self._resent_offsets[dead_letter.partition]
+        if was_resent and not selection.again:
+            if selection.positions:
+                self._outcome.skipped["sent before"] += 1
+            return False
+        if not selection.cause:
+            return True
+        return generalize_cause(dead_letter.get_failure_header("cause")) == selection.cause
+
+    async def _add_to_chunk(self, dead_letter: DeadLetter) -> None:
+        """Add a dead letter to the chunk, with the corrected value if there is one, or count why it cannot be sent."""
+        corrected = self._selection.corrected
+        if corrected is None:
+            dead_letter = _extract_failed_part(dead_letter)
+        reason = await _find_obstacle(self._sender.cluster, dead_letter, self._refusal, is_named=self._selection.again)
+        if reason:
+            self._outcome.skipped[reason] += 1
+            return
+        if corrected is not None:
+            dead_letter = dead_letter._replace(record=dead_letter.record._replace(value=corrected))
+        self.chunk.append(dead_letter)
+
+    async def _flush_chunk(self) -> None:
+        """Send the chunk, also if the task is cancelled meanwhile. Then report the progress, and begin a new chunk."""
+        await _finish_despite_cancellation(self._send_chunk())
+        self._advance(len(self.chunk))
+        self.chunk.clear()
+
+    async def _send_chunk(self) -> None:
+        """Send the dead letters of the chunk concurrently, and store which ones were sent.
+
+        One that its topic rejects is counted as skipped. A retriable error is raised, after the others are marked.
+        """
+        results = await asyncio.gather(*map(self._sender.send, self.chunk), return_exceptions=True)
+        failures: list[KafkaError] = []
+        sent_positions: list[tuple[int, int]] = []
+        for dead_letter, result in zip(self.chunk, results, strict=True):
+            if isinstance(result, KafkaError):
+                failures.append(result)
+            elif isinstance(result, BaseException):
+                raise result
+            elif result:  # the reason why it was not sent
+                self._outcome.skipped[result] += 1
+            else:
+                self._outcome.sent[dead_letter.history.topic] += 1
+                self._resent_offsets[dead_letter.partition].add(dead_letter.record.offset)
+                sent_positions.append((dead_letter.partition, dead_letter.record.offset))
+        await self._sender.mark_resent(sent_positions, self._resent_offsets)
+        for failure in failures:
+            if failure.retriable:
+                raise failure
+            self._outcome.skipped[str(failure)] += 1
 
 
-def _failed_part(letter: Letter) -> Letter:
-    """The letter. If streams have processed other parts of its record, the one that has failed, for its topic."""
-    topic, key, value = map(dict(letter.record.headers).get, RESUME)
+def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
+    """Return what must be sent for a dead letter. Usually, that is the dead letter itself.
+
+    If a stream application has processed other parts of the record, headers have the topic, key and value of the part
+    that has failed. Then the result has these instead.
+    """
+    headers = dict(dead_letter.record.headers)
+    topic, key, value = (headers.get(name) for name in RESUME)
     if not topic:
-        return letter
-    history = letter.history._replace(topic=bytes(topic).decode(errors="replace"))
-    return Letter(letter.partition, letter.record._replace(key=key, value=value), history)
+        return dead_letter
+    record = dead_letter.record._replace(key=key, value=value)
+    history = dead_letter.history._replace(topic=bytes(topic).decode(errors="replace"))
+    return DeadLetter(dead_letter.partition, record, history)
 
 
-async def _obstacle(cluster: Cluster, letter: Letter, refusal: Callable[[str], str], *, is_named: bool) -> str:
-    """Why a letter cannot be sent, or an empty text."""
-    origin = letter.history.topic
-    if letter.header("cause").startswith(BrokenBatchError.__name__):
+async def _find_obstacle(
+    cluster: Cluster, dead_letter: DeadLetter, refusal: Callable[[str], str], *, is_named: bool
+) -> str:
+    """Return why a dead letter cannot be sent to its original topic, or an empty string if it can.
+
+    `is_named` says that a person has asked for exactly this one, which overrides a header that says to keep it.
+    `refusal` returns why nothing may be sent to a topic.
+    """
+    record = dead_letter.record
+    origin = dead_letter.history.topic
+    cause = dead_letter.get_failure_header("cause")
+    if cause.startswith(BrokenBatchError.__name__):
         return "a whole batch that cannot be decoded, so no consumer could read it"
-    if letter.record.key is letter.record.value is None and letter.header("cause") in MESSAGES.values():
+    is_from_share_group = cause in MESSAGES.values()
+    if is_from_share_group and record.key is None and record.value is None:
         return "it has no copy of its record. Fix: set errors.deadletterqueue.copy.record.enable=true for the group"
     if ":" in origin:
         return f"it comes from the operation {origin}, and not from a topic"
-    if not is_named and (kept := dict(letter.record.headers).get(KEPT)):
-        return f"{bytes(kept).decode(errors='replace')}. Fix: to send it anyway, name it in `redbroker dlq resend`"
+    reason_to_keep = dict(record.headers).get(KEPT)
+    if reason_to_keep and not is_named:
+        reason = bytes(reason_to_keep).decode(errors="replace")
+        return f"{reason}. Fix: to send it anyway, name it in `redbroker dlq resend`"
     if reason := refusal(origin):
         return reason
     try:
-        return "" if await cluster.find_topic(origin) else f"there is no topic {origin}"  # a producer would create it
+        topic = await cluster.find_topic(origin)
     except KafkaError as error:
         if error.code is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
             raise
         return str(error)
+    return "" if topic else f"there is no topic {origin}"  # a producer would create it
 
 
-async def _send(sender: Sender, portion: list[Letter], resent: list[OffsetRanges], outcome: Resending) -> None:
-    """Send a portion and store which letters were sent. Skip a letter that its topic rejects; raise other failures."""
-    failures: list[KafkaError] = []
-    sent: list[tuple[int, int]] = []
-
-    deliveries = map(sender.send, portion)
-    for letter, result in zip(portion, await asyncio.gather(*deliveries, return_exceptions=True), strict=True):
-        if isinstance(result, KafkaError):
-            failures.append(result)
-        elif isinstance(result, BaseException):
-            raise result
-        elif result:
-            outcome.left[result] += 1
-        else:
-            outcome.sent[letter.history.topic] += 1
-            resent[letter.partition].add(letter.record.offset)
-            sent.append((letter.partition, letter.record.offset))
-    await sender.mark(sent, resent)
-    for failure in failures:
-        if failure.retriable:
-            raise failure
-        outcome.left[str(failure)] += 1
-
-
-async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """Finish the work even if Ctrl-C comes meanwhile, then raise `CancelledError`."""
+async def _finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
+    """Await the work. If Ctrl-C cancels this task meanwhile, let the work finish, and then raise `CancelledError`."""
     task = asyncio.ensure_future(work)
     try:
         await shielded(task)
@@ -209,12 +287,13 @@ async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
 
 
 @asynccontextmanager
-async def _alone(sender: Sender) -> AsyncIterator[None]:
-    """Hold the lease to resend the letters of a topic, and renew it."""
+async def _hold_lease(sender: Sender) -> AsyncIterator[None]:
+    """Hold the lease to resend the dead letters of a topic during the block. Raises `BusyError` if it is taken."""
+    renewal_interval_s = LEASE_MS / 3_000  # three times during its duration
 
-    async def renew() -> None:
+    async def keep_renewing() -> None:
         while True:
-            await asyncio.sleep(LEASE_MS / 3_000)
+            await asyncio.sleep(renewal_interval_s)
             with suppress(KafkaError):  # the next attempt may be in time
                 await sender.lease()
 
@@ -223,7 +302,7 @@ async def _alone(sender: Sender) -> AsyncIterator[None]:
             f"Another process resends letters of {sender.topic.name}; fix: wait until it ends."
             f" If it was killed, repeat this in {wait_ms / 1_000:.0f} s."
         )
-    renewal = asyncio.create_task(renew())
+    renewal = asyncio.create_task(keep_renewing())
     try:
         yield
     finally:

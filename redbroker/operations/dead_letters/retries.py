@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.admin.counts import records_between
+from redbroker.admin.counts import count_records_between
 from redbroker.admin.over_redis import OverRedis
 from redbroker.app.retries import history_of
 from redbroker.base.errors import raised
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.lag import first_unread
-from redbroker.operations.records.nearest import nearest_record
+from redbroker.operations.records.nearest import read_nearest_record
 
 if TYPE_CHECKING:
     from redbroker.app.retries import History
@@ -24,7 +25,7 @@ RETRY_TOPIC = re.compile(r".+\.retry-[0-9]+")
 TOPICS_AT_ONCE = 50
 
 
-class Waiting(NamedTuple):
+class WaitingRetries(NamedTuple):
     """The records that wait in one retry topic."""
 
     topic: str
@@ -35,44 +36,69 @@ class Waiting(NamedTuple):
     next_ms: int
     """When the next one is due. In the past, if no process handles them."""
     last_ms: int
+    """When the last one is due."""
     members: int
     """Members of the group. Without any, the records wait until an app of the group starts."""
 
 
-async def waiting_retries(engine: Engine) -> list[Waiting]:
-    """The retry topics with unread records, sorted by name."""
+async def find_waiting_retries(engine: Engine) -> list[WaitingRetries]:
+    """Return a summary of each retry topic that has unread records, sorted by name."""
     topics = [topic for name, topic in sorted(engine.topics.all().items()) if RETRY_TOPIC.fullmatch(name)]
-    found: list[Waiting | None] = []
-    for some in split_into_chunks(topics, TOPICS_AT_ONCE):
-        found += await asyncio.gather(*(_waiting(engine, topic) for topic in some))
-    return [each for each in found if each]
+    summaries: list[WaitingRetries | None] = []
+    for chunk in split_into_chunks(topics, TOPICS_AT_ONCE):
+        summaries += await asyncio.gather(*(_summarize_topic(engine, topic) for topic in chunk))
+    return [summary for summary in summaries if summary]
 
 
-async def _waiting(engine: Engine, topic: Topic) -> Waiting | None:
-    numbers = range(topic.partitions)
-    bounds = [raised(each) for each in await engine.log.bounds([(topic, number) for number in numbers])]
-    ends = {
-        number: log.high_watermark for number, log in enumerate(bounds) if log.high_watermark > log.log_start_offset
+async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | None:
+    """Return what waits in a retry topic, or None if nothing does. The headers of its last records name its group."""
+    partitions = range(topic.partitions)
+    results = await engine.log.bounds([(topic, partition) for partition in partitions])
+    logs = [raised(result) for result in results]
+    last_offsets = {
+        partition: log.high_watermark - 1
+        for partition, log in enumerate(logs)
+        if log.high_watermark > log.log_start_offset
     }
-    newest = [each for number, end in ends.items() if (each := await _history(engine, topic, number, end - 1, -1))]
+    newest = await _read_histories(engine, topic, last_offsets, step=-1)
     if not newest:
         return None
-    group = newest[0].group
-    committed = await engine.offsets.fetch(group, [TopicPartition(topic.name, number) for number in numbers])
-    firsts = {at.partition: first_unread(offset, bounds[at.partition]) for at, offset in committed.items()}
-    until = {number: bounds[number].high_watermark for number in firsts}
-    count = sum((await records_between(OverRedis(engine), topic, firsts, until)).values())
-    if not count:
+
+    group_name = newest[0].group
+    commits = await engine.offsets.fetch(
+        group_name, [TopicPartition(topic.name, partition) for partition in partitions]
+    )
+    starts = {partition: first_unread(commit, logs[partition]) for (_, partition), commit in commits.items()}
+    ends = {partition: logs[partition].high_watermark for partition in starts}
+    unread_counts = await count_records_between(OverRedis(engine), topic, starts, ends)
+    unread_count = sum(unread_counts.values())
+    if not unread_count:
         return None
-    unread = [number for number, first in firsts.items() if first < bounds[number].high_watermark]
-    oldest = [each for number in unread if (each := await _history(engine, topic, number, firsts[number], 1))]
-    next_ms = min(each.due_ms for each in oldest or newest)
-    last_ms = max(each.due_ms for each in newest)
-    members = await engine.groups.get(group)
-    return Waiting(topic.name, newest[0].topic, group, count, next_ms, last_ms, len(members.members) if members else 0)
+
+    first_unread_offsets = {partition: start for partition, start in starts.items() if start < ends[partition]}
+    oldest = await _read_histories(engine, topic, first_unread_offsets, step=1)
+    group = await engine.groups.get(group_name)
+    return WaitingRetries(
+        topic=topic.name,
+        origin=newest[0].topic,
+        group=group_name,
+        records=unread_count,
+        next_ms=min(history.due_ms for history in oldest or newest),
+        last_ms=max(history.due_ms for history in newest),
+        members=len(group.members) if group else 0,
+    )
 
 
-async def _history(engine: Engine, topic: Topic, partition: int, offset: int, step: Literal[1, -1]) -> History | None:
-    """The history of the record at an offset, or of the next one. None if it cannot be read."""
-    record = await nearest_record(OverRedis(engine), topic, partition, offset, step)
-    return history_of(ConsumerRecord(topic.name, partition, *record)) if record else None
+async def _read_histories(
+    engine: Engine, topic: Topic, offsets: Mapping[int, int], *, step: Literal[1, -1]
+) -> list[History]:
+    """Return the retry history of the record at an offset of each partition. Unreadable ones are left out.
+
+    If a transaction marker is at the offset, the next (`step` 1) or previous (-1) record is taken.
+    """
+    histories = []
+    for partition, offset in offsets.items():
+        record = await read_nearest_record(OverRedis(engine), topic, partition, offset, step)
+        if record:
+            histories.append(history_of(ConsumerRecord(topic.name, partition, *record)))
+    return histories

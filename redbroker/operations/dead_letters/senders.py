@@ -33,13 +33,14 @@ if TYPE_CHECKING:
     from redbroker.admin.remote.through_port import ThroughPort
     from redbroker.client.connection import Connection
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.dead_letters.letters import Letter
+    from redbroker.operations.dead_letters.letters import DeadLetter
 
-TAKEN = "an unfinished job has the same unique text"
+UNIQUE_IS_TAKEN = "an unfinished job has the same unique string"
+DELIVERY_TIMEOUT_S = DELIVERY_TIMEOUT_MS / 1000
 
 
 class Sender(Protocol):
-    """For the letters of one topic."""
+    """Sends the dead letters of one topic to their original topics, and stores which were sent."""
 
     @property
     def cluster(self) -> Cluster: ...
@@ -50,13 +51,19 @@ class Sender(Protocol):
     topic: Topic
 
     async def lease(self, *, release: bool = False) -> int:
-        """Take, renew or end the lease. Returns for how many ms another process has it."""
+        """Take or renew the lease that lets only one process resend, or `release` it.
 
-    async def mark(self, letters: Sequence[tuple[int, int]], resent: Sequence[OffsetRanges]) -> None:
-        """Store that the letters at (partition, offset) were sent. `resent` has all marks, also these."""
+        Return 0, or if another process has the lease, for how many more milliseconds.
+        """
 
-    async def send(self, letter: Letter) -> str:
-        """Send a letter, and a job with its unique text. Returns why it was not sent, or an empty text."""
+    async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
+        """Store that the dead letters at these (partition, offset) were sent.
+
+        `resent_offsets` has all sent offsets of each partition, including these.
+        """
+
+    async def send(self, dead_letter: DeadLetter) -> str:
+        """Send a dead letter; a job keeps its unique string. Return why it was not sent, or an empty string."""
 
 
 class RedisSender:
@@ -65,123 +72,185 @@ class RedisSender:
     def __init__(self, connection: Connection, topic: Topic, caller: Caller | None = None) -> None:
         self._engine = on_redis(connection.engine)
         self.topic = topic
-        self._holder = uuid4().hex
+        self._lease_id = uuid4().hex
         self.cluster = OverRedis(self._engine, caller)
         self.producer = Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
 
     async def lease(self, *, release: bool = False) -> int:
-        first = self._engine.log.partitions.get(self.topic, 0)
-        return await take_resending(self._engine.storage, first, self._holder, 0 if release else LEASE_MS)
+        first_partition = self._engine.log.partitions.get(self.topic, 0)  # it keeps the lease of the whole topic
+        duration_ms = 0 if release else LEASE_MS
+        return await take_resending(self._engine.storage, first_partition, self._lease_id, duration_ms)
 
-    async def mark(self, letters: Sequence[tuple[int, int]], resent: Sequence[OffsetRanges]) -> None:
-        for number in {partition for partition, _ in letters}:
-            await save_resent(self._engine.storage, self._engine.log.partitions.get(self.topic, number), resent[number])
+    async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
+        changed_partitions = {partition for partition, _ in positions}
+        for partition in changed_partitions:
+            log_partition = self._engine.log.partitions.get(self.topic, partition)
+            await save_resent(self._engine.storage, log_partition, resent_offsets[partition])
 
-    async def send(self, letter: Letter) -> str:
-        """A job with `result=` that has failed waits again, with the same id."""
+    async def send(self, dead_letter: DeadLetter) -> str:
+        """Send a dead letter to its original topic. Return why it was not sent, or an empty string.
+
+        A job with a unique string is added to its queue, unless an unfinished job has that string. A job that was sent
+        with `result=` and has failed keeps its id, and its stored result says that it waits again.
+        """
         engine = self._engine
-        timeout_s = DELIVERY_TIMEOUT_MS / 1000
-        record = letter.record._replace(headers=letter.headers)
-        if (topic := await engine.topics.find(letter.history.topic)) is None:
-            raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {letter.history.topic}")
-        old = (dict(record.headers).get(ID) or b"").decode(errors="replace")
-        job = await engine.results.read(old) if wants_result(record) and OWN_ID.fullmatch(old) else None
-        failed = job if job and job.queue == letter.history.group and job.has_failed else None
-        id = old if failed else new_id()
+        history = dead_letter.history
+        record = dead_letter.record._replace(headers=dead_letter.headers)
+        topic = await engine.topics.find(history.topic)
+        if topic is None:
+            raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {history.topic}")
+
+        old_id = (dict(record.headers).get(ID) or b"").decode(errors="replace")
+        failed_result = None
+        if wants_result(record) and OWN_ID.fullmatch(old_id):
+            result = await engine.results.read(old_id)
+            if result and result.queue == history.group and result.has_failed:
+                failed_result = result
+        job_id = old_id if failed_result else new_id()
+
         if unique := unique_of(record):
-            batch = _batch(record, id)
-            place = Place(topic, UNIQUE_PARTITION, id, unique=unique)
-            if failed:
-                await engine.delayed.forget(topic, place.number, id)
-            add = partial(engine.delayed.add, topic, place.number, letter.history.group, batch, 0, id=id, unique=unique)
-            if await repeated(partial(add, ended=id if failed else ""), timeout_s) != id:
-                return TAKEN
+            if not await self._add_unique_job(topic, history.group, record, job_id, reuses_id=bool(failed_result)):
+                return UNIQUE_IS_TAKEN
+            location = Place(topic, UNIQUE_PARTITION, job_id, unique=unique)
         else:
-            number = _partition(letter, topic)
+            partition = _find_original_partition(dead_letter, topic)
             sent = await self.producer.send(
-                topic.name, record.value, key=record.key, headers=record.headers, partition=number
+                topic.name, record.value, key=record.key, headers=record.headers, partition=partition
             )
-            place = Place(topic, sent.partition, id, sent.offset)
-        if failed:
-            origin = dataclasses.replace(Origin.of(failed).at(place), due_ms=0).pack()
-            await repeated(partial(engine.results.reopen, id, failed, origin, topic=topic.name), timeout_s)
+            location = Place(topic, sent.partition, job_id, sent.offset)
+
+        if failed_result:
+            origin = dataclasses.replace(Origin.of(failed_result).at(location), due_ms=0)
+            reopen_result = partial(engine.results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
+            await repeated(reopen_result, DELIVERY_TIMEOUT_S)
         return ""
+
+    async def _add_unique_job(self, topic: Topic, queue: str, job: Record, job_id: str, *, reuses_id: bool) -> bool:
+        """Add a job with a unique string to a queue, without a delay. False if an unfinished job has that string.
+
+        `reuses_id` says that `job_id` is that of the ended job. Redis must forget that first, or it would not store it.
+        """
+        delayed = self._engine.delayed
+        batch = _build_job_batch(job, job_id)
+        if reuses_id:
+            await delayed.forget(topic, UNIQUE_PARTITION, job_id)
+        due_at_once = 0
+        add = partial(
+            delayed.add,
+            topic,
+            UNIQUE_PARTITION,
+            queue,
+            batch,
+            due_at_once,
+            id=job_id,
+            unique=unique_of(job),
+            ended=job_id if reuses_id else "",
+        )
+        id_with_this_unique = await repeated(add, DELIVERY_TIMEOUT_S)
+        return id_with_this_unique == job_id
 
 
 class PortSender:
-    """A `Sender` with Kafka's requests. The worker writes the audit log in `mark`."""
+    """A `Sender` with Kafka's requests. The worker writes the audit log in `mark_resent`."""
 
     def __init__(self, port: ThroughPort, topic: Topic) -> None:
         self.cluster = port
         self.topic = topic
-        self._holder = uuid4().hex
-        self.producer = PortProducer(port, skips=True)
+        self._lease_id = uuid4().hex
+        self.producer = PortProducer(port, skip_rejected=True)
 
     async def lease(self, *, release: bool = False) -> int:
-        return await self._ask(release=release)
+        return await self._request_mark_resent(release=release)
 
-    async def mark(self, letters: Sequence[tuple[int, int]], resent: Sequence[OffsetRanges]) -> None:
-        places = [{"partition": partition, "offset": offset} for partition, offset in letters]
-        if places and await self._ask(letters=places):
+    async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
+        """Store that the dead letters at these (partition, offset) were sent. `UsageError` if the lease was lost."""
+        if not positions:
+            return
+        structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
+        other_lease_ms = await self._request_mark_resent(letters=structs)
+        if other_lease_ms:
             raise UsageError(
                 f"This command was away for too long, and another process resends letters of {self.topic.name} now."
-                f" It may send {len(places)} of them twice."
+                f" It may send {len(positions)} of them twice."
             )
 
-    async def send(self, letter: Letter) -> str:
-        """Only the sender over Redis can keep the id of a job with a unique text, which its result needs."""
-        if unique_of(job := letter.record._replace(headers=letter.headers)):
-            return (
-                "a job with unique= and result= can only be sent over Redis"
-                if wants_result(job)
-                else await self._add(letter, job)
-            )
-        record = letter.record
-        name = letter.history.topic
-        number = _partition(letter, self.cluster.topics()[name])
-        await self.producer.send(name, record.value, key=record.key, headers=letter.headers, partition=number)
+    async def send(self, dead_letter: DeadLetter) -> str:
+        """Send a dead letter to its original topic. Return why it was not sent, or an empty string.
+
+        A job with a unique string gets a new id here. Its result needs the old one, so with `result=` it is not sent.
+        """
+        record = dead_letter.record._replace(headers=dead_letter.headers)
+        if unique_of(record):
+            if wants_result(record):
+                return "a job with unique= and result= can only be sent over Redis"
+            return await self._add_unique_job(dead_letter, record)
+        topic_name = dead_letter.history.topic
+        partition = _find_original_partition(dead_letter, self.cluster.topics()[topic_name])
+        await self.producer.send(topic_name, record.value, key=record.key, headers=record.headers, partition=partition)
         return ""
 
-    async def _add(self, letter: Letter, job: Record) -> str:
-        id = new_id()
-        topic = self.cluster.topics()[letter.history.topic]
-        given = {"number": UNIQUE_PARTITION, "id": id, "unique": unique_of(job), "due_ms": 0, "delay_ms": 0}
+    async def _add_unique_job(self, dead_letter: DeadLetter, job: Record) -> str:
+        """Ask a worker to add a job with a unique string to its queue. Return why it did not, or an empty string."""
+        job_id = new_id()
+        topic = self.cluster.topics()[dead_letter.history.topic]
+        arguments = {
+            "number": UNIQUE_PARTITION,
+            "id": job_id,
+            "unique": unique_of(job),
+            "due_ms": 0,
+            "delay_ms": 0,
+            "findable": False,
+        }
         call = {
-            "queue": letter.history.group,
+            "queue": dead_letter.history.group,
             "call": "add",
             "topic_id": topic.id,
-            "data": _batch(job, id),
-            "arguments": orjson.dumps(given | {"findable": False}),
+            "data": _build_job_batch(job, job_id),
+            "arguments": orjson.dumps(arguments),
         }
 
         async def add() -> Any:
-            return checked(*checked(await self.cluster.connection.ask("call_queues", calls=[call])).results)
+            response = checked(await self.cluster.connection.ask("call_queues", calls=[call]))
+            [result] = response.results
+            return checked(result)
 
         try:
-            return "" if orjson.loads((await repeated(add, DELIVERY_TIMEOUT_MS / 1000)).json) == id else TAKEN
+            result = await repeated(add, DELIVERY_TIMEOUT_S)
         except KafkaError as error:
             if error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise
-            return "with these workers, a job with a unique text can only be sent over Redis"
+            return "with these workers, a job with a unique string can only be sent over Redis"
+        id_with_this_unique = orjson.loads(result.json)
+        return "" if id_with_this_unique == job_id else UNIQUE_IS_TAKEN
 
-    async def _ask(self, **fields: Any) -> int:
+    async def _request_mark_resent(self, **fields: Any) -> int:
+        """Send a MarkResent request, with retries. Return for how many milliseconds another process has the lease."""
+        connection = self.cluster.connection
+
         async def ask() -> Any:
-            connection = self.cluster.connection
-            return checked(await connection.ask("mark_resent", topic=self.topic.name, holder=self._holder, **fields))
+            return checked(await connection.ask("mark_resent", topic=self.topic.name, holder=self._lease_id, **fields))
 
-        response = await Backoff(0.1, 1.0).retry(ask, within_s=self.cluster.settings.storage_timeout_ms / 1_000)
+        timeout_s = self.cluster.settings.storage_timeout_ms / 1_000
+        response = await Backoff(0.1, 1.0).retry(ask, within_s=timeout_s)
         return int(response.wait_ms)
 
 
-def _batch(job: Record, id: str) -> bytes:
-    """That of a job which is sent now, with this id."""
-    headers = [(name, id.encode() if name == ID else value) for name, value in job.headers]
-    return build_batch([job._replace(offset=0, timestamp=int(time.time() * 1000), headers=headers)])
+def _build_job_batch(job: Record, job_id: str) -> bytes:
+    """Return a batch with only this job, with the current time, and with `job_id` in its id header if it has one."""
+    headers = [(name, job_id.encode() if name == ID else value) for name, value in job.headers]
+    now_ms = int(time.time() * 1000)
+    return build_batch([job._replace(offset=0, timestamp=now_ms, headers=headers)])
 
 
-def _partition(letter: Letter, topic: Topic) -> int | None:
-    """The partition that a record came from, if librdkafka has chosen it: the other records of its key are there."""
-    key = letter.record.key
-    origin = letter.history
-    is_own = letter.header("origin").startswith(f"{topic.name}/")  # and not a part for an internal topic
-    return origin.partition if key and is_own and zlib.crc32(key) % topic.partitions == origin.partition else None
+def _find_original_partition(dead_letter: DeadLetter, topic: Topic) -> int | None:
+    """Return the partition that a dead letter came from, if librdkafka's hash of its key has chosen it. Else None.
+
+    The other records of its key are there, but our producers would choose another partition by their own hash.
+    """
+    key = dead_letter.record.key
+    # The failed part of a record goes to an internal topic, in which the original partition means nothing.
+    is_from_this_topic = dead_letter.get_failure_header("origin").startswith(f"{topic.name}/")
+    if not key or not is_from_this_topic:
+        return None
+    librdkafka_partition = zlib.crc32(key) % topic.partitions
+    return librdkafka_partition if librdkafka_partition == dead_letter.history.partition else None

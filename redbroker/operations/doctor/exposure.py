@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from redbroker.broker.connections.tls import covers
 from redbroker.broker.listeners import Listener, listeners_of
 from redbroker.engine.redis.checks import Finding
-from redbroker.operations.wording import age
+from redbroker.operations.wording import format_duration
 from redbroker.security.addresses import is_loopback
 from redbroker.settings.config import Settings, SettingsError
 from redbroker.settings.pem import read_certificates
@@ -24,33 +24,36 @@ from redbroker.settings.secret_files import SECRET_FILES
 if TYPE_CHECKING:
     from redbroker.engine.metadata.rendezvous import Worker
 
-CERTIFICATES = ("tls_cert_file", "storage_tls_cert_file")
+CERTIFICATE_SETTINGS = ("tls_cert_file", "storage_tls_cert_file")
 RENEWED_BEFORE = timedelta(days=30)
-RENEW = "renew it; RedBroker uses the new file without a restart"
+"""A certificate should be renewed so long before it expires."""
+RENEWAL_FIX = "renew it; RedBroker uses the new file without a restart"
 
 
 def check_settings(settings: Settings) -> list[Finding]:
-    """Check the settings of this process."""
-    found = []
+    """Check the listeners, ACL settings, secret files and certificates that a worker with these settings would use."""
+    findings = []
     listeners = []
     try:
         listeners = listeners_of(settings)
     except SettingsError as error:
         sentence, _, fix = str(error).rstrip(".").partition("; fix: ")
-        found.append(Finding("note", "listeners", sentence, "a worker with these settings does not start", fix))
+        findings.append(Finding("note", "listeners", sentence, "a worker with these settings does not start", fix))
     for listener in listeners:
-        found += check_listener(listener)
-    found += [*check_permissions(settings, listeners), *check_files(settings)]
-    return [*found, *check_certificates(settings, listeners)]
+        findings += check_listener(listener)
+    findings += check_permissions(settings, listeners)
+    findings += check_files(settings)
+    findings += check_certificates(settings, listeners)
+    return findings
 
 
 def check_listener(listener: Listener) -> Iterable[Finding]:
-    """Check a listener that other machines can connect to."""
-    place = f"listener {listener.name}"
+    """Find a missing login or missing encryption, if other machines can connect to this listener."""
+    subject = f"listener {listener.name}"
     if listener.open_to_anyone:
         yield Finding(
             "note",
-            place,
+            subject,
             f"clients need no login, and other machines can connect to {listener.host}",
             "each of them can read, write and delete topics, unless an ACL for User:ANONYMOUS says otherwise",
             "use sasl_ssl, or client_auth=required, in the setting listeners",
@@ -58,7 +61,7 @@ def check_listener(listener: Listener) -> Iterable[Finding]:
     if not (listener.tls or is_loopback(listener.host)):
         yield Finding(
             "note",
-            place,
+            subject,
             "the connection to clients is not encrypted",
             "the network can read and change records",
             "use ssl or sasl_ssl in the setting listeners",
@@ -66,20 +69,21 @@ def check_listener(listener: Listener) -> Iterable[Finding]:
 
 
 def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iterable[Finding]:
-    """Check whether users have only the permissions that an ACL allows."""
-    named = [each.name for each in listeners if each.names_clients]
-    if named and settings.acls is False:
+    """Find settings with which users have permissions that no ACL gives them."""
+    login_listeners = [listener for listener in listeners if listener.names_clients]
+    if login_listeners and settings.acls is False:
         yield Finding(
             "note",
-            f"listener {named[0]}",
+            f"listener {login_listeners[0].name}",
             "clients log in, but acls is false",
             "each user may do everything",
             "remove the setting acls, and add permissions with redbroker acl add",
         )
-    elif settings.allow_everyone_if_no_acl_found and (named or settings.acls):
+    elif settings.allow_everyone_if_no_acl_found and (login_listeners or settings.acls):
+        affected_listeners = login_listeners or listeners
         yield Finding(
             "note",
-            f"listener {(named or [each.name for each in listeners])[0]}",
+            f"listener {affected_listeners[0].name}",
             "allow_everyone_if_no_acl_found is true",
             "each user may read, change and delete all topics and groups without ACLs, and use their transactional ids",
             "add the permissions that users need with redbroker acl add, then remove this setting",
@@ -89,14 +93,15 @@ def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iter
 def check_files(settings: Settings) -> Iterable[Finding]:
     """Find files with secrets that every user of this machine can read."""
     names = [name for name in type(settings).model_fields if name.endswith(SECRET_FILES)]
-    names += ["tls_cert_file"] * (settings.tls_key_file is None)  # it contains the key, too
+    if settings.tls_key_file is None:  # then the file of the certificate contains the key, too
+        names.append("tls_cert_file")
     for name in names:
         file: Path | None = getattr(settings, name)
         try:
-            readable = file is not None and file.stat().st_mode & S_IROTH
+            is_world_readable = file is not None and file.stat().st_mode & S_IROTH
         except (OSError, ValueError):
             continue  # a missing file stops the worker, which names it
-        if readable:
+        if is_world_readable:
             yield Finding(
                 "note",
                 name,
@@ -108,7 +113,7 @@ def check_files(settings: Settings) -> Iterable[Finding]:
 
 def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Iterable[Finding]:
     """Find certificates that end soon, or lack the advertised name of a listener."""
-    for name in CERTIFICATES:
+    for name in CERTIFICATE_SETTINGS:
         file: Path | None = getattr(settings, name)
         if file is None:
             continue
@@ -117,17 +122,20 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
         except SettingsError as error:
             yield Finding("risk", name, str(error).rstrip("."), "the worker does not start")
             continue
-        ends = certificate.not_valid_after_utc
-        if ends - datetime.now(UTC) < RENEWED_BEFORE:
+        is_for_listeners = name == "tls_cert_file"
+        expires_at = certificate.not_valid_after_utc
+        if expires_at - datetime.now(UTC) < RENEWED_BEFORE:
             yield Finding(
                 "note",
                 name,
-                f"the certificate ends on {ends:%Y-%m-%d}",
+                f"the certificate ends on {expires_at:%Y-%m-%d}",
                 "then no new connection is possible",
-                RENEW if name == "tls_cert_file" else "renew it",
+                RENEWAL_FIX if is_for_listeners else "renew it",
             )
-        for listener in listeners if name == "tls_cert_file" else ():
-            host = listener.address(0)[0]
+        if not is_for_listeners:
+            continue
+        for listener in listeners:
+            host = listener.address(0)[0]  # only the advertised host matters here, not the port
             if listener.tls and not covers(certificate, host):
                 yield Finding(
                     "note",
@@ -138,37 +146,41 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
                 )
 
 
-def ending_certificates(ends_s: Mapping[str, float]) -> dict[str, str]:
-    """The workers whose TLS certificate has expired or soon will, and when. `ends_s`: see `Workers.certificates`."""
-    left_s = {address: end_s - time.time() for address, end_s in ends_s.items()}
-    return {
-        address: f"expires in {age(left)}" if left > 0 else "has expired"
-        for address, left in left_s.items()
-        if left < RENEWED_BEFORE.total_seconds()
-    }
+def find_expiring_certificates(expiry_times_s: Mapping[str, float]) -> dict[str, str]:
+    """Return `expires in …` or `has expired` for each worker whose TLS certificate should be renewed.
+
+    `expiry_times_s` has the end of each worker's certificate in seconds since 1970. Both dicts are by address.
+    """
+    descriptions = {}
+    for address, expiry_s in expiry_times_s.items():
+        remaining_s = expiry_s - time.time()
+        if remaining_s < RENEWED_BEFORE.total_seconds():
+            descriptions[address] = f"expires in {format_duration(remaining_s)}" if remaining_s > 0 else "has expired"
+    return descriptions
 
 
 def check_workers(workers: Iterable[Worker]) -> Iterable[Finding]:
-    """Find settings that differ between workers: a client can choose the worker that allows more."""
-    known: dict[str, dict[str, list[str]]] = {}
+    """Find workers without security, and security settings that differ: a client can pick the laxest worker."""
+    addresses_by_setting: dict[str, dict[str, list[str]]] = {}  # setting -> value -> workers
     for worker in workers:
-        name = f"{worker.host}:{worker.port}"
+        address = f"{worker.host}:{worker.port}"
         if not worker.settings:
             yield Finding(
                 "note",
-                name,
+                address,
                 "this worker has an older version without logins, ACLs and quotas",
                 "each client that can connect to it may do everything",
                 "update it",
             )
         for setting, value in worker.settings:
-            known.setdefault(setting, {}).setdefault(value, []).append(name)
-    for setting, values in known.items():
-        if len(values) > 1:
-            fewest = min(values.values(), key=len)
+            addresses_by_value = addresses_by_setting.setdefault(setting, {})
+            addresses_by_value.setdefault(value, []).append(address)
+    for setting, addresses_by_value in addresses_by_setting.items():
+        if len(addresses_by_value) > 1:
+            minority = min(addresses_by_value.values(), key=len)
             yield Finding(
                 "note",
-                ", ".join(sorted(fewest)),
+                ", ".join(sorted(minority)),
                 f"{setting} is not the same as in the other workers",
                 "what a client may do depends on the worker",
                 "use the same settings for all workers",

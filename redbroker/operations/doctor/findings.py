@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
@@ -14,7 +14,7 @@ from redbroker.engine.redis.exposure import check_exposure
 from redbroker.engine.redis.inspection import check_memory, check_quorum, inspect
 from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.storage_url import storage_name
-from redbroker.operations.doctor.exposure import RENEW, check_workers, ending_certificates
+from redbroker.operations.doctor.exposure import RENEWAL_FIX, check_workers, find_expiring_certificates
 from redbroker.operations.doctor.tier_findings import check_tier
 from redbroker.operations.rules import check_rules
 
@@ -22,92 +22,134 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
     from redbroker.settings.config import Settings
 
-__all__ = ["STOPS_ALL", "Finding", "alike", "examine", "rule_of"]
+__all__ = ["STOPS_ALL", "Finding", "StorageFacts", "describe_acks_all", "examine", "group_alike_findings"]
 
 STOPS_ALL = "no worker, app or command can start"
 """What it costs if the storage cannot be opened."""
 
 
-async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[dict[str, Any], list[Finding]]:
-    """Facts about the storage, and the findings, risks first. `uses_bucket`: test the bucket of tiered topics, too.
+class StorageFacts(TypedDict):
+    """What `redbroker doctor` shows above its findings. If the engine cannot open, it has only the first two keys."""
 
-    If the engine cannot open the storage, its servers are checked anyway: their settings are often the cause.
+    storage: str
+    masters: NotRequired[list[str]]
+    replicas: NotRequired[int]
+    replicas_known_from: NotRequired[str]
+    acks_all: NotRequired[str]
+    copies_for_acks_all: NotRequired[int]
+    copies_by_master: NotRequired[dict[str, int]]
+    workers: NotRequired[list[str]]
+    topics: NotRequired[int]
+    cluster_id: NotRequired[str]
+    bucket: NotRequired[str]
+    python: NotRequired[str]
+    """The command adds it."""
+
+
+async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[StorageFacts, list[Finding]]:
+    """Check Redis and the workers. Return facts about the storage, and the findings, risks first.
+
+    With `uses_bucket`, the bucket of tiered topics is tested, too. If the engine cannot open the storage, its servers
+    are checked anyway: their settings are often the cause.
     """
-
     settings = settings.model_copy(update={"strict": False})  # strict stops at the first risk
-    facts: dict[str, Any] = {"storage": storage_name(settings.storage_url)}
+    facts: StorageFacts = {"storage": storage_name(settings.storage_url)}
     try:
         async with Engine.open(settings) as engine:
-            storage = engine.storage
-            durability = engine.durability
-            facts |= {
-                "masters": list(storage.slots()),
-                "replicas": durability.replicas_min,
-                "replicas_known_from": durability.source,
-                "acks_all": rule_of(durability),
-                "copies_for_acks_all": durability.copies_default,
-                "copies_by_master": {at: durability.copies(None, slot) for at, slot in storage.slots().items()},
-                "workers": [str(worker) for worker in engine.workers.live()],
-                "topics": len(engine.topics.all()),
-                "cluster_id": engine.cluster_id,
-            }
-            own = await engine.own_rules.read()
-            memory = await check_memory(storage, engine.settings, engine.pressure.evictable)
-            found = [*engine.findings, *memory, *check_rules(engine, own)]
-            found += await check_permissions(storage, settings, thorough=True)
-            found += await check_exposure(storage, settings)
-            found += [*await check_quorum(storage), *check_workers(engine.workers.live())]
-            found += [
-                Finding(
-                    "note",
-                    address,
-                    "this worker has ended, but was not stopped",
-                    "clients use the others, if there are any",
-                    "read the end of its log, and start it again; if it is not needed:"
-                    f" redbroker doctor --forget-worker {address}",
-                )
-                for address in await engine.workers.missing()
-            ]
-            found += [
-                Finding(
-                    "note",
-                    address,
-                    f"the TLS certificate of this worker {when}",
-                    "clients cannot connect after its end",
-                    RENEW,
-                )
-                for address, when in ending_certificates(engine.workers.certificates()).items()
-            ]
-            bucket, about_tier = await check_tier(engine, uses_bucket=uses_bucket)
-            facts |= {"bucket": bucket} if bucket else {}
-            found += about_tier
+            _add_engine_facts(facts, engine)
+            findings = await _check_cluster(engine, settings)
+            bucket_url, tier_findings = await check_tier(engine, uses_bucket=uses_bucket)
+            if bucket_url:
+                facts["bucket"] = bucket_url
+            findings += tier_findings
     except KafkaError as failure:
-        async with Engine.connect(settings) as storage:
-            facts["masters"] = list(storage.slots())
-            with contextlib.suppress(KafkaError):
-                await check_permissions(storage, settings)  # finds out which advice the server allows
-            found = [*await inspect(storage, settings), *await check_memory(storage, settings, {})]
-            found += [*await check_exposure(storage, settings), *await check_quorum(storage)]
+        facts["masters"], findings = await _check_servers_only(settings)
         sentence, _, fix = failure.message.partition("; fix: ")
-        found.insert(0, Finding("risk", facts["storage"], sentence, STOPS_ALL, fix))
-    return facts, sorted(found, key=lambda finding: finding.level != "risk")
+        findings.insert(0, Finding(level="risk", server=facts["storage"], sentence=sentence, loses=STOPS_ALL, fix=fix))
+    return facts, sorted(findings, key=lambda finding: finding.level != "risk")
 
 
-def alike(findings: Iterable[Finding]) -> list[tuple[Finding, list[str]]]:
-    """Each finding once, with all servers that it is about."""
-    servers: dict[Finding, list[str]] = {}
-    for each in findings:
-        servers.setdefault(replace(each, server=""), []).append(each.server)
-    return list(servers.items())
+def _add_engine_facts(facts: StorageFacts, engine: Engine) -> None:
+    """Add what an open engine knows about the masters, their copies, the workers and the topics."""
+    durability = engine.durability
+    slots_by_master = engine.storage.slots()
+    facts["masters"] = list(slots_by_master)
+    facts["replicas"] = durability.replicas_min
+    facts["replicas_known_from"] = durability.source
+    facts["acks_all"] = describe_acks_all(durability)
+    facts["copies_for_acks_all"] = durability.copies_default
+    facts["copies_by_master"] = {master: durability.copies(None, slot) for master, slot in slots_by_master.items()}
+    facts["workers"] = [str(worker) for worker in engine.workers.live()]
+    facts["topics"] = len(engine.topics.all())
+    facts["cluster_id"] = engine.cluster_id
 
 
-def rule_of(durability: Durability) -> str:
-    """Which copies acks=all waits for, and what happens if one is missing."""
+async def _check_cluster(engine: Engine, settings: Settings) -> list[Finding]:
+    """Check the servers of Redis, the rules of the cluster, the voters and the workers, with an open engine."""
+    storage = engine.storage
+    own_settings = await engine.own_rules.read()
+    memory_findings = await check_memory(storage, engine.settings, engine.pressure.evictable)
+    findings = [*engine.findings, *memory_findings]
+    findings += check_rules(engine, own_settings)
+    findings += await check_permissions(storage, settings, thorough=True)
+    findings += await check_exposure(storage, settings)
+    findings += await check_quorum(storage)
+    findings += check_workers(engine.workers.live())
+    for address in await engine.workers.missing():
+        findings.append(
+            Finding(
+                level="note",
+                server=address,
+                sentence="this worker has ended, but was not stopped",
+                loses="clients use the others, if there are any",
+                fix="read the end of its log, and start it again; if it is not needed:"
+                f" redbroker doctor --forget-worker {address}",
+            )
+        )
+    for address, expiry in find_expiring_certificates(engine.workers.certificates()).items():
+        findings.append(
+            Finding(
+                level="note",
+                server=address,
+                sentence=f"the TLS certificate of this worker {expiry}",
+                loses="clients cannot connect after its end",
+                fix=RENEWAL_FIX,
+            )
+        )
+    return findings
+
+
+async def _check_servers_only(settings: Settings) -> tuple[list[str], list[Finding]]:
+    """Check the servers of Redis and the voters without an engine. Return the masters' addresses, and the findings."""
+    async with Engine.connect(settings) as storage:
+        masters = list(storage.slots())
+        with contextlib.suppress(KafkaError):
+            await check_permissions(storage, settings)  # finds out which advice the server allows
+        findings = list(await inspect(storage, settings))
+        findings += await check_memory(storage, settings, {})
+        findings += await check_exposure(storage, settings)
+        findings += await check_quorum(storage)
+    return masters, findings
+
+
+def group_alike_findings(findings: Iterable[Finding]) -> list[tuple[Finding, list[str]]]:
+    """Merge findings that differ only in their server. Return each once, with no `server`, and all its servers."""
+    servers_by_finding: dict[Finding, list[str]] = {}
+    for finding in findings:
+        without_server = replace(finding, server="")
+        servers_by_finding.setdefault(without_server, []).append(finding.server)
+    return list(servers_by_finding.items())
+
+
+def describe_acks_all(durability: Durability) -> str:
+    """Say which copies acks=all waits for, and what happens if one is missing."""
     copies = durability.replication_factor
     if durability.source == "voters":
-        least = durability.copies_default
-        spare = f": writes continue if {copies - least} of {copies} copies fail" if copies > least else ""
-        return f"waits for all copies in sync, at least {least}{spare}"
+        copies_needed = durability.copies_default
+        description = f"waits for all copies in sync, at least {copies_needed}"
+        if copies > copies_needed:
+            description += f": writes continue if {copies - copies_needed} of {copies} copies fail"
+        return description
     if not durability.waits_for_all or copies == 1:
         return f"waits for {durability}{durability.choice()}"
     return (

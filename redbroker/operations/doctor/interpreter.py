@@ -10,14 +10,16 @@ import platform
 import sysconfig
 
 
-def describe(version: str | None = None, options: str | None = None) -> str:
-    """Return the version, and for a slow build the command that replaces it.
+def describe_interpreter(version: str | None = None, options: str | None = None) -> str:
+    """Return the version of Python. For a slow build, add a warning and the command that replaces it.
 
     `options` are those of Python's `configure`. By default, version and options are those of this process.
     """
     version = version or platform.python_version()
-    options = (sysconfig.get_config_var("CONFIG_ARGS") or "") if options is None else options
-    if "/versions/" not in options or "--enable-optimizations" in options:  # only pyenv has this folder
+    if options is None:
+        options = sysconfig.get_config_var("CONFIG_ARGS") or ""
+    is_built_by_pyenv = "/versions/" in options  # only pyenv has this folder
+    if not is_built_by_pyenv or "--enable-optimizations" in options:
         return version
     fix = f"PYTHON_CONFIGURE_OPTS=--enable-optimizations pyenv install --force {version}"
     return f"{version}, built without optimizations: a worker needs up to a fifth more processor time; fix: {fix}"

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from redbroker.engine.quorum.overview import Copy, Overview
     from redbroker.machines.quorum.state import Shard
 
+# The exit codes of `redbroker cluster status`. With MISSING, writes continue although a voter or a copy is missing.
+# With STOPPED, writes have stopped, or no other master can be selected.
 WELL = 0
 MISSING = 3
 STOPPED = 4
@@ -24,55 +26,76 @@ class Health(NamedTuple):
     sentence: str
 
 
-def health(seen: Overview) -> Health:
-    """The worst that is wrong."""
-    report = seen.report
-    state = seen.report.state
-    voters = len(report.state.voters)
-    missing = len(report.errors)
-    copies = [copy for shard in seen.shards for copy in shard]
-    behind = [copy for copy in copies if not (copy.in_sync and copy.replies)]
-    for number, shard in enumerate(seen.shards):
-        least = state.copies_needed(state.shards[number])
-        in_sync = sum(copy.in_sync and copy.replies for copy in shard)
-        if lost := _lost_data(number, state.shards[number], shard):
-            return Health(STOPPED, lost)
-        if restored := next((copy.address for copy in shard if copy.restored), None):
-            return Health(
-                STOPPED,
-                f"shard {number} has no master: {restored} has the data of other voters, as after a restored backup."
-                f" fix: to continue with them: redbroker cluster elect {number} {restored} --accept-loss",
-            )
-        if not any(copy.is_master and copy.replies for copy in shard):
-            return Health(STOPPED, f"shard {number} has no master that replies")
-        if not any(copy.is_master and copy.in_sync for copy in shard):
-            return Health(STOPPED, f"shard {number} waits for its new master")
-        if in_sync < least:
-            return Health(STOPPED, f"writes with acks=all to shard {number} wait: {in_sync} of {least} copies in sync")
-    if 2 * (voters - missing) <= voters:
+def assess_health(overview: Overview) -> Health:
+    """Return the worst problem of a cluster with voters, or that all is well."""
+    report = overview.report
+    state = report.state
+    for shard_index, shard_copies in enumerate(overview.shards):
+        shard = state.shards[shard_index]
+        if reason := _explain_stopped_writes(shard_index, shard, shard_copies, state.copies_needed(shard)):
+            return Health(STOPPED, reason)
+
+    voter_count = len(state.voters)
+    missing_voters = len(report.errors)
+    has_majority = 2 * (voter_count - missing_voters) > voter_count
+    if not has_majority:
         return Health(
             STOPPED,
-            f"writes continue, but {missing} of {voters} voters are missing, so no other master can be selected",
+            f"writes continue, but {missing_voters} of {voter_count} voters are missing, so no other master can be"
+            " selected",
         )
-    if behind or missing:
-        parts = [f"{copy.address} is not in sync" for copy in behind[:1]]
-        parts += [f"{len(behind) - 1} more are not"] if behind[1:] else []
-        parts += [f"{counted(missing, 'voter')} missing"] if missing else []
-        return Health(MISSING, f"writes continue, but {', '.join(parts)}")
+
+    copies = [copy for shard_copies in overview.shards for copy in shard_copies]
+    lagging_copies = [copy for copy in copies if not (copy.in_sync and copy.replies)]
+    problems = []
+    if lagging_copies:
+        problems.append(f"{lagging_copies[0].address} is not in sync")
+    if len(lagging_copies) > 1:
+        problems.append(f"{len(lagging_copies) - 1} more are not")
+    if missing_voters:
+        problems.append(f"{counted(missing_voters, 'voter')} missing")
+    if problems:
+        return Health(MISSING, f"writes continue, but {', '.join(problems)}")
     if report.leader is None:
         return Health(MISSING, "the voters elect a leader")
-    elections = ". Redis still selects the masters: `redbroker cluster adopt --finish`" * state.elections_by_redis
-    return Health(WELL, f"all is well: {len(copies)} copies in sync, {counted(voters, 'voter')}{elections}")
+
+    sentence = f"all is well: {len(copies)} copies in sync, {counted(voter_count, 'voter')}"
+    if state.elections_by_redis:
+        sentence += ". Redis still selects the masters: `redbroker cluster adopt --finish`"
+    return Health(WELL, sentence)
 
 
-def _lost_data(number: int, stored: Shard, copies: Sequence[Copy]) -> str:
-    """What to do if the copies with all acknowledged writes are empty; no text if they are not."""
-    complete = [copy for copy in copies if copy.address in stored.in_sync]
-    if not complete or not all(copy.empty for copy in complete):
+def _explain_stopped_writes(shard_index: int, shard: Shard, copies: Sequence[Copy], copies_needed: int) -> str:
+    """Return why a shard accepts no writes with acks=all, or an empty string if it does."""
+    if reason := _explain_lost_data(shard_index, shard, copies):
+        return reason
+    if restored_address := next((copy.address for copy in copies if copy.restored), None):
+        return (
+            f"shard {shard_index} has no master: {restored_address} has the data of other voters, as after a restored"
+            f" backup. fix: to continue with them: redbroker cluster elect {shard_index} {restored_address}"
+            " --accept-loss"
+        )
+    if not any(copy.is_master and copy.replies for copy in copies):
+        return f"shard {shard_index} has no master that replies"
+    if not any(copy.is_master and copy.in_sync for copy in copies):
+        return f"shard {shard_index} waits for its new master"
+    in_sync_count = sum(1 for copy in copies if copy.in_sync and copy.replies)
+    if in_sync_count < copies_needed:
+        return f"writes with acks=all to shard {shard_index} wait: {in_sync_count} of {copies_needed} copies in sync"
+    return ""
+
+
+def _explain_lost_data(shard_index: int, shard: Shard, copies: Sequence[Copy]) -> str:
+    """Return what to do if all copies that should have every acknowledged write are empty, else an empty string."""
+    in_sync_copies = [copy for copy in copies if copy.address in shard.in_sync]
+    if not in_sync_copies or not all(copy.empty for copy in in_sync_copies):
         return ""
-    other = next((copy.address for copy in copies if copy.replies and not copy.empty), None)
-    has = f"{other} has data, but may lack the last writes" if other else "to begin without the data"
+    address_with_data = next((copy.address for copy in copies if copy.replies and not copy.empty), None)
+    if address_with_data:
+        alternative = f"{address_with_data} has data, but may lack the last writes"
+    else:
+        alternative = "to begin without the data"
     return (
-        f"shard {number} has lost its data: {', '.join(stored.in_sync)} started empty. fix: restore a backup;"
-        f" {has}: redbroker cluster elect {number} {other or stored.master} --accept-loss"
+        f"shard {shard_index} has lost its data: {', '.join(shard.in_sync)} started empty. fix: restore a backup;"
+        f" {alternative}: redbroker cluster elect {shard_index} {address_with_data or shard.master} --accept-loss"
     )

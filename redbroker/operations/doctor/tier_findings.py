@@ -16,82 +16,101 @@ from redbroker.engine.tier.failures import read_tier
 from redbroker.engine.tier.owner import ONLY_READ, Owner
 from redbroker.engine.tier.stats import FAILURES
 from redbroker.engine.tier.status import overdue, tier_status
-from redbroker.operations.wording import age, counted, size
+from redbroker.operations.wording import counted, format_duration, format_size
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.tier.stats import Failure
 
-LATE_S = 300
-"""As in the alert TierBehind."""
+OVERDUE_S_MAX = 300
+"""For so long, records may be overdue for the bucket, as in the alert TierBehind."""
+IS_OWNER = 1
+"""The result of `Owner.compare` if this cluster owns the bucket."""
+NOT_COPIED = "new records are not copied, so Redis fills up"
 
 
 async def check_tier(engine: Engine, *, uses_bucket: bool = True) -> tuple[str, list[Finding]]:
-    """The URL of the bucket, or an empty string if the cluster has none, and what is wrong with it."""
-    stored, failures = await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix))
-    url = stored or engine.settings.tier_url or ""
-    topics = sorted((topic for topic in engine.topics.all().values() if topic.tiered), key=lambda topic: topic.name)
+    """Check tiered storage. Return the URL of the bucket, which is empty if the cluster has none, and the findings.
+
+    With `uses_bucket`, the bucket itself is tested, too.
+    """
+    stored_url, failures = await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix))
+    url = stored_url or engine.settings.tier_url or ""
+    topics = [topic for topic in engine.topics.all().values() if topic.tiered]
+    topics.sort(key=lambda topic: topic.name)
     if failures and not engine.settings.tier_url:  # this process may have no credentials, and workers know more
         uses_bucket = False
-    found = await check_bucket(engine, url) if url and uses_bucket else []
-    found += check_failures(engine, failures)
+    findings = []
+    if url and uses_bucket:
+        findings += await check_bucket(engine, url)
+    findings += check_failures(engine, failures)
     if topics:
-        found += [*check_access(engine), *check_local_retention(topics), *await check_copies(engine, topics)]
-    return url, found
+        findings += check_access(engine)
+        findings += check_local_retention(topics)
+        findings += await check_copies(engine, topics)
+    return url, findings
 
 
 async def check_bucket(engine: Engine, url: str) -> list[Finding]:
-    """Write, read and delete an object, and check that this cluster owns the bucket."""
-    loses = "new records are not copied, so Redis fills up"
+    """Write, read and delete an object, and check that this cluster owns the bucket. Return at most one finding."""
     try:
         bucket = Bucket(url)
         keeps_versions = await bucket.check()
         owner = Owner(engine.storage, MetaKeys(engine.settings.key_prefix), bucket, engine.cluster_id)
-        if (owned := await owner.compare()) != 1:
-            sentence, fix = owner.reason(owned)
-            return [
-                Finding(
-                    "note" if owned == ONLY_READ else "risk",
-                    "bucket",
-                    sentence.rstrip("."),
-                    loses,
-                    fix.removeprefix("fix: "),
-                )
-            ]
+        ownership = await owner.compare()
     except KafkaError as error:
-        sentence, _, fix = error.message.partition(". fix: ")
-        if engine.settings.tier_url:  # this process has the environment of a worker
-            return [Finding("risk", "bucket", sentence, f"{loses}, and older ones cannot be read", fix)]
+        return [_describe_bucket_error(error, has_worker_environment=bool(engine.settings.tier_url))]
+    if ownership != IS_OWNER:
+        sentence, fix = owner.reason(ownership)
         return [
             Finding(
-                "note",
-                "bucket",
-                sentence,
-                f"if workers have the same problem: {loses}",
-                f"run this command with the environment of a worker{fix and f', or {fix}'}",
+                level="note" if ownership == ONLY_READ else "risk",
+                server="bucket",
+                sentence=sentence.rstrip("."),
+                loses=NOT_COPIED,
+                fix=fix.removeprefix("fix: "),
             )
         ]
-    if not keeps_versions:
-        return []
-    return [
-        Finding(
-            "note",
-            "bucket",
-            "it keeps old versions of objects",
-            "you pay for records that are deleted",
-            "add a lifecycle rule that deletes noncurrent versions after some days",
-        )
-    ]
+    if keeps_versions:
+        return [
+            Finding(
+                level="note",
+                server="bucket",
+                sentence="it keeps old versions of objects",
+                loses="you pay for records that are deleted",
+                fix="add a lifecycle rule that deletes noncurrent versions after some days",
+            )
+        ]
+    return []
+
+
+def _describe_bucket_error(error: KafkaError, *, has_worker_environment: bool) -> Finding:
+    """Return the finding for a bucket that this process cannot use.
+
+    That is only a risk if the process has the environment of a worker. Otherwise, it may just lack the credentials.
+    """
+    sentence, _, fix = error.message.partition(". fix: ")
+    if has_worker_environment:
+        return Finding("risk", "bucket", sentence, f"{NOT_COPIED}, and older ones cannot be read", fix)
+    fixes = "run this command with the environment of a worker"
+    if fix:
+        fixes += f", or {fix}"
+    return Finding("note", "bucket", sentence, f"if workers have the same problem: {NOT_COPIED}", fixes)
 
 
 def check_failures(engine: Engine, failures: Mapping[int, Failure]) -> Iterable[Finding]:
-    """Report the errors of workers: they can have other credentials than this process."""
-    workers = {worker.node_id: f"worker {worker}" for worker in engine.workers.live()}
-    for node_id, each in failures.items():
-        sentence, _, fix = each.reason.partition("fix: ")
-        loses = f"{FAILURES.get(each.what, each.what)} in the last minutes"
-        yield Finding("risk", workers.get(node_id, f"node {node_id}"), sentence.rstrip(" .;"), loses, fix)
+    """Report the last failure of each worker, by its node id: workers can have other credentials than this process."""
+    worker_names = {worker.node_id: f"worker {worker}" for worker in engine.workers.live()}
+    for node_id, failure in failures.items():
+        sentence, _, fix = failure.reason.partition("fix: ")
+        yield Finding(
+            level="risk",
+            server=worker_names.get(node_id, f"node {node_id}"),
+            sentence=sentence.rstrip(" .;"),
+            loses=f"{FAILURES.get(failure.what, failure.what)} in the last minutes",
+            fix=fix,
+        )
 
 
 def check_access(engine: Engine) -> Iterable[Finding]:
@@ -99,50 +118,52 @@ def check_access(engine: Engine) -> Iterable[Finding]:
     for worker in engine.workers.live():
         if not dict(worker.features).get(TIER):
             yield Finding(
-                "risk",
-                f"worker {worker}",
-                "it does not use the bucket",
-                "it copies no records, so Redis fills up, and consumers cannot read older ones from it",
-                "restart it with this version and the setting tier_url",
+                level="risk",
+                server=f"worker {worker}",
+                sentence="it does not use the bucket",
+                loses="it copies no records, so Redis fills up, and consumers cannot read older ones from it",
+                fix="restart it with this version and the setting tier_url",
             )
 
 
 def check_local_retention(topics: Iterable[Topic]) -> Iterable[Finding]:
-    """Find topics whose records stay in Redis as long as in the bucket."""
-    names = [
-        topic.name
-        for topic in topics
-        if topic.copying
-        and (topic.local_retention_ms, topic.local_retention_bytes) == (topic.retention_ms, topic.retention_bytes)
-    ]
+    """Find topics whose records stay in Redis as long as in the bucket. They share one finding."""
+    names = []
+    for topic in topics:
+        has_same_time = topic.local_retention_ms == topic.retention_ms
+        has_same_size = topic.local_retention_bytes == topic.retention_bytes
+        if topic.copying and has_same_time and has_same_size:
+            names.append(topic.name)
     if names:
-        more = f" and {len(names) - 1} more" if names[1:] else ""
+        others = f" and {len(names) - 1} more" if len(names) > 1 else ""
         yield Finding(
-            "note",
-            f"topic {names[0]}{more}",
-            "Redis keeps all records that the bucket has",
-            "tiered storage saves no memory",
-            f"redbroker topic config {names[0]} --set local.retention.ms=4h",
+            level="note",
+            server=f"topic {names[0]}{others}",
+            sentence="Redis keeps all records that the bucket has",
+            loses="tiered storage saves no memory",
+            fix=f"redbroker topic config {names[0]} --set local.retention.ms=4h",
         )
 
 
 async def check_copies(engine: Engine, topics: Iterable[Topic]) -> list[Finding]:
-    """Find topics whose records should be in the bucket already."""
-    found = []
+    """Find topics with records that should have been copied to the bucket more than `OVERDUE_S_MAX` ago."""
+    findings = []
     for topic in topics:
         await bounds_of(OverRedis(engine), topic)  # opens logs that were never used
-        wanted = [(topic, number) for number in range(topic.partitions)]
-        states = await tier_status(engine.storage, engine.settings, wanted)
-        late = [overdue(state, topic, engine.settings) for state in states if not isinstance(state, KafkaError)]
-        if (longest_s := max((each.seconds for each in late), default=0)) > LATE_S:
-            behind = f"{size(sum(each.nbytes for each in late))} of {counted(topic.partitions, 'partition')}"
-            found.append(
+        partitions = [(topic, partition) for partition in range(topic.partitions)]
+        states = await tier_status(engine.storage, engine.settings, partitions)
+        backlogs = [overdue(state, topic, engine.settings) for state in states if not isinstance(state, KafkaError)]
+        longest_s = max((backlog.seconds for backlog in backlogs), default=0)
+        if longest_s > OVERDUE_S_MAX:
+            overdue_bytes = sum(backlog.nbytes for backlog in backlogs)
+            amount = f"{format_size(overdue_bytes)} of {counted(topic.partitions, 'partition')}"
+            findings.append(
                 Finding(
-                    "risk",
-                    f"topic {topic.name}",
-                    f"{behind} should be in the bucket for {age(longest_s)}",
-                    "Redis keeps these records and fills up",
-                    "redbroker tier status shows the last errors",
+                    level="risk",
+                    server=f"topic {topic.name}",
+                    sentence=f"{amount} should be in the bucket for {format_duration(longest_s)}",
+                    loses="Redis keeps these records and fills up",
+                    fix="redbroker tier status shows the last errors",
                 )
             )
-    return found
+    return findings

@@ -114,7 +114,7 @@ class Copies:
 
     async def _check_ids(self, topics: set[str]) -> None:
         """Reject topics that were created again in Kafka, after their records were read and before they are stored."""
-        ids = await self._source.topic_ids(topics)
+        ids = await self._source.load_topic_ids(topics)
         for copy in [self._copies[at] for name in ids for at in self._of_topic.get(name, ())]:
             at = copy.at
             topic_id = ids[copy.at.topic]
@@ -129,8 +129,8 @@ class Copies:
             claimed = await asyncio.gather(*map(self._claim, some))
             ready = [copy for copy in claimed if copy is not None]
             # Before the claims, another mirror could still append records that are newer than these offsets.
-            starts = await self._source.starts(copy.at for copy in ready)
-            ends = await self._source.ends(copy.at for copy in ready)
+            starts = await self._source.load_start_offsets(copy.at for copy in ready)
+            ends = await self._source.load_end_offsets(copy.at for copy in ready)
             await asyncio.gather(*(self._continue(copy, starts.get(copy.at), ends.get(copy.at)) for copy in ready))
 
     async def _claim(self, at: TopicPartition) -> PartitionCopy | None:

@@ -7,40 +7,50 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.operations.mirror.partition_copy import not_copied
+from redbroker.operations.mirror.partition_copy import count_uncopied
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.operations.mirror.source import Source
 
 
-AT_ONCE = 500
+PARTITIONS_AT_ONCE = 500
 
 
-async def records_left(engine: Engine, source: Source, topics: Mapping[str, int]) -> dict[TopicPartition, int | None]:
-    """How many records of each partition in Kafka are not copied.
+def list_partitions(partition_counts: Mapping[str, int]) -> list[TopicPartition]:
+    """Return all partitions of these topics, which are given with their numbers of partitions."""
+    return [TopicPartition(name, partition) for name, count in partition_counts.items() for partition in range(count)]
 
-    `topics` are mirrored or finished ones, with their numbers of partitions in Kafka. If a topic was created again in
-    Kafka, or has more partitions there, all records in those partitions are counted. None means that Kafka cannot
-    answer at the moment.
+
+async def count_records_left(
+    engine: Engine, source: Source, partition_counts: Mapping[str, int]
+) -> dict[TopicPartition, int | None]:
+    """Count the records of each partition in Kafka that are not copied. None means that Kafka cannot say at the moment.
+
+    `partition_counts` has mirrored or finished topics, with their numbers of partitions in Kafka. If a topic was
+    created again in Kafka, or has more partitions there, all records in those partitions are counted.
     """
-    if not topics:
+    if not partition_counts:
         return {}
-    known = engine.topics.all()
-    ids = await source.topic_ids(topics)
-    partitions = [TopicPartition(name, number) for name, count in topics.items() for number in range(count)]
-    starts = await source.starts(partitions)
-    ends = await source.ends(partitions)
+    topics = engine.topics.all()
+    kafka_ids = await source.load_topic_ids(partition_counts)
+    partitions = list_partitions(partition_counts)
+    starts = await source.load_start_offsets(partitions)
+    ends = await source.load_end_offsets(partitions)
 
-    async def count(at: TopicPartition) -> int | None:
-        if at not in starts or at not in ends:
+    async def count_partition(topic_partition: TopicPartition) -> int | None:
+        if topic_partition not in starts or topic_partition not in ends:
             return None
-        topic = known.get(at.topic)
-        if topic is not None and at.partition < topic.partitions and topic.mirrored_id == ids[at.topic]:
-            return await not_copied(engine, topic, at.partition, starts[at], ends[at])
-        return ends[at] - starts[at]
+        name, partition = topic_partition
+        start = starts[topic_partition]
+        end = ends[topic_partition]
+        topic = topics.get(name)
+        if topic is not None and partition < topic.partitions and topic.mirrored_id == kafka_ids[name]:
+            return await count_uncopied(engine, topic, partition, start, end)
+        return end - start
 
-    found: dict[TopicPartition, int | None] = {}
-    for some in split_into_chunks(partitions, AT_ONCE):
-        found.update(zip(some, await asyncio.gather(*map(count, some)), strict=True))
-    return found
+    counts: dict[TopicPartition, int | None] = {}
+    for chunk in split_into_chunks(partitions, PARTITIONS_AT_ONCE):
+        chunk_counts = await asyncio.gather(*map(count_partition, chunk))
+        counts.update(zip(chunk, chunk_counts, strict=True))
+    return counts

@@ -27,7 +27,7 @@ from redbroker.engine.metadata.topic import FINISHED
 from redbroker.operations.mirror.config_copy import COPIED, ConfigCopy
 from redbroker.operations.mirror.copies import CREATED_AGAIN, TAKEN, Copies
 from redbroker.operations.mirror.group_copy import GroupCopy
-from redbroker.operations.mirror.left import records_left
+from redbroker.operations.mirror.left import count_records_left
 from redbroker.operations.mirror.partition_copy import PartitionCopy, copied_end
 from redbroker.operations.wording import counted
 
@@ -130,15 +130,15 @@ class Mirror:
         async with self._ending():
             await self._copy_the_rest()
             await self._configs.update(self.topics, due=True)
-            await self._trim(await self._source.starts(self._copies.positions))
+            await self._trim(await self._source.load_start_offsets(self._copies.positions))
             log_ends = {at: raised(end) for at, end in (await self._log_ends()).items()}
-            for error in await self._groups.store(await self._source.committed(), log_ends):
+            for error in await self._groups.store(await self._source.load_committed_offsets(), log_ends):
                 if error.retriable:
                     raise error
                 log.warning("%s", error.message)
             known = self._engine.topics.all()
             copied = [n for n in self._matching(known) if known[n].mirror_source.startswith(f"{self._source.servers} ")]
-            ids = await self._source.topic_ids(set(copied) - self._found.keys())
+            ids = await self._source.load_topic_ids(set(copied) - self._found.keys())
             failed = {name: error for name, error in ids.items() if isinstance(error, KafkaError)}
             deleted = [name for name, error in failed.items() if error.code in GONE]
             if deleted:
@@ -161,7 +161,7 @@ class Mirror:
             await self.refresh()  # finds new partitions, and takes topics from other mirrors
             await self._copy_until(ends)
             partitions = self._copies.positions.keys()
-            newest = await self._source.ends(partitions)
+            newest = await self._source.load_end_offsets(partitions)
             if newest == ends and newest.keys() == partitions and not self._left(newest) and not self._taken:
                 return
             if grown := {at.topic for at, end in newest.items() if end > ends.get(at, end)}:
@@ -206,7 +206,7 @@ class Mirror:
 
     async def refresh(self) -> None:
         """Begin to mirror new topics and partitions, and copy what is no record."""
-        topics = await self._source.topics()
+        topics = await self._source.list_topics()
         found = self._found = {name: topics[name] for name in self._matching(topics)}
         if not found:
             self._log.add(
@@ -216,7 +216,7 @@ class Mirror:
         for name in await self._signs.renew(self.topics):
             self._reject(name, TAKEN)
         await self._take_over()
-        ids = await self._source.topic_ids(found)
+        ids = await self._source.load_topic_ids(found)
         await self._begin(sorted(found.keys() - self._rejected.keys() - self.finished), ids)
         known = self._engine.topics.all()
         self._same = {name for name in self.finished & known.keys() if known[name].mirrored_id == ids.get(name)}
@@ -226,13 +226,13 @@ class Mirror:
         for at, position in positions.items():
             if ends.get(at, position) < position:  # Redis has lost records
                 self._copies.suspend(at)
-        await self._trim(await self._source.starts(positions))
-        for error in await self._groups.store(await self._source.committed(), ends):
+        await self._trim(await self._source.load_start_offsets(positions))
+        for error in await self._groups.store(await self._source.load_committed_offsets(), ends):
             self._log.add(("group", error.code), logging.WARNING, "%s", error.message)
         await self._find_late()
         await self._configs.update(self.topics)
         followed = bool(self._ends) and not left
-        self._ends = await self._source.ends(positions)
+        self._ends = await self._source.load_end_offsets(positions)
         if followed and not self._followed and not self._finishing and self.topics:
             log.info("All records and offsets of %s are copied. New ones follow.", counted(len(self.topics), "topic"))
         elif left:
@@ -262,7 +262,7 @@ class Mirror:
     async def _find_late(self) -> None:
         """Warn of records that Kafka has got after their topic was finished."""
         finished = {name: self._found[name] for name in self.finished & self._found.keys()}
-        late = await records_left(self._engine, self._source, finished)
+        late = await count_records_left(self._engine, self._source, finished)
         for name, partitions in finished.items():
             places = [TopicPartition(name, number) for number in range(partitions)]
             if counts := [f"{late[at]} of {at}" for at in places if late.get(at)]:

@@ -141,7 +141,7 @@ class PartitionCopy:
             base += delta + 1
 
 
-async def not_copied(engine: Engine, topic: Topic, number: int, start: int, end: int) -> int:
+async def count_uncopied(engine: Engine, topic: Topic, number: int, start: int, end: int) -> int:
     """How many of the records that a partition has in Kafka are not copied. Its mirror can be finished."""
     newest = await engine.log.last_sequences(topic, number, PRODUCER_ID)
     if newest is None:  # no mirror has claimed it yet

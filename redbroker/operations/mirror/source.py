@@ -87,7 +87,7 @@ class Source:
 
     # --- topics ------------------------------------------------------------------------------------------------------
 
-    async def topics(self) -> dict[str, int]:
+    async def list_topics(self) -> dict[str, int]:
         """All topics with their numbers of partitions. Raises KafkaError if Kafka does not know them at the moment."""
         found = await self._checked(asyncio.to_thread(self._admin.list_topics, timeout=TIMEOUT_S))
         for topic in found.topics.values():
@@ -95,7 +95,7 @@ class Source:
                 raise _broker_error(topic.error)
         return {name: len(topic.partitions) for name, topic in found.topics.items() if topic.error is None}
 
-    async def topic_ids(self, names: Iterable[str]) -> dict[str, str | KafkaError]:
+    async def load_topic_ids(self, names: Iterable[str]) -> dict[str, str | KafkaError]:
         """The ids of topics. A topic that is created again has another one. Kafka before 2.8 has none."""
         wanted = list(names)
         if not wanted:
@@ -115,11 +115,11 @@ class Source:
             if entry.value is not None and entry.source != admin.ConfigSource.DEFAULT_CONFIG.value
         }
 
-    async def starts(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+    async def load_start_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
         """The first offset of each partition. Those that have no leader at the moment are missing."""
         return await self._offsets(partitions, self._kafka.admin.OffsetSpec.earliest())
 
-    async def ends(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+    async def load_end_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
         """The high watermark of each partition. Open transactions can begin before it. See also `starts`."""
         return await self._offsets(partitions, self._kafka.admin.OffsetSpec.latest())
 
@@ -174,7 +174,7 @@ class Source:
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
-    async def committed(self) -> dict[str, dict[TopicPartition, int] | KafkaError]:
+    async def load_committed_offsets(self) -> dict[str, dict[TopicPartition, int] | KafkaError]:
         """The committed offsets of all groups. They have no metadata, because librdkafka returns it incorrectly."""
         listed = await self._answer(self._admin.list_consumer_groups(request_timeout=TIMEOUT_S))
         names = sorted({group.group_id for group in listed.valid} | await self._other_groups())

@@ -18,23 +18,28 @@ MARKERS_SKIPPED_MAX = 8
 """How many transaction markers may be next to each other."""
 
 
-async def nearest_record(
+async def read_nearest_record(
     cluster: Cluster, topic: Topic, partition: int, offset: int, step: Literal[1, -1]
 ) -> Record | None:
-    """The record at an offset, or the next one in the direction of `step`. None if it cannot be read.
+    """Return the record at an offset. If a transaction marker is there, go on forward (`step` 1) or backward (-1).
 
-    One batch that cannot be decoded must not hide the records of other topics, so its error is not raised.
+    Return None if there is no record, or if it cannot be read. One batch that cannot be decoded must not hide the
+    records of other topics, so its error is not raised.
     """
     for _ in range(MARKERS_SKIPPED_MAX):
-        [result] = await cluster.read([Read(topic, partition, offset, 1)], max_bytes=1)
+        read = Read(topic, partition, offset, max_bytes=1)  # a read returns at least one batch
+        [result] = await cluster.read([read], max_bytes=1)
         if not isinstance(result, ReadResult) or not result.batches:
             return None
         stored = result.batches[0]
         try:
             header = read_header(stored.batch)
             if not header.control:
-                whole = Payload.of(stored, cluster.settings.frame_bytes_max)
-                return next(whole.since(offset), None) or (whole.record(-1) if step < 0 and header.count else None)
+                payload = Payload.decompress(stored, cluster.settings.frame_bytes_max)
+                record = next(payload.decode_from(offset), None)
+                if record is None and step < 0 and header.count:  # the last record of this batch is before the offset
+                    record = payload.decode_at(-1)
+                return record
         except (KafkaError, MemoryError):
             return None
         offset += step

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from redbroker.wire.records import BatchHeader
 
 
-BLOCK = 500
-"""Records that are decoded at once."""
+RECORDS_AT_ONCE = 500
+"""So many records are decoded in one call."""
 
 
 @dataclass
@@ -39,59 +39,68 @@ class Payload:
     """The time of all records, if the broker has set it."""
 
     @classmethod
-    def of(cls, stored: StoredBatch, bytes_max: int, records_max: float = inf) -> Payload:
-        """Decompress a batch. Raises KafkaError if it is damaged or too large."""
+    def decompress(cls, stored: StoredBatch, bytes_max: int, records_max: float = inf) -> Payload:
+        """Decompress a batch, without decoding its records. Raises KafkaError if it is damaged or too large."""
         header = read_header(stored.batch)
         if header.count > records_max:
-            raise _corrupt(f"the batch has more than {records_max:,} messages")
+            raise _build_corrupt_error(f"the batch has more than {records_max:,} messages")
         data, append_ms = read_payload(stored.batch, header, bytes_max)
         return cls(stored, header, bytes(data), append_ms)
 
     @cached_property
     def starts(self) -> array[int]:
-        """Where each record begins, and where the last one ends. Raises KafkaError if they are damaged."""
+        """The position in `data` where each record begins, and then where the last one ends.
+
+        Raises KafkaError if the sizes of the records do not add up to the size of `data`.
+        """
         data = self.data
-        end = len(self.data)
-        at = 0
+        position = 0
         starts = array("L", [0])
-        add = starts.append
+        add_start = starts.append
         try:
+            # This runs once per record. Each begins with its size, as a zigzag varint. Most records are short, so a
+            # size of one byte is decoded here: a call would take longer than all the rest.
             for _ in range(self.header.count):
-                size = data[at]
-                if size < 0x80 and not size & 1:  # most records are short, and a call takes longer than the rest
-                    at += 1 + (size >> 1)
+                first_byte = data[position]
+                if first_byte < 0x80 and not first_byte & 1:  # one byte, and not negative
+                    position += 1 + (first_byte >> 1)
                 else:
-                    size, body = read_varint(data, at)
-                    at = body + max(0, size)
-                add(at)
+                    size, body_start = read_varint(data, position)
+                    position = body_start + max(0, size)
+                add_start(position)
+            is_complete = position == len(data)
         except IndexError:
-            at = -1
-        if at != end:
-            raise _corrupt("the records have another size than it states")
+            is_complete = False
+        if not is_complete:
+            raise _build_corrupt_error("the records have another size than it states")
         return starts
 
-    def record(self, place: int) -> Record:
-        """Decode the record at a place in the batch: 0 is the first one, -1 the last. Raises KafkaError."""
-        return self._decoded(range(len(self.starts) - 1)[place], 1)[0]
+    def decode_at(self, index: int) -> Record:
+        """Decode the record at an index in the batch: 0 is the first one, -1 the last. Raises KafkaError."""
+        record_count = len(self.starts) - 1
+        index = range(record_count)[index]  # resolves a negative index, and raises IndexError for a wrong one
+        return self._decode_slice(index, count=1)[0]
 
-    def at_offset(self, offset: int) -> Record | None:
+    def find_record(self, offset: int) -> Record | None:
         """Return the record with this offset, or None if compaction has removed it."""
-        found = next(self.since(offset), None)
-        return found if found and found.offset == offset else None
+        record = next(self.decode_from(offset), None)
+        return record if record and record.offset == offset else None
 
-    def since(self, offset: int) -> Iterator[Record]:
-        """Decode the records from this offset on. Raises KafkaError if one is damaged."""
-        count = len(self.starts) - 1
-        first = bisect_left(range(count), offset, key=lambda place: self.record(place).offset)
-        for place in range(first, count, BLOCK):
-            yield from self._decoded(place, min(BLOCK, count - place))
+    def decode_from(self, offset: int) -> Iterator[Record]:
+        """Decode the records from this offset on, only as far as they are consumed. Raises KafkaError if damaged."""
+        record_count = len(self.starts) - 1
+        # Offsets can have gaps, so the index of the first record needs a binary search.
+        first_index = bisect_left(range(record_count), offset, key=lambda index: self.decode_at(index).offset)
+        for index in range(first_index, record_count, RECORDS_AT_ONCE):
+            yield from self._decode_slice(index, min(RECORDS_AT_ONCE, record_count - index))
 
-    def _decoded(self, place: int, count: int) -> list[Record]:
-        data = self.data[self.starts[place] : self.starts[place + count]]
-        base = self.stored.base_offset
+    def _decode_slice(self, first_index: int, count: int) -> list[Record]:
+        """Decode `count` records, beginning at an index in the batch."""
+        data = self.data[self.starts[first_index] : self.starts[first_index + count]]
+        base_offset = self.stored.base_offset
         first_ms = self.header.first_timestamp
-        return decode_records(data, count, base, first_ms, self.append_ms, (Record, (), ()))
+        return decode_records(data, count, base_offset, first_ms, self.append_ms, (Record, (), ()))
 
 
-def _corrupt(reason: str) -> KafkaError:
+def _build_corrupt_error(reason: str) -> KafkaError:
     return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"{reason}.")

@@ -24,18 +24,18 @@ if TYPE_CHECKING:
     from redbroker.wire.records import Record
 
 
-PAUSE_S = 30.0
+BACKOFF_S = 30.0
 """After the registry has failed, no request is sent for this time."""
-UNKNOWN_MAX = 10
-"""Unknown ids at which one `load` ends. Other binary data can begin with a zero, too."""
+UNKNOWN_IDS_MAX = 10
+"""After so many ids without a usable schema, one `load` ends. Other binary data can begin with a zero, too."""
 NAME_CHARS_MAX = 32_000_000
-"""The names of fields and enums in one value. They are in the schema, so one byte can stand for thousands."""
+"""The most characters that names of fields and enums may add to a value. One byte can stand for thousands of them."""
 PARTS = ("key", "value")
-NAMES = {"AVRO": "Avro", "PROTOBUF": "Protobuf", "JSON": "JSON Schema"}
+FORMAT_NAMES = {"AVRO": "Avro", "PROTOBUF": "Protobuf", "JSON": "JSON Schema"}
 
 
 class Decoded(NamedTuple):
-    """A key or value as JSON. `text` is the same, but a single string has no quotes."""
+    """A key or value as JSON. `text` is for people: the JSON, or for a single string, that string without quotes."""
 
     format: str
     json: bytes
@@ -43,20 +43,24 @@ class Decoded(NamedTuple):
 
 
 class SchemaValues:
-    """Decodes with the registry of the settings. Without one, it decodes nothing."""
+    """Decodes keys and values with the schema registry of the settings. Without one, it decodes nothing.
+
+    First await `load` for some records. Then the other methods decode them without a request.
+    """
 
     def __init__(self, settings: Settings, now_s: Callable[[], float] = time.monotonic) -> None:
-        self._problem = ""
+        self._problem = ""  # a sentence about what went wrong in the last loading
         self._now_s = now_s
-        self._failed_s = -math.inf
+        self._failed_at_s = -math.inf
         self._loading: asyncio.Task[None] | None = None
         self._readers: Readers | None = None
         if settings.schema_registry_url is not None:
-            from redbroker.schemas import readers, registry
+            from redbroker.schemas.readers import Readers
+            from redbroker.schemas.registry import Registry
 
-            found = registry.Registry(settings.schema_registry_url, settings.schema_registry_timeout_ms / 1000)
-            self._name = found.name
-            self._readers = readers.Readers(found, _reader_of, now_s)
+            registry = Registry(settings.schema_registry_url, settings.schema_registry_timeout_ms / 1000)
+            self._registry_name = registry.name
+            self._readers = Readers(registry, _build_reader, now_s)
 
     @property
     def is_on(self) -> bool:
@@ -64,91 +68,124 @@ class SchemaValues:
         return self._readers is not None
 
     async def load(self, records: Iterable[Record], within_s: float | None = None) -> str:
-        """Request the schemas of some records. Returns a sentence if the registry has not responded, or else "".
+        """Request the schemas that these records need and that are not known yet.
 
-        After `within_s`, the requests go on for later calls.
+        Return a sentence if the registry has failed or has not responded, or else an empty string. After `within_s`
+        this returns, but the requests go on, for later calls. Only one call loads at a time: the others wait for it,
+        and then load their own schemas. After a failure, nothing is requested for `BACKOFF_S`.
         """
         if self._readers is None:
             return ""
-        missing = Counter(
-            FromHeader(head_of(data))
-            for each in records
-            for part in PARTS
-            if (data := _part_of(each, part)) and self._readers.is_missing(data)
-        )
-        if missing and self._loading is None:
+        missing_ids = _count_missing_ids(self._readers, records)
+        if not missing_ids:
+            return ""
+        if self._loading is None:
             await asyncio.to_thread(_import_formats)
-        end_s = math.inf if within_s is None else time.monotonic() + within_s
-        while missing and self._now_s() - self._failed_s > PAUSE_S:
-            if is_own := self._loading is None or self._loading.done():
-                self._loading = asyncio.create_task(self._load(self._readers, missing))
-            assert self._loading is not None
-            await asyncio.wait([self._loading], timeout=None if within_s is None else end_s - time.monotonic())
+        deadline_s = None if within_s is None else time.monotonic() + within_s
+        while self._now_s() - self._failed_at_s > BACKOFF_S:
+            loads_own_schemas = False
+            if self._loading is None or self._loading.done():
+                self._loading = asyncio.create_task(self._load_schemas(self._readers, missing_ids))
+                loads_own_schemas = True
+            timeout_s = None if deadline_s is None else deadline_s - time.monotonic()
+            await asyncio.wait([self._loading], timeout=timeout_s)
             if not self._loading.done():
-                return f"The schema registry {self._name} has not responded yet."
-            if is_own:
+                return f"The schema registry {self._registry_name} has not responded yet."
+            if loads_own_schemas:
                 break
-        return self._problem if missing else ""
+        return self._problem
 
-    def decoded(self, record: Record, part: str) -> Decoded | None:
-        """The key or the value after `load`; None if it has no schema, or does not match it."""
-        if self._readers is None or not (data := _part_of(record, part)):
+    def decode(self, record: Record, part: str) -> Decoded | None:
+        """Decode the `part` "key" or "value" of a record. None if it has no loaded schema, or does not match it."""
+        if self._readers is None:
+            return None
+        data = _get_data_with_id(record, part)
+        if not data:
             return None
         try:
-            found: Decoded = self._readers.read(data)
+            decoded: Decoded = self._readers.read(data)
         except Exception:
             return None
-        return found
+        return decoded
 
-    def shown(self, record: Record) -> Record:
-        """The record with the text of its key and value, as far as they can be decoded."""
-        return record._replace(key=self.text(record, "key"), value=self.text(record, "value"))
+    def decode_record(self, record: Record) -> Record:
+        """Return the record with its key and value as people read them, as far as they can be decoded."""
+        return record._replace(key=self.decode_or_keep(record, "key"), value=self.decode_or_keep(record, "value"))
 
-    def text(self, record: Record, part: str) -> bytes | None:
-        """The decoded key or value, or else the same bytes."""
-        return getattr(record, part) if (found := self.decoded(record, part)) is None else found.text
+    def decode_or_keep(self, record: Record, part: str) -> bytes | None:
+        """Return the `part` "key" or "value" as people read it, or its original bytes if it cannot be decoded."""
+        decoded = self.decode(record, part)
+        return getattr(record, part) if decoded is None else decoded.text
 
-    async def _load(self, readers: Readers, missing: Counter[FromHeader]) -> None:
+    async def _load_schemas(self, readers: Readers, missing_ids: Counter[FromHeader]) -> None:
+        """Request these schemas, the most frequent first, until `UNKNOWN_IDS_MAX` of them were unknown or unusable.
+
+        A failure is kept in `_problem`. If the registry is unavailable, the backoff begins.
+        """
         from redbroker.schemas.registry import UnavailableError, UnreadableError
 
         self._problem = ""
-        unknown = 0
+        unknown_count = 0
         try:
-            for head, _ in missing.most_common():
-                if unknown < UNKNOWN_MAX and readers.is_missing(head):
-                    try:
-                        unknown += not await readers.load(head)
-                    except UnreadableError as error:  # only this schema is not shown
-                        self._problem = f"{error}."
-                        unknown = unknown + 1
-                        readers.give_up(head, "cannot be used")
+            for schema_id, _ in missing_ids.most_common():
+                if unknown_count >= UNKNOWN_IDS_MAX or not readers.is_missing(schema_id):
+                    continue
+                try:
+                    if not await readers.load(schema_id):
+                        unknown_count += 1
+                except UnreadableError as error:  # only this schema is not shown
+                    self._problem = f"{error}."
+                    unknown_count += 1
+                    readers.give_up(schema_id, "cannot be used")
         except (UnavailableError, ImportError) as error:
-            self._problem, self._failed_s = f"{error}.", self._now_s()
+            self._problem = f"{error}."
+            self._failed_at_s = self._now_s()
 
 
-def _part_of(record: Record, part: str) -> bytes | None:
-    """The key or the value, beginning with its id if it has one."""
+def _count_missing_ids(readers: Readers, records: Iterable[Record]) -> Counter[FromHeader]:
+    """Return each schema id that is not loaded yet, and how many keys and values of these records have it."""
+    missing_ids = Counter[FromHeader]()
+    for record in records:
+        for part in PARTS:
+            data = _get_data_with_id(record, part)
+            if data and readers.is_missing(data):
+                missing_ids[FromHeader(head_of(data))] += 1
+    return missing_ids
+
+
+def _get_data_with_id(record: Record, part: str) -> bytes | None:
+    """Return the `part` "key" or "value" of a record. If its schema id is in a header, that is put in front of it."""
     data = getattr(record, part)
-    return with_id(data if data is None else bytes(data), record.headers, part)
+    if data is not None:
+        data = bytes(data)
+    return with_id(data, record.headers, part)
 
 
-def _chars(value: object) -> int:
-    """The length of all keys and texts in a plain value."""
+def _count_characters(value: object) -> int:
+    """Add up the lengths of all strings in nested dicts and lists, including the keys."""
     if isinstance(value, dict):
-        return sum(map(_chars, value)) + sum(map(_chars, value.values()))
-    return sum(map(_chars, value)) if isinstance(value, list) else len(value) if isinstance(value, str) else 0
+        return sum(map(_count_characters, value.keys())) + sum(map(_count_characters, value.values()))
+    if isinstance(value, list):
+        return sum(map(_count_characters, value))
+    if isinstance(value, str):
+        return len(value)
+    return 0
 
 
 def _import_formats() -> None:
-    """Import what `_reader_of` needs. That must not count as time in which the registry has not responded."""
+    """Import what `_build_reader` needs. That must not count as time in which the registry has not responded."""
     from redbroker.schemas import avro, json_schema, protobuf, protobuf_values  # noqa: F401
 
-    for kind in (avro.Avro, json_schema.JsonSchema, protobuf.Protobuf):
+    for schema_class in (avro.Avro, json_schema.JsonSchema, protobuf.Protobuf):
         with contextlib.suppress(ImportError):  # it is reported if a record needs it
-            kind()
+            schema_class()  # imports the library of this format
 
 
-def _reader_of(written: Written) -> Reader:
+def _build_reader(schema: Written) -> Reader:
+    """Return a function that converts data, written with this schema of the registry, to a `Decoded`.
+
+    That function raises if the data does not match, or if its JSON would be too large.
+    """
     from pydantic_core import from_json, to_json
 
     from redbroker.schemas.avro import Avro
@@ -156,19 +193,22 @@ def _reader_of(written: Written) -> Reader:
     from redbroker.schemas.protobuf import Protobuf
     from redbroker.schemas.protobuf_values import plain_of
 
-    formats: dict[str, Callable[[], Schema]] = {"AVRO": Avro, "PROTOBUF": Protobuf, "JSON": JsonSchema}
-    name = NAMES[written.format]
-    read = formats[written.format]()._reader(written)
+    schema_classes: dict[str, Callable[[], Schema]] = {"AVRO": Avro, "PROTOBUF": Protobuf, "JSON": JsonSchema}
+    format_name = FORMAT_NAMES[schema.format]
+    deserialize = schema_classes[schema.format]()._reader(schema)
 
-    def reader(data: bytes) -> Decoded:
-        if written.format == "JSON":
+    def decode(data: bytes) -> Decoded:
+        if schema.format == "JSON":
             value = from_json(check_json(data), allow_inf_nan=False)
-            text = data
+            json = data
         else:
-            value = plain_of(read(data)) if written.format == "PROTOBUF" else read(data)
-            if _chars(value) > NAME_CHARS_MAX + len(data):
+            value = deserialize(data)
+            if schema.format == "PROTOBUF":
+                value = plain_of(value)
+            if _count_characters(value) > NAME_CHARS_MAX + len(data):
                 raise ValueError("its names are too long")
-            text = to_json(value, bytes_mode="base64", inf_nan_mode="strings")
-        return Decoded(name, text, value.encode() if isinstance(value, str) else text)
+            json = to_json(value, bytes_mode="base64", inf_nan_mode="strings")
+        text = value.encode() if isinstance(value, str) else json
+        return Decoded(format_name, json, text)
 
-    return reader
+    return decode

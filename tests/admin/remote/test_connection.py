@@ -11,6 +11,7 @@ import pytest
 from redbroker.admin.remote import connection
 from redbroker.admin.remote.producer import PortProducer
 from redbroker.admin.remote.through_port import ThroughPort
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.quotas import overdrawn
 from redbroker.remote import brokers, channel, login
@@ -235,7 +236,7 @@ async def test_another_worker_continues_if_one_hangs_or_is_killed(
                 first.process.send_signal(signal.SIGCONT)  # now it appends its copy of the batch
             second.process.kill()
             await producer.send("orders", b"killed", key=b"k", headers=())
-            bounds = await port.bounds(topic, range(topic.partitions))
+            bounds = await port.load_bounds(topic, range(topic.partitions))
     assert sum(each.high_watermark for each in bounds if not isinstance(each, KafkaError)) == 3
 
 
@@ -254,13 +255,13 @@ async def test_one_holder_marks_letters_and_only_those_that_exist(teams: Teams) 
             return await port.connection.ask("mark_resent", topic="a.marked", holder=holder, letters=letters, **fields)
 
         assert (await mark("first")).wait_ms == 0 < (await mark("second", 0)).wait_ms
-        assert await port.connection.report("topic.resent", "a.marked") == [""] * 4
+        assert await port.connection.load_report(catalog.TOPIC_RESENT, "a.marked") == [""] * 4
         await mark("first", release=True)
         assert (await mark("second", -1, 0, 1, 2**62)).wait_ms == 0
-        assert await port.connection.report("topic.resent", "a.marked") == ["", "0-0", "", ""]
+        assert await port.connection.load_report(catalog.TOPIC_RESENT, "a.marked") == ["", "0-0", "", ""]
         assert (await mark("second", *range(1_001))).error_code == ErrorCode.INVALID_REQUEST
         for ranges in ([(4, 0, 1)], [(0, -1, 1)], [(1, 0, 1)] * 2):
             with raises_code(ErrorCode.INVALID_REQUEST):
-                await port.connection.report("topic.counts", "a.marked", ranges)
+                await port.connection.load_report(catalog.TOPIC_COUNTS, "a.marked", ranges)
         with raises_code(ErrorCode.UNSUPPORTED_VERSION):
-            await port.connection.report("topic.later", "a.marked")
+            await port.connection.load_report(catalog.Report("topic.later"), "a.marked")

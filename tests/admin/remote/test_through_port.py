@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry, TopicPartition, blocking
-from redbroker.admin.reports.applications import applications_of
+from redbroker.admin.reports.applications import get_application_store
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
@@ -272,7 +272,7 @@ def test_the_state_of_a_stream_application_is_protected(teams: Teams) -> None:
         app = RedBroker(teams.storage.url, application_id="c.counter")
         app.stream("a.visits", value=str).group_by_key().count(store="counts")
         async with app, Engine.open(Settings(storage_url=teams.storage.url)) as engine:
-            await until(lambda: applications_of(engine).read("c.counter"))
+            await until(lambda: get_application_store(engine).read("c.counter"))
 
     alice = teams.user("alice")
     alice.out("topic create a.visits -p 1")

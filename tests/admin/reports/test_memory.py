@@ -10,7 +10,7 @@ import pytest
 from redbroker import RedBroker, tumbling
 from redbroker.admin.reports import memory
 from redbroker.admin.reports.applications import described
-from redbroker.admin.reports.memory import OUTBOX, store_sizes
+from redbroker.admin.reports.memory import OUTBOX, measure_stores
 from redbroker.engine import Engine
 from redbroker.engine.redis.permissions import acl_rules
 from redbroker.engine.streams import stored_state
@@ -44,10 +44,10 @@ async def test_stores_count_with_windows_timers_and_references(valkey: Server, m
         await until_settled(app)
         engine = app.connection.engine
         application = await described(engine, "shop")
-        exact = {row["store"]: row for row in await store_sizes(engine, application)}
+        exact = {row["store"]: row for row in await measure_stores(engine, application)}
         monkeypatch.setattr(stored_state, "KEYS_MAX", 10)
         monkeypatch.setattr(stored_state, "PAGE_KEYS", 1)
-        sampled = {row["store"]: row for row in await store_sizes(engine, application)}
+        sampled = {row["store"]: row for row in await measure_stores(engine, application)}
         assert sum(row["memory_bytes"] for row in exact.values()) == pytest.approx(real(valkey, "rb:{s:*"), rel=0.02)
     assert not any(row["estimated"] for row in exact.values())
     assert (exact["seconds"]["keys"], exact["named"]["keys"], exact[OUTBOX]["keys"]) == (435, 200, None)

@@ -13,9 +13,9 @@ from redbroker import Admin, Connection, Producer, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.console.pages.dead_letters import offsets_of, offsets_text
 from redbroker.engine.log.log import Append
-from redbroker.operations.dead_letters.letters import cause_kind, recent, span_of
+from redbroker.operations.dead_letters.letters import generalize_cause, read_recent, resolve_span
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
-from redbroker.operations.dead_letters.retries import waiting_retries
+from redbroker.operations.dead_letters.retries import find_waiting_retries
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.records.reader import Reader
 from redbroker.security.acls import Operation, ResourceType
@@ -50,9 +50,9 @@ async def orders(connection: Connection) -> list[tuple[bytes, dict[str, Any]]]:
     """The values and headers in `orders`."""
     topic = connection.engine.topics.all()["orders"]
     found = []
-    reader = Reader(OverRedis(connection.engine), topic, *await span_of(OverRedis(connection.engine), topic, ()))
-    while not reader.done:
-        found += [(bytes(record.value or b""), dict(record.headers)) for _, record in await reader.more()]
+    reader = Reader(OverRedis(connection.engine), topic, *await resolve_span(OverRedis(connection.engine), topic, ()))
+    while not reader.is_done:
+        found += [(bytes(record.value or b""), dict(record.headers)) for _, record in await reader.read_records()]
     return found
 
 
@@ -93,7 +93,7 @@ def test_new_dead_letters_are_a_problem_until_they_are_resent(site: Site) -> Non
 
 def test_all_letters_with_one_cause_are_resent_once_by_many_requests(site: Site, tab: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("redbroker.console.pages.resending.REQUEST_S", 0.0)
-    monkeypatch.setattr("redbroker.operations.dead_letters.resending.PORTION", 1)
+    monkeypatch.setattr("redbroker.operations.dead_letters.resending.CHUNK_SIZE", 1)
     site.run(fill)
     tab.goto("/dead-letters/orders.dlq")
     tab.locator("#causes tbody tr").first.get_by_role("link", name="resend").click()
@@ -146,11 +146,11 @@ def test_the_newest_letters_of_many_are_read_in_their_order(site: Site) -> None:
     async def work(connection: Connection) -> None:
         await fill(connection, 200)
         topic = connection.engine.topics.all()["orders.dlq"]
-        _, ends = await span_of(OverRedis(connection.engine), topic, ())
-        found = await recent(OverRedis(connection.engine), topic, ends, 150, 10)
+        _, ends = await resolve_span(OverRedis(connection.engine), topic, ())
+        found = await read_recent(OverRedis(connection.engine), topic, ends, 150, 10)
         assert [each.history.offset for each in found.letters] == list(range(199, 49, -1))
-        assert found.ends_after(100) == {0: 50, 1: 50}
-        assert found.ends_after(150) == {0: 25, 1: 25}
+        assert found.find_ends_after(100) == {0: 50, 1: 50}
+        assert found.find_ends_after(150) == {0: 25, 1: 25}
 
     site.run(work)
 
@@ -168,7 +168,7 @@ def test_messages_that_wait_for_a_retry_are_shown(site: Site) -> None:
         async with app:
             await app.send("visits", "home", key="ann")
             await asyncio.wait_for(failed.wait(), 20)
-            while not await waiting_retries(connection.engine):
+            while not await find_waiting_retries(connection.engine):
                 await connection.engine.topics.reload()
                 await asyncio.sleep(0.05)
 
@@ -201,9 +201,9 @@ def test_two_processes_do_not_resend_at_the_same_time(site: Site) -> None:
 
 
 def test_causes_are_grouped_without_what_differs() -> None:
-    same = {cause_kind(f"ValueError: no order {number} at 2026-01-31T12:0{number}") for number in range(9)}
+    same = {generalize_cause(f"ValueError: no order {number} at 2026-01-31T12:0{number}") for number in range(9)}
     assert same == {"ValueError: no order … at …"}
-    assert cause_kind("HTTPStatusError: 404 for http://a/b/17") == "HTTPStatusError: 404 for …"
+    assert generalize_cause("HTTPStatusError: 404 for http://a/b/17") == "HTTPStatusError: 404 for …"
 
 
 def test_positions_in_urls_are_bounded() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer
 from redbroker.admin.positions import Position
-from redbroker.admin.reports.applications import applications_of
+from redbroker.admin.reports.applications import get_application_store
 from redbroker.base.errors import UsageError
 from redbroker.console.pages.group_changes import partition_numbers, position_of
 from redbroker.engine.groups.offsets import Commit
@@ -120,7 +120,7 @@ def test_retry_topics_and_stream_applications_are_left_alone(site: Site) -> None
     shown = site.text("/group/seek?name=billing&to=start")
     assert "These topics are not moved, because they only contain retries: orders.billing.retry-1." in shown
     assert "Move 2 partitions" in shown
-    site.run(lambda connection: applications_of(connection.engine).change("billing", lambda _: b"{}"))
+    site.run(lambda connection: get_application_store(connection.engine).change("billing", lambda _: b"{}"))
     shown = site.text("/group/seek?name=billing&to=start")
     assert "billing is a stream application" in shown
     assert "fix: redbroker streams reset billing --to start" in shown

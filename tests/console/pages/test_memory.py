@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 
-from redbroker.operations.wording import size
+from redbroker.operations.wording import format_size
 from tests.admin.reports.test_memory import fill, real
 from tests.console.visitors import Person, acl, store, text_of, with_acls
 from tests.support.servers import Server
@@ -13,7 +13,7 @@ from tests.support.servers import Server
 
 def test_each_visitor_sees_the_memory_of_what_they_may_describe(valkey: Server) -> None:
     asyncio.run(fill(valkey.url))
-    delayed, whole = (size(real(valkey, each)) for each in ("rb:{mails:*:delayed*", "rb:{mails:*"))
+    delayed, whole = (format_size(real(valkey, each)) for each in ("rb:{mails:*:delayed*", "rb:{mails:*"))
     with with_acls(valkey) as site:
         store(site, acls=acl("ann", "describe", topic="orders") | acl("bob", "describe", cluster=True))
         root, ann, bob = (Person(site, name) for name in ("root", "ann", "bob"))
@@ -22,10 +22,13 @@ def test_each_visitor_sees_the_memory_of_what_they_may_describe(valkey: Server) 
         assert {"/queues/mails", "/topics/orders/groups"} <= links
         assert {root.get(link).status_code for link in links} == {200}
         [row] = ann.rows("/memory")
-        assert row.startswith(f"records orders {size(real(valkey, 'rb:{orders:*'))}")
+        assert row.startswith(f"records orders {format_size(real(valkey, 'rb:{orders:*'))}")
         assert "used by Redis" not in ann.get("/memory").text
         without_names = text_of(bob.get("/memory"))
         assert f"delayed jobs {delayed}" in without_names and not re.search("mails|orders|exports", without_names)
         assert re.search(f"mails .*{whole} .*orders", text_of(root.get("/topics?sort=-memory")))
         assert f"memory {whole}" in text_of(root.get("/topics/mails"))
-        assert size(real(valkey, "rb:{mails:0}*")) in text_of(root.get("/topics/mails/partitions")).split("epoch")[1]
+        assert (
+            format_size(real(valkey, "rb:{mails:0}*"))
+            in text_of(root.get("/topics/mails/partitions")).split("epoch")[1]
+        )

@@ -25,7 +25,7 @@ from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.workers import Workers
 from redbroker.engine.redis.checks import Finding, check_server
-from redbroker.operations.doctor.exposure import ending_certificates
+from redbroker.operations.doctor.exposure import find_expiring_certificates
 from redbroker.operations.doctor.findings import STOPS_ALL
 from redbroker.operations.doctor.quorum_health import Health
 from redbroker.settings.config import Settings
@@ -217,7 +217,7 @@ def test_a_team_learns_that_the_cluster_has_a_fault_but_not_where() -> None:
 
 def test_an_expired_certificate_is_a_problem() -> None:
     now_s = time.time()
-    ends = ending_certificates({"a:9092": now_s - 1, "b:9092": now_s + 86_500, "c:9092": now_s + 86_400 * 90})
+    ends = find_expiring_certificates({"a:9092": now_s - 1, "b:9092": now_s + 86_500, "c:9092": now_s + 86_400 * 90})
     found = problems([], None, [], [], certificates=ends)
     assert [(each.level, each.sentence) for each in found] == [
         ("bad", "The certificate of worker a:9092 has expired"),

@@ -33,7 +33,7 @@ from redbroker.console.hosting.serving import serve
 from redbroker.console.pages import acls, quotas, users
 from redbroker.engine import Engine
 from redbroker.engine.metadata.security import Security
-from redbroker.operations.acls import word_of
+from redbroker.operations.acls import format_as_word
 from redbroker.security.acls import AclBinding
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
@@ -87,7 +87,9 @@ def test_each_route_needs_the_right_of_its_kafka_request(valkey: Valkey) -> None
     assert {each.partition("?")[0] for each in APIS} == {
         f"{method} {route.path}" for route in routes for method in (route.methods or set()) - {"HEAD"}
     }
-    operations = [word_of(right.operation) for right in Permission if right.resource_type is ResourceType.CLUSTER]
+    operations = [
+        format_as_word(right.operation) for right in Permission if right.resource_type is ResourceType.CLUSTER
+    ]
     granted = {field: "" for each in operations for field in acl(each, each, cluster=True)}
     rules = AclRules(map(AclBinding.unpack, granted))
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.operations.doctor.interpreter import describe
+from redbroker.operations.doctor.interpreter import describe_interpreter
 
 PYENV = "'--prefix=/home/me/.pyenv/versions/3.12.1' '--enable-shared' 'LDFLAGS=-L/home/me/.pyenv/versions/3.12.1/lib'"
 
 
 def test_a_build_by_pyenv_is_named_with_the_command_that_replaces_it() -> None:
-    assert describe("3.12.1", PYENV) == (
+    assert describe_interpreter("3.12.1", PYENV) == (
         "3.12.1, built without optimizations: a worker needs up to a fifth more processor time; fix:"
         " PYTHON_CONFIGURE_OPTS=--enable-optimizations pyenv install --force 3.12.1"
     )
@@ -27,4 +27,4 @@ def test_a_build_by_pyenv_is_named_with_the_command_that_replaces_it() -> None:
     ],
 )
 def test_other_builds_are_not(options: str) -> None:
-    assert describe("3.12.1", options) == "3.12.1"
+    assert describe_interpreter("3.12.1", options) == "3.12.1"

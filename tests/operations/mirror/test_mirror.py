@@ -30,7 +30,7 @@ from redbroker.operations.mirror import mirror as module
 from redbroker.operations.mirror.group_copy import GroupCopy
 from redbroker.operations.mirror.mirror import Mirror
 from redbroker.operations.mirror.source import Source
-from redbroker.operations.mirror.status import status
+from redbroker.operations.mirror.status import load_status
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.background import running
@@ -166,7 +166,7 @@ async def test_many_new_topics_are_assigned_together(
     monkeypatch.setattr(source, "read_from", counted)
     monkeypatch.setattr(here.topics, "create", noted)
     try:
-        await source.topic_ids(there.topics.all())  # the worker reads the topics that it does not know
+        await source.load_topic_ids(there.topics.all())  # the worker reads the topics that it does not know
         async with running(mirror.run):
             await until(lambda: 12 in assigned, 60)
     finally:
@@ -650,7 +650,7 @@ async def test_topics_can_have_more_partitions_on_either_side(
     await asyncio.sleep(0.3)
     source = Source(running_kafka.address, {})
     try:
-        found = await status(here, source)
+        found = await load_status(here, source)
     finally:
         await source.close()
     assert [(row["topic"], row["records_left"]) for row in found["topics"]] == [("orders", 2), ("paid", 4)]

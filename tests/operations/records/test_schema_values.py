@@ -175,14 +175,14 @@ async def test_a_registry_that_has_failed_is_requested_again_later(registry: Htt
     assert "is unavailable" in await values.load(records(data))
     now_s += schema_values.PAUSE_S + 1
     assert not await values.load(records(data))
-    assert values.text(*records(data), "value") == b'{"id":1,"cents":5}'
+    assert values.decode_or_keep(*records(data), "value") == b'{"id":1,"cents":5}'
 
 
 async def test_other_binary_data_causes_few_requests(registry: HttpRegistry) -> None:
     data = avro_bytes(registry.client, {"id": 1, "cents": 5}, ORDER)
     values = SchemaValues(Settings(schema_registry_url=registry.url))
     assert not await values.load(records(*(number.to_bytes(5) for number in range(100, 1_000)), data, data))
-    assert values.decoded(*records(data), "value") is not None
+    assert values.decode(*records(data), "value") is not None
     assert sum("/ids/" in each for each in registry.requests) == 1 + schema_values.UNKNOWN_MAX
 
 
@@ -194,4 +194,4 @@ async def test_a_value_whose_names_are_too_long_stays_bytes(
     found = records(*(avro_bytes(registry.client, {"all": ["A" * 100] * count}, schema) for count in (9, 11)))
     values = SchemaValues(Settings(schema_registry_url=registry.url))
     await values.load(found)
-    assert [values.decoded(each, "value") is None for each in found] == [False, True]
+    assert [values.decode(each, "value") is None for each in found] == [False, True]

@@ -1,0 +1,64 @@
+"""The name and the type of each report. Pass one of these constants to `Cluster.load_report`.
+
+A report whose name begins with `topic.`, `group.`, `queue` or `transaction.` is about the one that the caller names.
+The types are imported only for the type checker, so a command that asks a worker does not load the code of reports.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports.groups import GroupOffsets, GroupSnapshot
+    from redbroker.admin.reports.lag import LagRow
+    from redbroker.admin.reports.memory import MemoryReport
+    from redbroker.admin.reports.queues import JobPage, QueueRow, QueueSnapshot
+    from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
+    from redbroker.admin.reports.transactions import AbortableTransaction, TransactionRow, TransactionSnapshot
+    from redbroker.admin.reports.work import WorkRow
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True)
+class Report(Generic[Result]):
+    """A report that a caller can ask for. `Result` is the type of its JSON value."""
+
+    name: str
+    """The name in the request to a worker."""
+
+
+TOPIC_APPLICATIONS: Report[list[TopicReader]] = Report("topic.applications")
+TOPIC_BOUNDS: Report[list[BoundsRow | BoundsErrorRow]] = Report("topic.bounds")
+TOPIC_BUCKET_BYTES: Report[list[int] | None] = Report("topic.bucket_bytes")
+"""The bytes of each partition in the bucket, or None if the topic is not tiered."""
+TOPIC_CONFIGS: Report[TopicConfigs] = Report("topic.configs")
+TOPIC_COUNTS: Report[list[int]] = Report("topic.counts")
+"""The number of records in each of the requested ranges."""
+TOPIC_PARTITIONS: Report[list[PartitionState]] = Report("topic.partitions")
+TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
+"""The offsets of the resent dead letters of each partition, in the format of `OffsetRanges`."""
+TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
+
+# Where the type of these allows None, it means that the group or the queue does not exist.
+GROUP_IS_APPLICATION: Report[bool] = Report("group.is_application")
+GROUP_HIDDEN_RETRIES: Report[dict[str, int]] = Report("group.hidden_retries")
+"""The number of waiting records in each retry topic that the reader may not read. It needs the option `topic`."""
+GROUP_LAG: Report[list[LagRow] | None] = Report("group.lag")
+GROUP_OFFSETS: Report[GroupOffsets | None] = Report("group.offsets")
+GROUP_REQUIRE_EMPTY: Report[None] = Report("group.require_empty")
+"""Only a check: loading it raises NON_EMPTY_GROUP if the group has members."""
+GROUP_SNAPSHOT: Report[GroupSnapshot | None] = Report("group.snapshot")
+ALL_GROUPS_LAG: Report[list[LagRow]] = Report("groups.lag")
+
+QUEUE_SNAPSHOT: Report[QueueSnapshot | None] = Report("queue")
+QUEUE_JOBS: Report[JobPage | None] = Report("queue.jobs")
+"""A page of jobs. It takes the options `state`, `after` and `limit`."""
+ALL_QUEUES: Report[list[QueueRow]] = Report("queues")
+
+MEMORY: Report[MemoryReport] = Report("memory")
+
+TRANSACTION_ABORTABLE: Report[AbortableTransaction] = Report("transaction.abortable")
+TRANSACTION_SNAPSHOT: Report[TransactionSnapshot] = Report("transaction.snapshot")
+ALL_TRANSACTIONS: Report[list[TransactionRow]] = Report("transactions.rows")

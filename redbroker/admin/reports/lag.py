@@ -1,0 +1,110 @@
+"""Reports about how far groups are behind, with one row for each group and topic."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, TypedDict
+
+from redbroker.base.errors import KafkaError, raised
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports import Question
+    from redbroker.engine import Engine
+    from redbroker.engine.groups.lag import GroupLag
+
+
+class LagRow(TypedDict):
+    """The lag of a group in one topic. If it is unknown, `lag` and `lag_s` are None, and `error` has the reason."""
+
+    group: str
+    state: str
+    topic: str | None
+    """None if the group reads no topic, or cannot be read."""
+    lag: int | None
+    """The number of records from the committed offsets, or the log start, to the high watermarks."""
+    lag_s: float | None
+    """The age of the oldest of these records."""
+    error: str | None
+
+
+async def load_group_lag(engine: Engine, request: Question) -> list[LagRow] | None:
+    """Return the rows of the requested group, or None if it does not exist."""
+    [group_lag] = await engine.lags.read([request.name])
+    rows = _build_visible_rows(request.name, raised(group_lag), request)
+    return _redact_errors(rows, request) or None
+
+
+async def load_all_lags(engine: Engine, request: Question) -> list[LagRow]:
+    """Return the rows of all groups that the reader may see. A group that cannot be read has a row with the error."""
+    groups = await engine.groups.list()
+    states = {group.name: group.state for group in groups if request.sees_group(group.name)}
+    group_lags = await engine.lags.read(list(states))
+    rows: list[LagRow] = []
+    for name, group_lag in zip(states, group_lags, strict=True):
+        if isinstance(group_lag, KafkaError):
+            row = _build_zero_row(name, states[name], topic=None)
+            rows.append(_with_error(row, str(group_lag)))
+        else:
+            rows += _build_visible_rows(name, group_lag, request)
+    return _redact_errors(rows, request)
+
+
+def build_lag_rows(name: str, group_lag: GroupLag) -> list[LagRow]:
+    """Sum up the lag of a group's partitions into one row for each topic.
+
+    A group that reads no topic has one row without a topic, and a group that does not exist has no row. If one
+    partition cannot be read, the row of its topic has that error instead of a lag.
+    """
+    if group_lag.group is None:
+        return []
+    state = group_lag.group.state
+    rows: dict[str, LagRow] = {}
+    for (topic, _), lag in group_lag.partitions.items():
+        if topic not in rows:
+            rows[topic] = _build_zero_row(name, state, topic)
+        row = rows[topic]
+        if isinstance(lag, KafkaError):
+            rows[topic] = _with_error(row, str(lag))
+        elif row["lag"] is not None and row["lag_s"] is not None:
+            row["lag"] += lag.records
+            row["lag_s"] = max(row["lag_s"], round(lag.seconds, 1))
+    if not rows:
+        return [_build_zero_row(name, state, topic=None)]
+    return list(rows.values())
+
+
+def drop_hidden_topics(group_lag: GroupLag, request: Question) -> GroupLag:
+    """Return the lag of a group without the partitions of topics that the reader may not see."""
+    visible_lags = {
+        partition: lag for partition, lag in group_lag.partitions.items() if request.sees_topic(partition.topic)
+    }
+    return group_lag._replace(partitions=visible_lags)
+
+
+def _build_visible_rows(name: str, group_lag: GroupLag, request: Question) -> list[LagRow]:
+    """Return a group's rows for the topics that the reader may see. If all are hidden, the lag is unknown, not 0."""
+    visible_lag = drop_hidden_topics(group_lag, request)
+    rows = build_lag_rows(name, visible_lag)
+    if group_lag.partitions and not visible_lag.partitions:
+        return [_with_error(row, "it reads only topics that you may not describe") for row in rows]
+    return rows
+
+
+def _build_zero_row(name: str, state: str, topic: str | None) -> LagRow:
+    """Return the row of a group that is not behind."""
+    return {"group": name, "state": state, "topic": topic, "lag": 0, "lag_s": 0.0, "error": None}
+
+
+def _with_error(row: LagRow, error: str) -> LagRow:
+    """Return a copy of a row whose lag is unknown because of this error."""
+    return {**row, "lag": None, "lag_s": None, "error": error}
+
+
+def _redact_errors(rows: Iterable[LagRow], request: Question) -> list[LagRow]:
+    """Return the rows with error messages that leave out what the reader may not know."""
+    redacted_rows: list[LagRow] = []
+    for row in rows:
+        if row["error"]:
+            row = {**row, "error": request.shown(row["error"])}
+        redacted_rows.append(row)
+    return redacted_rows
