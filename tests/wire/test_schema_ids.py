@@ -64,4 +64,4 @@ async def test_commands_and_the_console_read_it() -> None:
         record = written(registry.client, "protobuf")
         values = SchemaValues(Settings(schema_registry_url=registry.url))
         assert not await values.load([record])
-    assert values.shown(record)[2:4] == (b'{"id":1,"cents":0}', b'{"id":2,"cents":5}')
+    assert values.decode_record(record)[2:4] == (b'{"id":1,"cents":0}', b'{"id":2,"cents":5}')

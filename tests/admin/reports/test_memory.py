@@ -164,4 +164,5 @@ def test_all_masters_of_a_cluster_count(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize(("exact", "expected"), [(300, [300, 600, 100, 0]), (1_500, [450, 450, 100, 0])])
 def test_estimates_never_exceed_what_redis_uses(exact: int, expected: list[int]) -> None:
     parts = [memory.Part("records", "orders", exact), memory.Part("results", "mails", 1_500, estimated=True)]
-    assert [each.memory_bytes for each in memory._with_rest(parts, used=1_000, overhead=100)] == expected
+    fitted = memory._fit_to_used_memory(parts, used_bytes=1_000, overhead_bytes=100)
+    assert [each.memory_bytes for each in fitted] == expected

@@ -139,7 +139,7 @@ def test_with_1000_tasks_a_page_has_50_and_does_not_wait_for_the_stores(
         async with Producer(connection) as producer:
             await producer.send("clicks", b"1", partition=777)
 
-    monkeypatch.setattr(stores, "store_sizes", slow)
+    monkeypatch.setattr(stores, "measure_stores", slow)
     monkeypatch.setattr(stores, "WAIT_S", 0.01)
     site.run(declare)
     text = site.text(PAGE)

@@ -14,7 +14,7 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.redis import discovery, replicas_in_sync
 from redbroker.engine.redis.replicas import Replica
 from redbroker.engine.storage import Address
-from redbroker.operations.doctor.findings import rule_of
+from redbroker.operations.doctor.findings import describe_acks_all
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.redis.replicated import accepted, put, rejected, stopped
@@ -40,13 +40,13 @@ async def test_a_refusal_names_the_line_with_which_writes_continue_in_every_proc
         async with Engine.open(settings) as engine, Engine.open(settings) as operator:
             await accepted(engine)
             one.kill()
-            for text in (await refusal(engine), rule_of(engine.durability)):
+            for text in (await refusal(engine), describe_acks_all(engine.durability)):
                 assert "writes stop while a copy is missing" in text
                 assert SET in text
             await operator.topics.configs.change_broker({"min.insync.replicas": "2"})
             await accepted(engine)
             other.kill()
-            for text in (await refusal(engine), rule_of(engine.durability)):
+            for text in (await refusal(engine), describe_acks_all(engine.durability)):
                 assert "writes continue with 2 of 3 copies" in text
                 assert UNSET in text
 

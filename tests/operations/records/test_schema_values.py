@@ -173,7 +173,7 @@ async def test_a_registry_that_has_failed_is_requested_again_later(registry: Htt
     assert "is unavailable" in await values.load(records(data))
     registry.fault = None
     assert "is unavailable" in await values.load(records(data))
-    now_s += schema_values.PAUSE_S + 1
+    now_s += schema_values.BACKOFF_S + 1
     assert not await values.load(records(data))
     assert values.decode_or_keep(*records(data), "value") == b'{"id":1,"cents":5}'
 
@@ -183,7 +183,7 @@ async def test_other_binary_data_causes_few_requests(registry: HttpRegistry) -> 
     values = SchemaValues(Settings(schema_registry_url=registry.url))
     assert not await values.load(records(*(number.to_bytes(5) for number in range(100, 1_000)), data, data))
     assert values.decode(*records(data), "value") is not None
-    assert sum("/ids/" in each for each in registry.requests) == 1 + schema_values.UNKNOWN_MAX
+    assert sum("/ids/" in each for each in registry.requests) == 1 + schema_values.UNKNOWN_IDS_MAX
 
 
 async def test_a_value_whose_names_are_too_long_stays_bytes(

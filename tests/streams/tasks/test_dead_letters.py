@@ -10,7 +10,7 @@ import pytest
 from redbroker import RedBroker
 from redbroker.app.retries import history_of
 from redbroker.app.testing.app_test import AppTest
-from redbroker.operations.dead_letters.resending import Resending, Selection, resend
+from redbroker.operations.dead_letters.resending import ResendOutcome, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.streams.tasks.dead_letters import DeadLetters
 from tests.streams.tasks.test_left_out import sums
@@ -18,7 +18,7 @@ from tests.streams.tasks.test_pipeline import final_results, results_of_timers, 
 from tests.support.streams import send_together
 
 
-async def resent(app: RedBroker, t: AppTest, selection: Selection | None = None) -> Resending:
+async def resent(app: RedBroker, t: AppTest, selection: Selection | None = None) -> ResendOutcome:
     outcome = await resend(RedisSender(app.connection, t.engine.topics.all()["dead"]), selection or Selection())
     await t.settle()
     return outcome
@@ -66,7 +66,7 @@ async def test_a_record_that_a_join_keeps_is_sent_again_only_by_name(app: RedBro
     async with app.test(start=datetime.now(UTC)) as t:
         await t.send("one", "x", key="a")
         await t.send("two", 1, key="a")
-        [reason] = (await resent(app, t)).left
+        [reason] = (await resent(app, t)).skipped
         assert "could come twice" in reason
         await resent(app, t, Selection(frozenset({(0, 0)}), again=True, corrected=b"5"))
         assert await t.sent("out") == [b"4"]
@@ -114,5 +114,5 @@ async def test_what_is_due_and_fails_is_counted(app: RedBroker, make: Any, lette
         assert (dead, skipped) == ((1, 0) if "dlq" in policy else (0, 1))
         if dead:
             assert [(each.key, each.value) for each in await t.records("dead")] == [letter]
-            [reason] = (await resent(app, t)).left
+            [reason] = (await resent(app, t)).skipped
             assert "not from a topic" in reason
