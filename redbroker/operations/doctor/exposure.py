@@ -38,7 +38,15 @@ def check_settings(settings: Settings) -> list[Finding]:
         listeners = listeners_of(settings)
     except SettingsError as error:
         sentence, _, fix = str(error).rstrip(".").partition("; fix: ")
-        findings.append(Finding("note", "listeners", sentence, "a worker with these settings does not start", fix))
+        findings.append(
+            Finding(
+                level="note",
+                server="listeners",
+                sentence=sentence,
+                loses="a worker with these settings does not start",
+                fix=fix,
+            )
+        )
     for listener in listeners:
         findings += check_listener(listener)
     findings += check_permissions(settings, listeners)
@@ -52,19 +60,19 @@ def check_listener(listener: Listener) -> Iterable[Finding]:
     subject = f"listener {listener.name}"
     if listener.open_to_anyone:
         yield Finding(
-            "note",
-            subject,
-            f"clients need no login, and other machines can connect to {listener.host}",
-            "each of them can read, write and delete topics, unless an ACL for User:ANONYMOUS says otherwise",
-            "use sasl_ssl, or client_auth=required, in the setting listeners",
+            level="note",
+            server=subject,
+            sentence=f"clients need no login, and other machines can connect to {listener.host}",
+            loses="each of them can read, write and delete topics, unless an ACL for User:ANONYMOUS says otherwise",
+            fix="use sasl_ssl, or client_auth=required, in the setting listeners",
         )
     if not (listener.tls or is_loopback(listener.host)):
         yield Finding(
-            "note",
-            subject,
-            "the connection to clients is not encrypted",
-            "the network can read and change records",
-            "use ssl or sasl_ssl in the setting listeners",
+            level="note",
+            server=subject,
+            sentence="the connection to clients is not encrypted",
+            loses="the network can read and change records",
+            fix="use ssl or sasl_ssl in the setting listeners",
         )
 
 
@@ -73,20 +81,21 @@ def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iter
     login_listeners = [listener for listener in listeners if listener.names_clients]
     if login_listeners and settings.acls is False:
         yield Finding(
-            "note",
-            f"listener {login_listeners[0].name}",
-            "clients log in, but acls is false",
-            "each user may do everything",
-            "remove the setting acls, and add permissions with redbroker acl add",
+            level="note",
+            server=f"listener {login_listeners[0].name}",
+            sentence="clients log in, but acls is false",
+            loses="each user may do everything",
+            fix="remove the setting acls, and add permissions with redbroker acl add",
         )
     elif settings.allow_everyone_if_no_acl_found and (login_listeners or settings.acls):
         affected_listeners = login_listeners or listeners
         yield Finding(
-            "note",
-            f"listener {affected_listeners[0].name}",
-            "allow_everyone_if_no_acl_found is true",
-            "each user may read, change and delete all topics and groups without ACLs, and use their transactional ids",
-            "add the permissions that users need with redbroker acl add, then remove this setting",
+            level="note",
+            server=f"listener {affected_listeners[0].name}",
+            sentence="allow_everyone_if_no_acl_found is true",
+            loses="each user may read, change and delete all topics and groups without ACLs, and use their"
+            " transactional ids",
+            fix="add the permissions that users need with redbroker acl add, then remove this setting",
         )
 
 
@@ -103,11 +112,11 @@ def check_files(settings: Settings) -> Iterable[Finding]:
             continue  # a missing file stops the worker, which names it
         if is_world_readable:
             yield Finding(
-                "note",
-                name,
-                "every user of this machine can read the file",
-                "one of them can log in as this worker, or pretend to be it",
-                "chmod o-r, as its owner",
+                level="note",
+                server=name,
+                sentence="every user of this machine can read the file",
+                loses="one of them can log in as this worker, or pretend to be it",
+                fix="chmod o-r, as its owner",
             )
 
 
@@ -120,17 +129,17 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
         try:
             certificate = read_certificates(name, file)[0]
         except SettingsError as error:
-            yield Finding("risk", name, str(error).rstrip("."), "the worker does not start")
+            yield Finding(level="risk", server=name, sentence=str(error).rstrip("."), loses="the worker does not start")
             continue
         is_for_listeners = name == "tls_cert_file"
         expires_at = certificate.not_valid_after_utc
         if expires_at - datetime.now(UTC) < RENEWED_BEFORE:
             yield Finding(
-                "note",
-                name,
-                f"the certificate ends on {expires_at:%Y-%m-%d}",
-                "then no new connection is possible",
-                RENEWAL_FIX if is_for_listeners else "renew it",
+                level="note",
+                server=name,
+                sentence=f"the certificate ends on {expires_at:%Y-%m-%d}",
+                loses="then no new connection is possible",
+                fix=RENEWAL_FIX if is_for_listeners else "renew it",
             )
         if not is_for_listeners:
             continue
@@ -138,11 +147,11 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
             host = listener.address(0)[0]  # only the advertised host matters here, not the port
             if listener.tls and not covers(certificate, host):
                 yield Finding(
-                    "note",
-                    f"listener {listener.name}",
-                    f"the certificate is not valid for {host}",
-                    "clients that connect to this name reject it",
-                    "issue it for this name, or advertise another one",
+                    level="note",
+                    server=f"listener {listener.name}",
+                    sentence=f"the certificate is not valid for {host}",
+                    loses="clients that connect to this name reject it",
+                    fix="issue it for this name, or advertise another one",
                 )
 
 
@@ -166,11 +175,11 @@ def check_workers(workers: Iterable[Worker]) -> Iterable[Finding]:
         address = f"{worker.host}:{worker.port}"
         if not worker.settings:
             yield Finding(
-                "note",
-                address,
-                "this worker has an older version without logins, ACLs and quotas",
-                "each client that can connect to it may do everything",
-                "update it",
+                level="note",
+                server=address,
+                sentence="this worker has an older version without logins, ACLs and quotas",
+                loses="each client that can connect to it may do everything",
+                fix="update it",
             )
         for setting, value in worker.settings:
             addresses_by_value = addresses_by_setting.setdefault(setting, {})
@@ -179,9 +188,9 @@ def check_workers(workers: Iterable[Worker]) -> Iterable[Finding]:
         if len(addresses_by_value) > 1:
             minority = min(addresses_by_value.values(), key=len)
             yield Finding(
-                "note",
-                ", ".join(sorted(minority)),
-                f"{setting} is not the same as in the other workers",
-                "what a client may do depends on the worker",
-                "use the same settings for all workers",
+                level="note",
+                server=", ".join(sorted(minority)),
+                sentence=f"{setting} is not the same as in the other workers",
+                loses="what a client may do depends on the worker",
+                fix="use the same settings for all workers",
             )

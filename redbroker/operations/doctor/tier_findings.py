@@ -92,11 +92,23 @@ def _describe_bucket_error(error: KafkaError, *, has_worker_environment: bool) -
     """
     sentence, _, fix = error.message.partition(". fix: ")
     if has_worker_environment:
-        return Finding("risk", "bucket", sentence, f"{NOT_COPIED}, and older ones cannot be read", fix)
+        return Finding(
+            level="risk",
+            server="bucket",
+            sentence=sentence,
+            loses=f"{NOT_COPIED}, and older ones cannot be read",
+            fix=fix,
+        )
     fixes = "run this command with the environment of a worker"
     if fix:
         fixes += f", or {fix}"
-    return Finding("note", "bucket", sentence, f"if workers have the same problem: {NOT_COPIED}", fixes)
+    return Finding(
+        level="note",
+        server="bucket",
+        sentence=sentence,
+        loses=f"if workers have the same problem: {NOT_COPIED}",
+        fix=fixes,
+    )
 
 
 def check_failures(engine: Engine, failures: Mapping[int, Failure]) -> Iterable[Finding]:

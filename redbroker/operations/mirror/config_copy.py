@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 
 INTERVAL_S = 60.0
-AT_ONCE = 50
-OF_THE_CLUSTER = (
+TOPICS_AT_ONCE = 50
+CLUSTER_SPECIFIC_PREFIXES = (
     "min.insync.replicas",
     "remote.",
     "local.",
@@ -31,54 +31,61 @@ OF_THE_CLUSTER = (
 )
 """Beginnings of configs that are not copied, because they depend on the cluster."""
 
-COPIED = "mirror.configs"
+LAST_COPIED_CONFIG = "mirror.configs"
 """The topic config that keeps what was copied last, so that a new mirror finds changes."""
 
 log = logging.getLogger(__name__)
 
 
 class ConfigCopy:
-    """The configs of all mirrored topics. Those that were only changed here stay as they are."""
+    """Copies the configs of all mirrored topics. Those that were only changed here stay as they are."""
 
     def __init__(self, engine: Engine, source: Source) -> None:
         self._engine = engine
         self._source = source
-        self._due_s = 0.0
+        self._next_update_s = 0.0
 
-    async def first(self, topic: str) -> dict[str, str]:
-        """The configs for a new copy of a topic."""
-        configs = await self._read(topic)
-        return {**configs, COPIED: json.dumps(configs)}
+    async def load_initial(self, topic: str) -> dict[str, str]:
+        """Return the configs with which the copy of a Kafka topic is created."""
+        configs = await self._load_copyable(topic)
+        return {**configs, LAST_COPIED_CONFIG: json.dumps(configs)}
 
-    async def _update(self, topic: str) -> None:
+    async def update(self, topics: Sequence[str], *, force: bool = False) -> None:
+        """Apply the changes of configs in Kafka since the last copy. Without `force`, at most every `INTERVAL_S`."""
+        if not force and time.monotonic() < self._next_update_s:
+            return
+        for chunk in split_into_chunks(topics, TOPICS_AT_ONCE):
+            await asyncio.gather(*map(self._update_topic, chunk))
+        self._next_update_s = time.monotonic() + INTERVAL_S
+
+    async def _update_topic(self, name: str) -> None:
+        """Set and remove the configs that Kafka has changed since the last copy. Only retriable errors are raised."""
         try:
-            configs = await self._read(topic)
-            copy = self._engine.topics.get(topic)
-            before = json.loads(copy.configs.get(COPIED, "{}")) if copy else configs  # else it was just deleted here
-            if configs != before:
-                changed = {name: value for name, value in configs.items() if before.get(name) != value}
-                changed[COPIED] = json.dumps(configs)
-                await self._engine.topics.configure(topic, changed, before.keys() - configs.keys())
+            kafka_configs = await self._load_copyable(name)
+            topic = self._engine.topics.get(name)
+            if topic is None:  # it was just deleted here
+                return
+            last_copied = json.loads(topic.configs.get(LAST_COPIED_CONFIG, "{}"))
+            if kafka_configs == last_copied:
+                return
+            put = {config: value for config, value in kafka_configs.items() if last_copied.get(config) != value}
+            put[LAST_COPIED_CONFIG] = json.dumps(kafka_configs)
+            unset = last_copied.keys() - kafka_configs.keys()
+            await self._engine.topics.configure(name, put, unset)
         except KafkaError as error:
             if error.retriable:
                 raise
-            log.warning("The configs of topic %s are not copied: %s", topic, error.message)
+            log.warning("The configs of topic %s are not copied: %s", name, error.message)
 
-    async def _read(self, topic: str) -> dict[str, str]:
+    async def _load_copyable(self, topic: str) -> dict[str, str]:
+        """Return the configs of a Kafka topic that can be copied. An invalid value is logged and omitted."""
+        kafka_configs = await self._source.load_configs(topic)
         configs = {}
-        for name, value in (await self._source.configs(topic)).items():
-            if name.startswith(OF_THE_CLUSTER) or name not in TOPIC_CONFIGS:
+        for name, value in kafka_configs.items():
+            if name.startswith(CLUSTER_SPECIFIC_PREFIXES) or name not in TOPIC_CONFIGS:
                 continue
             try:
                 configs[name] = parse_config(name, value)
             except KafkaError as error:
                 log.warning("Topic %s gets another value: %s", topic, error.message)
         return configs
-
-    async def update(self, topics: Sequence[str], *, due: bool = False) -> None:
-        """Change what was changed in Kafka since the last call, at most every `INTERVAL_S` unless it is `due`."""
-        if not due and time.monotonic() < self._due_s:
-            return
-        for some in split_into_chunks(topics, AT_ONCE):
-            await asyncio.gather(*map(self._update, some))
-        self._due_s = time.monotonic() + INTERVAL_S

@@ -27,11 +27,13 @@ if TYPE_CHECKING:
 
 
 RESUME_S = 3.0
-AT_ONCE = 500
+"""The delay before suspended partitions are claimed again."""
+PARTITIONS_AT_ONCE = 500
 """How many partitions are claimed at the same time."""
-EXPECTED = (ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID)
+ROUTINE_ERRORS = (ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID)
 """After these errors, a partition only has to continue at its log end."""
 
+# Reasons why a topic is not copied:
 TAKEN = "another mirror copies it now"
 CREATED_AGAIN = (
     "it is a mirror of another cluster, or was created again in Kafka. fix: if the topic here is not needed, delete it"
@@ -42,143 +44,177 @@ log = logging.getLogger(__name__)
 
 
 class Copies:
-    """The copies of all partitions. `reject` is called with a topic that cannot be copied, and the reason."""
+    """Copies the records of all mirrored partitions."""
 
     def __init__(
         self, source: Source, reject: Callable[[str, str], object], on_copied: Callable[[int], object]
     ) -> None:
-        """`on_copied` is called with the number of records that were just copied."""
+        """Begin without partitions.
+
+        `reject` is called with a topic that cannot be copied, and the reason. `on_copied` is called with the number of
+        records that were just copied.
+        """
         self._source = source
         self._reject = reject
         self._on_copied = on_copied
         self._copies: dict[TopicPartition, PartitionCopy] = {}
-        self._of_topic: dict[str, set[TopicPartition]] = {}
+        self._partitions_by_topic: dict[str, set[TopicPartition]] = {}
         self.suspended: set[TopicPartition] = set()
         """Partitions that wait, after an error or at the beginning."""
-        self._reassign = False  # whether the source must read other partitions, or from other positions on
-        self._resume_s = 0.0
+        self._needs_reassign = False  # whether the source must read other partitions, or from other positions on
+        self._next_resume_s = 0.0
         self._log = FoldedLog(log)
 
     @property
     def positions(self) -> dict[TopicPartition, int]:
         """The next offset of each partition."""
-        return {at: copy.position for at, copy in self._copies.items()}
+        return {partition: copy.position for partition, copy in self._copies.items()}
 
     @property
     def topics(self) -> list[str]:
         """The topics of all copies."""
-        return sorted(self._of_topic)
+        return sorted(self._partitions_by_topic)
 
-    def __contains__(self, at: TopicPartition) -> bool:
-        return at in self._copies
+    def __contains__(self, partition: TopicPartition) -> bool:
+        return partition in self._copies
 
     def add(self, copy: PartitionCopy) -> None:
-        """Begin to copy a partition."""
-        self._copies[copy.at] = copy
-        self._of_topic.setdefault(copy.at.topic, set()).add(copy.at)
-        self.suspend(copy.at)
-        self._resume_s = 0.0
+        """Begin to copy a partition. It is suspended until the next `advance` has claimed it."""
+        partition = copy.topic_partition
+        self._copies[partition] = copy
+        self._partitions_by_topic.setdefault(partition.topic, set()).add(partition)
+        self.suspend(partition)
+        self._next_resume_s = 0.0  # it need not wait for the delay
 
     def forget(self, topic: str) -> None:
-        """Stop to copy a topic."""
-        for at in self._of_topic.pop(topic, ()):
-            del self._copies[at]
-            self.suspended.discard(at)
-            self._reassign = True
+        """Stop copying all partitions of a topic."""
+        for partition in self._partitions_by_topic.pop(topic, ()):
+            del self._copies[partition]
+            self.suspended.discard(partition)
+            self._needs_reassign = True
 
-    def suspend(self, at: TopicPartition) -> None:
-        """Let a partition continue at its log end soon."""
-        self.suspended.add(at)
-        self._reassign = True
+    def suspend(self, partition: TopicPartition) -> None:
+        """Stop reading a partition. Within `RESUME_S`, it is claimed again, and continues at its log end here."""
+        self.suspended.add(partition)
+        self._needs_reassign = True
 
     async def advance(self) -> None:
-        """Wait for records for a moment, and copy them."""
-        if self.suspended and time.monotonic() >= self._resume_s:
+        """Wait a moment for records from Kafka, and store them. First resume suspended partitions, if it is time."""
+        if self.suspended and time.monotonic() >= self._next_resume_s:
             try:
-                await self._resume()
+                await self._resume_suspended()
             finally:
-                self._resume_s = time.monotonic() + RESUME_S
-        if self._reassign:
-            self._reassign = False  # it can become True again meanwhile
-            try:
-                await self._source.read_from({at: to for at, to in self.positions.items() if at not in self.suspended})
-            except KafkaError:
-                self._reassign = True
-                raise
-        records, ends, failed = await self._source.read()
-        for at, error in failed.items():
-            self._note(at, error)
-        await self._check_ids({at.topic for at in records})
-        found = [at for at in {*records, *ends} if at in self._copies and at not in self.suspended]
-        await asyncio.gather(*(self._store(self._copies[at], records.get(at, ()), ends.get(at, 0)) for at in found))
+                self._next_resume_s = time.monotonic() + RESUME_S
+        if self._needs_reassign:
+            await self._reassign()
+        records, ends, errors = await self._source.read()
+        for partition, error in errors.items():
+            self._handle_error(partition, error)
+        await self._check_topic_ids({partition.topic for partition in records})
+        stores = [
+            self._store(self._copies[partition], records.get(partition, ()), ends.get(partition, 0))
+            for partition in {*records, *ends}
+            if partition in self._copies and partition not in self.suspended
+        ]
+        await asyncio.gather(*stores)
 
-    async def _check_ids(self, topics: set[str]) -> None:
-        """Reject topics that were created again in Kafka, after their records were read and before they are stored."""
-        ids = await self._source.load_topic_ids(topics)
-        for copy in [self._copies[at] for name in ids for at in self._of_topic.get(name, ())]:
-            at = copy.at
-            topic_id = ids[copy.at.topic]
-            if isinstance(topic_id, KafkaError):
-                self._note(at, topic_id)
-            elif topic_id != copy.mirrored_id:
-                self._reject(at.topic, CREATED_AGAIN)
-
-    async def _resume(self) -> None:
-        """Continue suspended partitions at their log ends."""
-        for some in split_into_chunks(sorted(self.suspended), AT_ONCE):
-            claimed = await asyncio.gather(*map(self._claim, some))
-            ready = [copy for copy in claimed if copy is not None]
-            # Before the claims, another mirror could still append records that are newer than these offsets.
-            starts = await self._source.load_start_offsets(copy.at for copy in ready)
-            ends = await self._source.load_end_offsets(copy.at for copy in ready)
-            await asyncio.gather(*(self._continue(copy, starts.get(copy.at), ends.get(copy.at)) for copy in ready))
-
-    async def _claim(self, at: TopicPartition) -> PartitionCopy | None:
-        copy = self._copies.get(at)  # missing if its topic was just forgotten
+    async def _reassign(self) -> None:
+        """Let the source read exactly the partitions that are not suspended, from their positions on."""
+        self._needs_reassign = False  # before the await, because it can become True again meanwhile
+        positions = {
+            partition: offset for partition, offset in self.positions.items() if partition not in self.suspended
+        }
         try:
-            if copy is not None:
-                await copy.claim()
-            return copy
-        except KafkaError as error:
-            self._note(at, error)
-            return None
+            await self._source.read_from(positions)
+        except KafkaError:
+            self._needs_reassign = True
+            raise
 
-    async def _continue(self, copy: PartitionCopy, start: int | None, end: int | None) -> None:
-        """Adapt to the log in Kafka, if it begins later or ends earlier."""
-        at = copy.at
-        if start is None or end is None:
-            self._log.add(at.topic, logging.WARNING, "%s waits: it has no leader in Kafka.", at)
-        elif copy.position > end:
+    async def _check_topic_ids(self, topics: set[str]) -> None:
+        """Reject topics that were created again in Kafka, after their records were read and before they are stored."""
+        kafka_ids = await self._source.load_topic_ids(topics)
+        # The loop below can forget topics, so collect the copies first.
+        copies = [
+            self._copies[partition] for name in kafka_ids for partition in self._partitions_by_topic.get(name, ())
+        ]
+        for copy in copies:
+            partition = copy.topic_partition
+            kafka_id = kafka_ids[partition.topic]
+            if isinstance(kafka_id, KafkaError):
+                self._handle_error(partition, kafka_id)
+            elif kafka_id != copy.mirrored_id:
+                self._reject(partition.topic, CREATED_AGAIN)
+
+    async def _resume_suspended(self) -> None:
+        """Claim the suspended partitions, and let them continue at their log ends."""
+        for chunk in split_into_chunks(sorted(self.suspended), PARTITIONS_AT_ONCE):
+            results = await asyncio.gather(*map(self._claim, chunk))
+            claimed = {copy.topic_partition: copy for copy in results if copy is not None}
+            # Ask Kafka only now. Before the claims, another mirror could append records beyond these offsets.
+            starts = await self._source.load_start_offsets(claimed)
+            ends = await self._source.load_end_offsets(claimed)
+            resumptions = [
+                self._resume(copy, starts.get(partition), ends.get(partition)) for partition, copy in claimed.items()
+            ]
+            await asyncio.gather(*resumptions)
+
+    async def _claim(self, partition: TopicPartition) -> PartitionCopy | None:
+        """Claim a partition for this mirror, and return its copy. None if that fails, or it was just forgotten."""
+        copy = self._copies.get(partition)
+        if copy is None:
+            return None
+        try:
+            await copy.claim()
+        except KafkaError as error:
+            self._handle_error(partition, error)
+            return None
+        return copy
+
+    async def _resume(self, copy: PartitionCopy, kafka_start: int | None, kafka_end: int | None) -> None:
+        """End the suspension of a claimed partition, after comparing its position with the log in Kafka.
+
+        If that log starts later, the gap is filled here. If it ends earlier, the topic is rejected. If its offsets are
+        unknown (None), the partition stays suspended.
+        """
+        partition = copy.topic_partition
+        if kafka_start is None or kafka_end is None:
+            self._log.add(partition.topic, logging.WARNING, "%s waits: it has no leader in Kafka.", partition)
+            return
+        if copy.position > kafka_end:
             self._reject(
-                at.topic,
-                f"{at} ends at offset {end} in Kafka and at {copy.position} here, so Kafka has lost records. fix:"
-                " delete the topic here, and start again",
+                partition.topic,
+                f"{partition} ends at offset {kafka_end} in Kafka and at {copy.position} here, so Kafka has lost"
+                " records. fix: delete the topic here, and start again",
             )
+            return
+        if 0 < copy.position < kafka_start:
+            log.warning("%s: Kafka deleted records before offset %d that were not copied.", partition, kafka_start)
+        try:
+            await copy.store(records=(), end=kafka_start)
+        except KafkaError as error:
+            self._handle_error(partition, error)
         else:
-            if 0 < copy.position < start:
-                log.warning("%s: Kafka deleted records before offset %d that were not copied.", at, start)
-            try:
-                await copy.store((), start)
-                self.suspended.discard(at)
-                self._reassign = True
-            except KafkaError as error:
-                self._note(at, error)
+            self.suspended.discard(partition)
+            self._needs_reassign = True
 
     async def _store(self, copy: PartitionCopy, records: Sequence[Record], end: int) -> None:
+        """Append records to a partition, and fill its log up to the offset `end`. An error suspends the partition."""
         try:
             await copy.store(records, end)
             self._on_copied(len(records))
         except KafkaError as error:
-            self._note(copy.at, error)
+            self._handle_error(copy.topic_partition, error)
 
-    def _note(self, at: TopicPartition, error: KafkaError) -> None:
-        """Suspend a partition after an error, or reject its topic."""
-        if at not in self._copies:
+    def _handle_error(self, partition: TopicPartition, error: KafkaError) -> None:
+        """Suspend a partition after an error. Also reject its topic if another mirror has it, or no retry can help."""
+        if partition not in self._copies:
             return
-        self.suspend(at)
+        self.suspend(partition)
+        if error.code in ROUTINE_ERRORS:
+            return
         if error.code is ErrorCode.INVALID_PRODUCER_EPOCH:
-            self._reject(at.topic, TAKEN)
-        elif error.code not in EXPECTED and not error.retriable:
-            self._reject(at.topic, error.message.rstrip("."))
-        elif error.code not in EXPECTED:
-            self._log.add(error.code, logging.WARNING, "%s waits: %s", at, error.message)
+            self._reject(partition.topic, TAKEN)
+        elif error.retriable:
+            self._log.add(error.code, logging.WARNING, "%s waits: %s", partition, error.message)
+        else:
+            self._reject(partition.topic, error.message.rstrip("."))

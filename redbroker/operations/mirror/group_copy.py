@@ -21,52 +21,69 @@ if TYPE_CHECKING:
 
 Offsets = Mapping[TopicPartition, int]
 
-AGAIN_S = 3_600.0
+RECOPY_S = 3_600.0
 """Redis forgets offsets that were not committed for days. So unchanged ones are copied again after this time."""
 
-AT_ONCE = 50
+GROUPS_AT_ONCE = 50
 
 
 class GroupCopy:
-    """The committed offsets of all groups of a cluster."""
+    """Copies the committed offsets of all groups of a Kafka cluster."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self.unmoved: dict[str, set[str]] = {}
-        """The groups that have not committed here yet, and their topics."""
+        self.unmoved_topics: dict[str, set[str]] = {}
+        """For each group, the topics with a partition whose offset no consumer has committed here yet."""
 
     async def store(
-        self, committed: Mapping[str, Offsets | KafkaError], ends: Mapping[TopicPartition, int]
+        self, offsets_by_group: Mapping[str, Offsets | KafkaError], log_ends: Mapping[TopicPartition, int]
     ) -> list[KafkaError]:
-        """Copy the offsets of mirrored partitions. Returns an error for each group that failed.
+        """Copy the offsets that groups have in Kafka, and return an error for each group that has failed.
 
-        `ends` are their log end offsets here: no offset goes beyond.
+        `log_ends` has the mirrored partitions with their log end offsets here. Only their offsets are copied, and none
+        goes beyond that end.
         """
-        failed: list[KafkaError] = []
-        for some in split_into_chunks(list(committed.items()), AT_ONCE):
-            failed += filter(None, await asyncio.gather(*(self._copy(name, offsets, ends) for name, offsets in some)))
-        return failed
+        errors: list[KafkaError] = []
+        for chunk in split_into_chunks(list(offsets_by_group.items()), GROUPS_AT_ONCE):
+            results = await asyncio.gather(*(self._copy_group(name, offsets, log_ends) for name, offsets in chunk))
+            errors += [error for error in results if error]
+        return errors
 
-    async def _copy(
-        self, group: str, offsets: Offsets | KafkaError, ends: Mapping[TopicPartition, int]
+    async def _copy_group(
+        self, name: str, offsets_or_error: Offsets | KafkaError, log_ends: Mapping[TopicPartition, int]
     ) -> KafkaError | None:
+        """Copy the offsets of one group. Return the error, if any; a group that has members here is just skipped."""
         try:
-            known = raised(offsets)
-            if wanted := {at: min(known[at], ends[at]) for at in known.keys() & ends.keys()}:
-                await self._store(group, wanted)
+            kafka_offsets = raised(offsets_or_error)
+            partitions = kafka_offsets.keys() & log_ends.keys()
+            offsets = {partition: min(kafka_offsets[partition], log_ends[partition]) for partition in partitions}
+            if offsets:
+                await self._store_offsets(name, offsets)
         except KafkaError as error:
             if error.code is not ErrorCode.NON_EMPTY_GROUP:
-                return KafkaError(error.code, f"The offsets of group {group} are not copied: {error.message}")
+                return KafkaError(error.code, f"The offsets of group {name} are not copied: {error.message}")
         return None
 
-    async def _store(self, name: str, wanted: Offsets) -> None:
-        """Store the offsets that no consumer has committed here."""
-        stored = {at: (entry, committed) for at, entry, committed in await self._engine.offsets.entries(name)}
-        found = {at: stored.get(field(at), (b"", NO_COMMIT)) for at in wanted}
-        mirrored = [at for at, (entry, _) in found.items() if not entry or entry.endswith(MIRRORED)]
-        self.unmoved[name] = {at.topic for at in mirrored}
-        oldest_ms = (time.time() - AGAIN_S) * 1000
-        changed = [at for at in mirrored if found[at][1].offset != wanted[at] or found[at][1].commit_ms < oldest_ms]
-        if changed:  # if an entry changes meanwhile, nothing is stored, and the next call tries again
-            commits = [Commit(*at, wanted[at]) for at in changed]
-            await self._engine.offsets.move(name, commits, [found[at][0] for at in changed], mirrored=True)
+    async def _store_offsets(self, name: str, offsets: Offsets) -> None:
+        """Store a group's offsets in those partitions where no consumer has committed here, if they have changed.
+
+        Unchanged ones are stored again after `RECOPY_S`. If an entry changes meanwhile, nothing is stored, and the next
+        call tries again.
+        """
+        stored = {key: (entry, commit) for key, entry, commit in await self._engine.offsets.entries(name)}
+        recopy_before_ms = (time.time() - RECOPY_S) * 1000
+        unmoved_topics = set()
+        commits = []
+        expected_entries = []
+        for partition, offset in offsets.items():
+            entry, stored_commit = stored.get(field(partition), (b"", NO_COMMIT))
+            is_from_consumer = entry and not entry.endswith(MIRRORED)
+            if is_from_consumer:
+                continue
+            unmoved_topics.add(partition.topic)
+            if stored_commit.offset != offset or stored_commit.commit_ms < recopy_before_ms:
+                commits.append(Commit(*partition, offset))
+                expected_entries.append(entry)
+        self.unmoved_topics[name] = unmoved_topics
+        if commits:
+            await self._engine.offsets.move(name, commits, expected_entries, mirrored=True)

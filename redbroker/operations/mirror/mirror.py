@@ -1,10 +1,11 @@
-"""Selects the topics to copy, and copies what is no record.
+"""Selects the topics to copy, and copies everything but their records.
 
     refresh   every REFRESH_S: find new topics and partitions, copy configs, committed offsets and deletions
     advance   at the same time: copy records (`copies.py`)
     finish    copy the rest, and let producers write here
 
-Each process that runs these is a mirror. If there are several, the newest one copies a topic.
+Each process that runs these is a mirror. If there are several, the newest one copies a topic. A running
+mirror keeps renewing a sign of life for each of its topics, so the others see when they must take over.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from base64 import urlsafe_b64decode
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
@@ -24,11 +25,11 @@ from redbroker.base.folded_log import FoldedLog
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.metadata.mirrors import MirrorSigns
 from redbroker.engine.metadata.topic import FINISHED
-from redbroker.operations.mirror.config_copy import COPIED, ConfigCopy
+from redbroker.operations.mirror.config_copy import LAST_COPIED_CONFIG, ConfigCopy
 from redbroker.operations.mirror.copies import CREATED_AGAIN, TAKEN, Copies
 from redbroker.operations.mirror.group_copy import GroupCopy
 from redbroker.operations.mirror.left import count_records_left
-from redbroker.operations.mirror.partition_copy import PartitionCopy, copied_end
+from redbroker.operations.mirror.partition_copy import PartitionCopy, find_copied_end
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -39,20 +40,29 @@ if TYPE_CHECKING:
 
 
 REFRESH_S = 10.0
-BEHIND_S = 1.0
-"""The same while old records are copied, so that the offsets of groups follow soon."""
+REFRESH_WHILE_BEHIND_S = 1.0
+"""The interval of refreshes while old records are copied, so that the offsets of groups follow soon."""
 RETRY_S = 1.0
 STILL_S = 5.0
 """A mirror is finished when Kafka has got no record for this long."""
 TAKE_OVER_S = 30.0
+"""Another mirror has stopped if it has not renewed its sign of life for this long."""
 NAMES_MAX = 5
-AT_ONCE = 500
+"""A log message names at most so many topics or partitions."""
+PARTITIONS_AT_ONCE = 500
 TOPICS_AT_ONCE = 50
 
-CONFIG = "mirror.source"
-GONE = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
+SOURCE_CONFIG = "mirror.source"
+DELETED_TOPIC_ERRORS = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 
 log = logging.getLogger(__name__)
+
+
+class _OtherMirror(NamedTuple):
+    """The last sign of life of the mirror that copies a topic, and when this process has first read that sign."""
+
+    sign: bytes | None
+    since_s: float
 
 
 class Mirror:
@@ -65,7 +75,7 @@ class Mirror:
         patterns: Sequence[str],
         on_copied: Callable[[int], object] = lambda count: None,
     ) -> None:
-        """`on_copied` is called with the number of records that were just copied."""
+        """Prepare a mirror. `on_copied` is called with the number of records that were just copied."""
         self._engine = engine
         self._source = source
         self._patterns = patterns
@@ -74,32 +84,34 @@ class Mirror:
         self._configs = ConfigCopy(engine, source)
         self._groups = GroupCopy(engine)
         self._log = FoldedLog(log)
-        self._rejected: dict[str, str] = {}  # topics that are not copied, and why
-        self._taken: dict[str, tuple[bytes | None, float]] = {}  # those of other mirrors: last sign, and since when
-        self._starts: dict[TopicPartition, int] = {}  # up to here, records are deleted
-        self._ends: Mapping[TopicPartition, int] = {}  # in Kafka, at the last refresh
-        self._found: Mapping[str, int] = {}  # topics in Kafka, with their partitions
-        self._finishing = False
-        self._late: dict[str, str] = {}  # records that finished topics have got in Kafka
-        self._followed = False  # whether all records of the last refresh were copied until this one
+        self._kafka_topics: Mapping[str, int] = {}  # the matching ones, with their numbers of partitions
+        self._kafka_ends: Mapping[TopicPartition, int] = {}  # at the last refresh
+        self._trimmed_before: dict[TopicPartition, int] = {}  # records before these offsets are deleted here
+        self._rejections: dict[str, str] = {}  # topics that are not copied, with a sentence that says why
+        self._other_mirrors: dict[str, _OtherMirror] = {}  # topics that are rejected because another mirror has them
+        self._is_finishing = False
+        self._has_caught_up = False  # whether the last refresh found all records of the one before it copied
         self.finished: set[str] = set()
-        """Topics that were mirrors."""
-        self._same: set[str] = set()  # those of them that were not created again in Kafka
+        """Topics that were mirrors, and that producers can write to now."""
+        self._finished_with_same_id: set[str] = set()  # those that were not created again in Kafka
+        self._late_warnings: dict[str, str] = {}  # what was last logged about a finished topic's new records in Kafka
 
     @property
     def topics(self) -> list[str]:
         """The mirrored topics."""
         return self._copies.topics
 
+    # --- run -------------------------------------------------------------------------------------------------------
+
     async def run(self) -> None:
         """Copy until the task is cancelled. If Kafka cannot be reached, it retries."""
-        async with self._ending(), asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._repeat(self._refresh_later))
+        async with self._release_topics_at_end(), asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._repeat(self._refresh_and_sleep))
             tasks.create_task(self._repeat(self._copies.advance))
 
     @asynccontextmanager
-    async def _ending(self) -> AsyncIterator[None]:
-        """At the end, let other mirrors continue at once."""
+    async def _release_topics_at_end(self) -> AsyncIterator[None]:
+        """Delete this mirror's signs of life when the block ends, so that other mirrors continue at once."""
         try:
             yield
         finally:
@@ -107,6 +119,7 @@ class Mirror:
                 await self._signs.delete(self.topics)
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Await `step` again and again. A retriable error is logged and causes a delay; any other is raised."""
         while True:
             try:
                 await step()
@@ -116,9 +129,12 @@ class Mirror:
                 self._log.add(error.code, logging.WARNING, "The mirror waits: %s", error.message)
                 await asyncio.sleep(RETRY_S)
 
-    async def _refresh_later(self) -> None:
+    async def _refresh_and_sleep(self) -> None:
         await self.refresh()
-        await asyncio.sleep(REFRESH_S if self._followed else min(REFRESH_S, BEHIND_S))
+        interval_s = REFRESH_S if self._has_caught_up else min(REFRESH_S, REFRESH_WHILE_BEHIND_S)
+        await asyncio.sleep(interval_s)
+
+    # --- finish ----------------------------------------------------------------------------------------------------
 
     async def finish(self) -> None:
         """Copy until Kafka has no newer record, then let producers write to the topics here.
@@ -126,228 +142,299 @@ class Mirror:
         If producers still write to Kafka, or a transaction is open there, this waits for them. Raises UsageError if
         some topics cannot be finished, after the others.
         """
-        self._finishing = True
-        async with self._ending():
-            await self._copy_the_rest()
-            await self._configs.update(self.topics, due=True)
+        self._is_finishing = True
+        async with self._release_topics_at_end():
+            await self._copy_until_kafka_is_still()
+            await self._configs.update(self.topics, force=True)
             await self._trim(await self._source.load_start_offsets(self._copies.positions))
-            log_ends = {at: raised(end) for at, end in (await self._log_ends()).items()}
-            for error in await self._groups.store(await self._source.load_committed_offsets(), log_ends):
-                if error.retriable:
-                    raise error
-                log.warning("%s", error.message)
-            known = self._engine.topics.all()
-            copied = [n for n in self._matching(known) if known[n].mirror_source.startswith(f"{self._source.servers} ")]
-            ids = await self._source.load_topic_ids(set(copied) - self._found.keys())
-            failed = {name: error for name, error in ids.items() if isinstance(error, KafkaError)}
-            deleted = [name for name, error in failed.items() if error.code in GONE]
+            await self._copy_last_offsets()
+            topics = self._engine.topics.all()
+            errors = await self._ask_for_unlisted_topics(topics)
+            deleted = [name for name, error in errors.items() if error.code in DELETED_TOPIC_ERRORS]
             if deleted:
                 log.warning("Kafka has deleted %s, so no records can follow.", " ".join(deleted))
-            for name in sorted({*self.topics, *deleted, *self.finished}):  # the last `finish` may have been killed
-                await self._end(known[name])
-        if groups := sorted(group for group, topics in self._groups.unmoved.items() if topics & self.finished):
-            log.info("Let a mirror run until these groups have moved, too: %s.", ", ".join(groups))
-        hidden = [f"Topic {name} is not finished: {failed[name].message}" for name in failed.keys() - set(deleted)]
-        missing = [each for each in self._patterns if not any(fnmatchcase(n, each) for n in {*self._found, *failed})]
-        problems = [*self._rejected.values(), *hidden]
-        problems += [f"{self._source.servers} has no topic {each}" for each in missing]
-        if problems:
-            done = f". {counted(len(self.finished), 'other topic')} finished" if self.finished else ""
-            raise UsageError(". ".join(problems) + done)
+            # Finished topics are included, because the last `finish` may have been killed before it was done with them.
+            for name in sorted({*self.topics, *deleted, *self.finished}):
+                await self._finish_topic(topics[name])
+        unmoved_groups = [group for group, names in self._groups.unmoved_topics.items() if names & self.finished]
+        if unmoved_groups:
+            log.info("Let a mirror run until these groups have moved, too: %s.", ", ".join(sorted(unmoved_groups)))
+        self._raise_if_unfinished(errors)
 
-    async def _copy_the_rest(self) -> None:
+    async def _copy_until_kafka_is_still(self) -> None:
+        """Copy until Kafka's end offsets have not moved for `STILL_S`, and this mirror has all records before them."""
         ends: Mapping[TopicPartition, int] = {}
         while True:
             await self.refresh()  # finds new partitions, and takes topics from other mirrors
             await self._copy_until(ends)
             partitions = self._copies.positions.keys()
-            newest = await self._source.load_end_offsets(partitions)
-            if newest == ends and newest.keys() == partitions and not self._left(newest) and not self._taken:
+            new_ends = await self._source.load_end_offsets(partitions)
+            is_still = new_ends == ends and new_ends.keys() == partitions  # one without a leader has no end offset
+            if is_still and not self._list_behind(new_ends) and not self._other_mirrors:
                 return
-            if grown := {at.topic for at, end in newest.items() if end > ends.get(at, end)}:
-                names = " ".join(sorted(grown)[:NAMES_MAX])
+            grown_topics = {partition.topic for partition, end in new_ends.items() if end > ends.get(partition, end)}
+            if grown_topics:
+                names = " ".join(sorted(grown_topics)[:NAMES_MAX])
                 self._log.add(
                     "grown", logging.WARNING, "Kafka still gets records. fix: stop all producers of %s", names
                 )
-            ends = newest
+            ends = new_ends
             await self._copy_until(ends)
             await asyncio.sleep(STILL_S)
 
-    async def _end(self, topic: Topic) -> None:
+    async def _copy_until(self, ends: Mapping[TopicPartition, int]) -> None:
+        """Copy all records before these offsets. Every `REFRESH_S`, refresh, and warn if no record was copied."""
+        next_refresh_s = time.monotonic() + REFRESH_S
+        positions_at_refresh = self._copies.positions
+        while behind := self._list_behind(ends):
+            await self._copies.advance()
+            if time.monotonic() > next_refresh_s:
+                if self._copies.positions == positions_at_refresh:
+                    log.warning("%s waits for more records. Is a transaction open in Kafka?", behind[0])
+                await self.refresh()  # topics can be deleted meanwhile
+                next_refresh_s = time.monotonic() + REFRESH_S
+                positions_at_refresh = self._copies.positions
+
+    def _list_behind(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+        """Return the partitions that are suspended, or not copied up to these offsets."""
+        return [
+            partition
+            for partition, position in self._copies.positions.items()
+            if partition in self._copies.suspended or position < ends.get(partition, 0)
+        ]
+
+    async def _copy_last_offsets(self) -> None:
+        """Copy the committed offsets of all groups. Raise if a log cannot be read, or an error is retriable."""
+        results = await self._load_copied_ends()
+        log_ends = {partition: raised(result) for partition, result in results.items()}
+        offsets_by_group = await self._source.load_committed_offsets()
+        for error in await self._groups.store(offsets_by_group, log_ends):
+            if error.retriable:
+                raise error
+            log.warning("%s", error.message)
+
+    async def _ask_for_unlisted_topics(self, topics: Mapping[str, Topic]) -> dict[str, KafkaError]:
+        """Ask Kafka about those of these topics that are mirrored from it, but that it no longer lists.
+
+        Return the error of each. It shows whether Kafka has deleted the topic, or only hides it from this user.
+        """
+        source_prefix = f"{self._source.servers} "
+        mirrored = {
+            name for name in self._select_matching(topics) if topics[name].mirror_source.startswith(source_prefix)
+        }
+        results = await self._source.load_topic_ids(mirrored - self._kafka_topics.keys())
+        return {name: result for name, result in results.items() if isinstance(result, KafkaError)}
+
+    async def _finish_topic(self, topic: Topic) -> None:
         """Let producers write to a topic, and no mirror any more."""
         if topic.mirror_source:
-            await self._engine.topics.configure(topic.name, {CONFIG: FINISHED + topic.mirror_source}, [COPIED])
-        for some in split_into_chunks(
-            [PartitionCopy(self._engine, topic, n) for n in range(topic.partitions)], AT_ONCE
-        ):
-            await asyncio.gather(*(copy.end() for copy in some))
+            put = {SOURCE_CONFIG: FINISHED + topic.mirror_source}
+            await self._engine.topics.configure(topic.name, put, [LAST_COPIED_CONFIG])
+        copies = [PartitionCopy(self._engine, topic, partition) for partition in range(topic.partitions)]
+        for chunk in split_into_chunks(copies, PARTITIONS_AT_ONCE):
+            await asyncio.gather(*(copy.fence_all_mirrors() for copy in chunk))
         self.finished.add(topic.name)
 
-    async def _copy_until(self, ends: Mapping[TopicPartition, int]) -> None:
-        """Copy all records before these offsets."""
-        refresh_s = time.monotonic() + REFRESH_S
-        before = self._copies.positions
-        while left := self._left(ends):
-            await self._copies.advance()
-            if time.monotonic() > refresh_s:
-                if self._copies.positions == before:
-                    log.warning("%s waits for more records. Is a transaction open in Kafka?", left[0])
-                await self.refresh()  # topics can be deleted meanwhile
-                refresh_s = time.monotonic() + REFRESH_S
-                before = self._copies.positions
+    def _raise_if_unfinished(self, unlisted_errors: Mapping[str, KafkaError]) -> None:
+        """Raise one `UsageError` for all topics that are rejected or hidden in Kafka, and patterns that match nothing.
 
-    def _left(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
-        """The partitions that are not copied up to these offsets."""
-        return [
-            at
-            for at, position in self._copies.positions.items()
-            if at in self._copies.suspended or position < ends.get(at, 0)
-        ]
+        `unlisted_errors` has Kafka's error for each mirrored topic that it no longer lists.
+        """
+        problems = list(self._rejections.values())
+        for name, error in unlisted_errors.items():
+            if error.code not in DELETED_TOPIC_ERRORS:
+                problems.append(f"Topic {name} is not finished: {error.message}")
+        names = {*self._kafka_topics, *unlisted_errors}
+        for pattern in self._patterns:
+            has_match = any(fnmatchcase(name, pattern) for name in names)
+            if not has_match:
+                problems.append(f"{self._source.servers} has no topic {pattern}")
+        if not problems:
+            return
+        if self.finished:
+            problems.append(f"{counted(len(self.finished), 'other topic')} finished")
+        raise UsageError(". ".join(problems))
+
+    # --- refresh ---------------------------------------------------------------------------------------------------
 
     async def refresh(self) -> None:
-        """Begin to mirror new topics and partitions, and copy what is no record."""
-        topics = await self._source.list_topics()
-        found = self._found = {name: topics[name] for name in self._matching(topics)}
-        if not found:
-            self._log.add(
-                "none", logging.WARNING, "%s has no topic %s.", self._source.servers, " ".join(self._patterns)
-            )
-        self._end_copies()
-        for name in await self._signs.renew(self.topics):
+        """Begin to mirror new topics and partitions, and copy deletions, committed offsets and configs."""
+        await self._refresh_topics()
+        was_behind = self._count_uncopied_offsets() > 0
+        positions = self._copies.positions
+        results = await self._load_copied_ends()
+        log_ends = {partition: result for partition, result in results.items() if not isinstance(result, KafkaError)}
+        for partition, position in positions.items():
+            if log_ends.get(partition, position) < position:  # Redis has lost records
+                self._copies.suspend(partition)
+        await self._trim(await self._source.load_start_offsets(positions))
+        offsets_by_group = await self._source.load_committed_offsets()
+        for error in await self._groups.store(offsets_by_group, log_ends):
+            self._log.add(("group", error.code), logging.WARNING, "%s", error.message)
+        await self._warn_of_late_records()
+        await self._configs.update(self.topics)
+        has_caught_up = bool(self._kafka_ends) and not was_behind
+        self._kafka_ends = await self._source.load_end_offsets(positions)
+        if has_caught_up and not self._has_caught_up and not self._is_finishing and self.topics:
+            log.info("All records and offsets of %s are copied. New ones follow.", counted(len(self.topics), "topic"))
+        elif was_behind:
+            self._log.add("left", logging.INFO, "%s left to copy.", counted(self._count_uncopied_offsets(), "record"))
+        self._has_caught_up = has_caught_up
+
+    async def _refresh_topics(self) -> None:
+        """Update which topics this mirror copies, after comparing Kafka's topics with those here and other mirrors."""
+        partition_counts = await self._source.list_topics()
+        kafka_topics = {name: partition_counts[name] for name in self._select_matching(partition_counts)}
+        self._kafka_topics = kafka_topics
+        if not kafka_topics:
+            patterns = " ".join(self._patterns)
+            self._log.add("none", logging.WARNING, "%s has no topic %s.", self._source.servers, patterns)
+        self._drop_ended_topics()
+        taken_topics = await self._signs.renew(self.topics)
+        for name in taken_topics:
             self._reject(name, TAKEN)
         await self._take_over()
-        ids = await self._source.load_topic_ids(found)
-        await self._begin(sorted(found.keys() - self._rejected.keys() - self.finished), ids)
-        known = self._engine.topics.all()
-        self._same = {name for name in self.finished & known.keys() if known[name].mirrored_id == ids.get(name)}
-        left = self._records_left()
-        positions = self._copies.positions
-        ends = {at: end for at, end in (await self._log_ends()).items() if not isinstance(end, KafkaError)}
-        for at, position in positions.items():
-            if ends.get(at, position) < position:  # Redis has lost records
-                self._copies.suspend(at)
-        await self._trim(await self._source.load_start_offsets(positions))
-        for error in await self._groups.store(await self._source.load_committed_offsets(), ends):
-            self._log.add(("group", error.code), logging.WARNING, "%s", error.message)
-        await self._find_late()
-        await self._configs.update(self.topics)
-        followed = bool(self._ends) and not left
-        self._ends = await self._source.load_end_offsets(positions)
-        if followed and not self._followed and not self._finishing and self.topics:
-            log.info("All records and offsets of %s are copied. New ones follow.", counted(len(self.topics), "topic"))
-        elif left:
-            self._log.add("left", logging.INFO, "%s left to copy.", counted(self._records_left(), "record"))
-        self._followed = followed
-
-    async def _trim(self, starts: Mapping[TopicPartition, int]) -> None:
-        """Delete the records that Kafka has deleted since the last refresh."""
+        kafka_ids = await self._source.load_topic_ids(kafka_topics)
+        active_names = kafka_topics.keys() - self._rejections.keys() - self.finished
+        await self._begin_copies(sorted(active_names), kafka_ids)
         topics = self._engine.topics.all()
-        positions = self._copies.positions
-        changed = {
-            at: start
-            for at, start in starts.items()
-            if self._starts.get(at, 0) < start <= positions.get(at, -1) and at.topic in topics
+        self._finished_with_same_id = {
+            name for name in self.finished & topics.keys() if topics[name].mirrored_id == kafka_ids.get(name)
         }
-        results = await self._engine.log.trim(
-            [(topics[at.topic], at.partition, start) for at, start in changed.items()]
-        )
-        for at, result in zip(changed, results, strict=True):
-            if not isinstance(result, KafkaError):  # otherwise, the next refresh tries again
-                self._starts[at] = changed[at]
 
-    def _records_left(self) -> int:
-        """How many of the offsets that Kafka had at the last refresh are not copied."""
-        return sum(max(0, self._ends.get(at, 0) - max(0, position)) for at, position in self._copies.positions.items())
-
-    async def _find_late(self) -> None:
-        """Warn of records that Kafka has got after their topic was finished."""
-        finished = {name: self._found[name] for name in self.finished & self._found.keys()}
-        late = await count_records_left(self._engine, self._source, finished)
-        for name, partitions in finished.items():
-            places = [TopicPartition(name, number) for number in range(partitions)]
-            if counts := [f"{late[at]} of {at}" for at in places if late.get(at)]:
-                records = ", ".join(counts[:NAMES_MAX])
-                if self._late.get(name) != records:
-                    log.warning(
-                        "Topic %s is finished, but Kafka has newer records: the last %s. fix: stop its producers there,"
-                        " and send these records again.",
-                        name,
-                        records,
-                    )
-                self._late[name] = records
-
-    async def _log_ends(self) -> dict[TopicPartition, int | KafkaError]:
-        """Where the copied records end of all topics whose committed offsets are copied, too."""
+    async def _trim(self, kafka_starts: Mapping[TopicPartition, int]) -> None:
+        """Delete the records that Kafka has deleted since the last refresh, once the copy has got that far."""
         topics = self._engine.topics.all()
-        known = [
-            (topics[name], number)
-            for name in {*self.topics, *self._same} & topics.keys()
-            for number in range(topics[name].partitions)
+        positions = self._copies.positions
+        new_starts = {}
+        for partition, start in kafka_starts.items():
+            if partition not in positions or partition.topic not in topics:
+                continue
+            if self._trimmed_before.get(partition, 0) < start <= positions[partition]:
+                new_starts[partition] = start
+        targets = [(topics[name], partition, start) for (name, partition), start in new_starts.items()]
+        results = await self._engine.log.trim(targets)
+        for (partition, start), result in zip(new_starts.items(), results, strict=True):
+            if not isinstance(result, KafkaError):  # otherwise, the next refresh tries again
+                self._trimmed_before[partition] = start
+
+    def _count_uncopied_offsets(self) -> int:
+        """Count the offsets that Kafka had at the last refresh, and that are not copied yet."""
+        count = 0
+        for partition, position in self._copies.positions.items():
+            copied_end = max(0, position)  # it is negative before the first claim
+            count += max(0, self._kafka_ends.get(partition, 0) - copied_end)
+        return count
+
+    async def _warn_of_late_records(self) -> None:
+        """Warn of records that Kafka has got after their topic was finished. The same numbers are only logged once."""
+        partition_counts = {name: self._kafka_topics[name] for name in self.finished & self._kafka_topics.keys()}
+        late_counts = await count_records_left(self._engine, self._source, partition_counts)
+        for name, partition_count in partition_counts.items():
+            partitions = [TopicPartition(name, partition) for partition in range(partition_count)]
+            phrases = [
+                f"{late_counts[partition]} of {partition}" for partition in partitions if late_counts.get(partition)
+            ]
+            if not phrases:
+                continue
+            description = ", ".join(phrases[:NAMES_MAX])
+            if self._late_warnings.get(name) != description:
+                log.warning(
+                    "Topic %s is finished, but Kafka has newer records: the last %s. fix: stop its producers there,"
+                    " and send these records again.",
+                    name,
+                    description,
+                )
+            self._late_warnings[name] = description
+
+    async def _load_copied_ends(self) -> dict[TopicPartition, int | KafkaError]:
+        """Return where the copied records end here, or the error, in each partition whose group offsets are copied.
+
+        These are the partitions of mirrored topics, and of finished ones that were not created again in Kafka.
+        """
+        topics = self._engine.topics.all()
+        names = {*self.topics, *self._finished_with_same_id} & topics.keys()
+        partitions = [(topics[name], partition) for name in names for partition in range(topics[name].partitions)]
+        results = await self._engine.log.bounds(partitions, fail_fast=True)
+
+        async def find_end(topic: Topic, partition: int, bounds: Bounds | KafkaError) -> int | KafkaError:
+            if isinstance(bounds, KafkaError):
+                return bounds
+            if topic.mirror_source:  # only mirrors write to it
+                return bounds.log_end_offset
+            return await find_copied_end(self._engine, topic, partition, bounds.log_end_offset)
+
+        calls = [
+            find_end(topic, partition, bounds) for (topic, partition), bounds in zip(partitions, results, strict=True)
         ]
-        bounds = await self._engine.log.bounds(known, fail_fast=True)
-
-        async def end(topic: Topic, number: int, found: Bounds | KafkaError) -> int | KafkaError:
-            if isinstance(found, KafkaError) or topic.mirror_source:
-                return found if isinstance(found, KafkaError) else found.log_end_offset
-            return await copied_end(self._engine, topic, number, found.log_end_offset)
-
-        ends = await asyncio.gather(*(end(*at, found) for at, found in zip(known, bounds, strict=True)))
-        return {TopicPartition(topic.name, number): each for (topic, number), each in zip(known, ends, strict=True)}
-
-    async def _take_over(self) -> None:
-        """Continue the topics of other mirrors that have stopped. `finish` takes those of running ones, too."""
-        now_s = time.monotonic()
-        for name, sign in (await self._signs.read(sorted(self._taken))).items():  # a mirror that ends deletes its signs
-            known, since_s = self._taken[name]
-            if self._finishing or sign is None or (sign == known and now_s - since_s > TAKE_OVER_S):
-                log.info("This mirror continues topic %s.", name)
-                del self._taken[name], self._rejected[name]
-            elif sign != known:
-                self._taken[name] = sign, now_s
-
-    def _matching(self, names: Iterable[str]) -> list[str]:
-        """Those of these topics that are to be copied."""
-        return [
-            name
-            for name in names
-            if any(fnmatchcase(name, pattern) for pattern in self._patterns) and not name.startswith("__")
-        ]
+        ends = await asyncio.gather(*calls)
+        keys = [TopicPartition(topic.name, partition) for topic, partition in partitions]
+        return dict(zip(keys, ends, strict=True))
 
     # --- topics ----------------------------------------------------------------------------------------------------
 
-    async def _begin(self, names: Sequence[str], ids: Mapping[str, str | KafkaError]) -> None:
-        """Copy the partitions of these topics that are not copied yet.
+    async def _take_over(self) -> None:
+        """End the rejection of topics whose other mirror has stopped. During `finish`, also of those where it runs."""
+        now_s = time.monotonic()
+        signs = await self._signs.read(sorted(self._other_mirrors))
+        for name, sign in signs.items():
+            last_seen = self._other_mirrors[name]
+            has_ended = sign is None  # a mirror that ends deletes its signs
+            is_silent = sign == last_seen.sign and now_s - last_seen.since_s > TAKE_OVER_S
+            if self._is_finishing or has_ended or is_silent:
+                log.info("This mirror continues topic %s.", name)
+                del self._other_mirrors[name]
+                del self._rejections[name]
+            elif sign != last_seen.sign:
+                self._other_mirrors[name] = _OtherMirror(sign, since_s=now_s)
 
-        They begin together, because each beginning makes librdkafka assign all partitions again.
+    def _select_matching(self, names: Iterable[str]) -> list[str]:
+        """Return the topic names that match a pattern, except internal ones, which begin with `__`."""
+        return [name for name in names if self._matches_pattern(name) and not name.startswith("__")]
+
+    def _matches_pattern(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self._patterns)
+
+    async def _begin_copies(self, names: Sequence[str], kafka_ids: Mapping[str, str | KafkaError]) -> None:
+        """Begin to copy the partitions of these topics that are not copied yet, and claim their topics.
+
+        They begin together, because each beginning makes librdkafka assign all partitions again. A topic that fails
+        waits for the next refresh, or is rejected if no retry can help. If Kafka cannot be reached, that is raised.
         """
-        new: list[PartitionCopy] = []
-        for some in split_into_chunks(names, TOPICS_AT_ONCE):
-            results = await asyncio.gather(*(self._prepare(name, ids[name]) for name in some), return_exceptions=True)
-            for name, result in zip(some, results, strict=True):
+        new_copies: list[PartitionCopy] = []
+        for chunk in split_into_chunks(names, TOPICS_AT_ONCE):
+            calls = [self._prepare_topic(name, kafka_ids[name]) for name in chunk]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            for name, result in zip(chunk, results, strict=True):
                 if isinstance(result, list):
-                    new += result
+                    new_copies += result
                 elif not isinstance(result, KafkaError) or result.code is ErrorCode.NETWORK_EXCEPTION:
                     raise result
                 elif result.retriable:
                     self._log.add(name, logging.WARNING, "Topic %s waits: %s", name, result.message)
                 elif result.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # otherwise, another mirror was faster
                     self._reject(name, result.message.rstrip("."))
-        await self._signs.claim({copy.at.topic for copy in new} - self._rejected.keys())
-        for copy in new:
-            if copy.at.topic not in self._rejected:  # since this call began
+        new_topics = {copy.topic_partition.topic for copy in new_copies}
+        await self._signs.claim(new_topics - self._rejections.keys())
+        for copy in new_copies:
+            if copy.topic_partition.topic not in self._rejections:  # it may have been rejected since this call began
                 self._copies.add(copy)
 
-    async def _prepare(self, name: str, found_id: str | KafkaError) -> list[PartitionCopy]:
-        """Create a topic, or its new partitions. Returns copies for those that have none yet."""
-        count = self._found[name]
-        topic_id = raised(found_id)
-        source = f"{self._source.servers} {topic_id}"
+    async def _prepare_topic(self, name: str, kafka_id_or_error: str | KafkaError) -> list[PartitionCopy]:
+        """Create a Kafka topic here, or its new partitions. Return a copy for each partition that has none yet.
+
+        Return no copies if the topic here is finished, or is no mirror of this topic, which rejects it. Raises
+        `UsageError` if the source is this cluster itself.
+        """
+        partition_count = self._kafka_topics[name]
+        kafka_id = raised(kafka_id_or_error)
         topic = await self._engine.topics.find(name)
         if topic is None:
-            configs = await self._configs.first(name)
-            topic = await self._engine.topics.create(name, count, {**configs, CONFIG: source})
-            log.info("Topic %s is new, with %s.", name, counted(count, "partition"))
-        elif topic.id == UUID(bytes=urlsafe_b64decode(topic_id + "==")):
+            configs = await self._configs.load_initial(name)
+            configs[SOURCE_CONFIG] = f"{self._source.servers} {kafka_id}"
+            topic = await self._engine.topics.create(name, partition_count, configs)
+            log.info("Topic %s is new, with %s.", name, counted(partition_count, "partition"))
+        elif topic.id == UUID(bytes=urlsafe_b64decode(kafka_id + "==")):  # Kafka's ids are base64 without padding
             raise UsageError(f"{self._source.servers} is RedBroker itself, with the same storage")
         elif not topic.mirrored_id:
             self._reject(name, "it exists here and is no mirror. fix: if it is not needed, delete it and start again")
@@ -355,43 +442,47 @@ class Mirror:
         elif not topic.mirror_source:
             self.finished.add(name)
             return []
-        elif topic.mirrored_id != topic_id:
+        elif topic.mirrored_id != kafka_id:
             self._reject(name, CREATED_AGAIN)
             return []
-        elif topic.partitions < count:
-            topic = await self._engine.topics.grow(name, count)
-        new = [number for number in range(count) if TopicPartition(name, number) not in self._copies]
-        return [PartitionCopy(self._engine, topic, number) for number in new]
+        elif topic.partitions < partition_count:
+            topic = await self._engine.topics.grow(name, partition_count)
+        return [
+            PartitionCopy(self._engine, topic, partition)
+            for partition in range(partition_count)
+            if TopicPartition(name, partition) not in self._copies
+        ]
 
     def _reject(self, name: str, reason: str) -> None:
-        """Do not copy a topic any more."""
-        if name not in self._rejected:
-            self._rejected[name] = f"Topic {name} is not copied: {reason}"
+        """Stop copying a topic, and log the reason once. If it is `TAKEN`, begin to watch the other mirror."""
+        if name not in self._rejections:
+            sentence = f"Topic {name} is not copied: {reason}"
+            self._rejections[name] = sentence
             if reason is TAKEN:
-                self._taken[name] = b"", 0.0
-                self._log.add(TAKEN, logging.INFO, "%s.", self._rejected[name])
+                self._other_mirrors[name] = _OtherMirror(sign=b"", since_s=0.0)  # no sign was read yet
+                self._log.add(TAKEN, logging.INFO, "%s.", sentence)
             else:
-                log.warning("%s.", self._rejected[name])
+                log.warning("%s.", sentence)
         self._copies.forget(name)
 
     def _forget(self, name: str) -> None:
-        """Stop to copy a topic, or to wait for another mirror of it."""
+        """Stop copying a topic, or waiting for another mirror of it, and do not count it as finished."""
         self._copies.forget(name)
         self.finished.discard(name)
-        if self._taken.pop(name, None):
-            del self._rejected[name]
+        if self._other_mirrors.pop(name, None):
+            del self._rejections[name]
 
-    def _end_copies(self) -> None:
-        """Forget topics that were deleted in Kafka or here, or are finished."""
+    def _drop_ended_topics(self) -> None:
+        """Stop copying topics that were deleted in Kafka or here, or that another process has finished."""
         topics = self._engine.topics.all()
-        for name in {*self.topics, *self._taken, *self.finished}:
+        for name in {*self.topics, *self._other_mirrors, *self.finished}:
             topic = topics.get(name)
             if topic is None or not topic.mirrored_id:
                 self._forget(name)
                 self._reject(name, "it was deleted here. fix: start the mirror again, and it copies the topic again")
-            elif topic.mirror_source:
+            elif topic.mirror_source:  # it is still a mirror, or is one again
                 self.finished.discard(name)
-                if name not in self._found:
+                if name not in self._kafka_topics:
                     self._forget(name)
                     log.warning("Topic %s does not exist in Kafka any more. Its records stay here.", name)
             elif name not in self.finished:

@@ -33,77 +33,96 @@ if TYPE_CHECKING:
 PRODUCER_ID = TRANSACTIONAL_FROM - 1
 """MIRROR in lua/lib/producers.lua."""
 SEQUENCES = 1 << 31
+"""Kafka's sequence numbers begin again at 0 here, so the sequence of a record is its offset modulo this number."""
 DELTA_MAX = (1 << 30) - 1
 """A batch with more offsets could not be distinguished from the next one, because sequence numbers repeat."""
-ABORT = bytes(4), bytes(6)
+ABORT_MARKER = bytes(4), bytes(6)
 """Key and value of a marker that aborts a transaction (see `wire/markers.py`)."""
 BATCH_BYTES = 512 * 1024
-AT_ONCE = 5
+BATCHES_AT_ONCE = 5
 """How many batches are sent together. The log recognises as many if they are sent again."""
 TIMEOUT_MS = 30_000
+ACKS_ALL = -1
+NOT_CLAIMED = -1
+"""The position and the producer epoch of a copy before its first claim."""
+NO_TIMESTAMP = -1
 
 
 class PartitionCopy:
     """The copy of one partition. `position` is the next offset, here and in Kafka."""
 
-    def __init__(self, engine: Engine, topic: Topic, number: int) -> None:
-        self.at = TopicPartition(topic.name, number)
-        self.position = -1
-        self._epoch = -1
+    def __init__(self, engine: Engine, topic: Topic, partition: int) -> None:
+        self.topic_partition = TopicPartition(topic.name, partition)
+        self.position = NOT_CLAIMED
         self.mirrored_id = topic.mirrored_id
+        self._partition = partition
+        self._epoch = NOT_CLAIMED
         self._log = engine.log
-        own = {name: value for name, value in topic.configs.items() if name != "mirror.source"}
-        self._topic = replace(topic, configs=own)  # with this config, the log would reject the records
+        # With the config mirror.source, the log would reject the records of this producer, too.
+        configs = {name: value for name, value in topic.configs.items() if name != "mirror.source"}
+        self._topic = replace(topic, configs=configs)
         self._compression = AutoCompression()
 
     async def claim(self) -> None:
-        """Continue at the log end. Call it first, and after each error of `store`."""
-        self.position, self._epoch = await self._log.claim(self._topic, self.at.partition, self._epoch)
+        """Fence other mirrors of this partition, and move `position` to its log end.
 
-    async def end(self) -> None:
+        Call it first, and after each error of `store`. INVALID_PRODUCER_EPOCH means that another mirror has claimed the
+        partition since the last call.
+        """
+        self.position, self._epoch = await self._log.claim(self._topic, self._partition, self._epoch)
+
+    async def fence_all_mirrors(self) -> None:
         """Let no mirror append to the partition any more."""
-        await self._log.claim(self._topic, self.at.partition, -1, last=True)
+        await self._log.claim(self._topic, self._partition, NOT_CLAIMED, last=True)
 
     async def store(self, records: Sequence[Record], end: int = 0) -> None:
-        """Append records, and fill the log up to offset `end`.
+        """Append records with their offsets. If the log then ends before the offset `end`, fill it up with markers.
 
-        INVALID_PRODUCER_EPOCH means that another mirror has claimed the partition.
+        Each stored batch moves `position`. INVALID_PRODUCER_EPOCH means that another mirror has claimed the partition.
         """
-        for some in split_into_chunks(list(self._batches(records, end)), AT_ONCE):
-            results = await self._log.append(some, acks=-1, timeout_ms=TIMEOUT_MS)
-            for append, result in zip(some, results, strict=True):
+        appends = list(self._build_appends(records, end))
+        for chunk in split_into_chunks(appends, BATCHES_AT_ONCE):
+            results = await self._log.append(chunk, acks=ACKS_ALL, timeout_ms=TIMEOUT_MS)
+            for append, result in zip(chunk, results, strict=True):
                 raised(result)
                 self.position += append.header.last_offset_delta + 1
 
-    def _batches(self, records: Sequence[Record], end: int) -> Iterator[Append]:
-        base = self.position
+    def _build_appends(self, records: Sequence[Record], end: int) -> Iterator[Append]:
+        """Yield batches that cover all offsets from `position` on, up to the last record, and at least up to `end`.
+
+        Each batch begins where the one before has ended, so a gap before a record is part of its batch. Only a gap that
+        is too large for one batch, and one after the last record, need batches with a marker.
+        """
+        base_offset = self.position
         payload = bytearray()
         count = 0
-        last = 0
-        first_ms = -1
-        max_ms = -1
-        for offset, ms, key, value, headers in records:
-            if count and (len(payload) > BATCH_BYTES or offset - base > DELTA_MAX):
-                yield self._append(base, payload, count, last, first_ms, max_ms)
-                base = last + 1
+        last_offset = 0
+        first_ms = NO_TIMESTAMP
+        max_ms = NO_TIMESTAMP
+        # This loop runs once per record, so the state of the open batch is in local variables.
+        for offset, time_ms, key, value, headers in records:
+            if count and (len(payload) > BATCH_BYTES or offset - base_offset > DELTA_MAX):
+                yield self._build_batch(payload, count, range(base_offset, last_offset + 1), first_ms, max_ms)
+                base_offset = last_offset + 1
                 payload = bytearray()
                 count = 0
             if not count:
-                for filler in self._fillers(base, offset - DELTA_MAX):
+                for filler in self._build_fillers(base_offset, end=offset - DELTA_MAX):
                     yield filler
-                    base += filler.header.last_offset_delta + 1
-                first_ms = ms
-                max_ms = ms
-            add_record(payload, ms - first_ms, offset - base, key, value, headers)
-            count = count + 1
-            last = offset
-            max_ms = max(max_ms, ms)
+                    base_offset += filler.header.last_offset_delta + 1
+                first_ms = time_ms
+                max_ms = time_ms
+            add_record(payload, time_ms - first_ms, offset - base_offset, key, value, headers)
+            count += 1
+            last_offset = offset
+            max_ms = max(max_ms, time_ms)
         if count:
-            yield self._append(base, payload, count, last, first_ms, max_ms)
-            base = last + 1
-        yield from self._fillers(base, end)
+            yield self._build_batch(payload, count, range(base_offset, last_offset + 1), first_ms, max_ms)
+            base_offset = last_offset + 1
+        yield from self._build_fillers(base_offset, end)
 
-    def _append(self, base: int, payload: bytearray, count: int, last: int, first_ms: int, max_ms: int) -> Append:
+    def _build_batch(self, payload: bytearray, count: int, offsets: range, first_ms: int, max_ms: int) -> Append:
+        """Compress `count` encoded records into a batch that covers `offsets`, which can be more than its records."""
         batch = compressed_batch(
             payload,
             count,
@@ -111,46 +130,64 @@ class PartitionCopy:
             max_ms,
             self._topic,
             self._compression,
-            last_delta=last - base,
-            base_offset=base,
+            last_delta=offsets.stop - 1 - offsets.start,
+            base_offset=offsets.start,
             producer_id=PRODUCER_ID,
             producer_epoch=self._epoch,
-            base_sequence=base % SEQUENCES,
+            base_sequence=offsets.start % SEQUENCES,
         )
-        return Append.of(self._topic, self.at.partition, batch)
+        return Append.of(self._topic, self._partition, batch)
 
-    def _fillers(self, base: int, end: int) -> Iterator[Append]:
-        """Batches from `base` to `end`. Each has one transaction marker: consumers move past it and return nothing."""
-        while base < end:
-            delta = min(end - base - 1, DELTA_MAX)
+    def _build_fillers(self, base_offset: int, end: int) -> Iterator[Append]:
+        """Yield batches that cover the offsets from `base_offset` up to `end`, or none if there is no such offset.
+
+        Each has one transaction marker, at its last offset: consumers move past it and return nothing.
+        """
+        marker_count = 1
+        timestamp_delta = 0
+        key, value = ABORT_MARKER
+        while base_offset < end:
+            last_delta = min(end - base_offset - 1, DELTA_MAX)
             payload = bytearray()
-            add_record(payload, 0, delta, *ABORT, ())
+            add_record(payload, timestamp_delta, last_delta, key, value, ())
             batch = batch_of_payload(
                 payload,
-                1,
-                delta,
-                -1,
-                -1,
-                base_offset=base,
+                marker_count,
+                last_delta,
+                NO_TIMESTAMP,
+                NO_TIMESTAMP,
+                base_offset=base_offset,
                 producer_id=PRODUCER_ID,
                 producer_epoch=self._epoch,
-                base_sequence=base % SEQUENCES,
+                base_sequence=base_offset % SEQUENCES,
                 flags=CONTROL,
             )
-            yield Append.of(self._topic, self.at.partition, batch)
-            base += delta + 1
+            yield Append.of(self._topic, self._partition, batch)
+            base_offset += last_delta + 1
 
 
-async def count_uncopied(engine: Engine, topic: Topic, number: int, start: int, end: int) -> int:
-    """How many of the records that a partition has in Kafka are not copied. Its mirror can be finished."""
-    newest = await engine.log.last_sequences(topic, number, PRODUCER_ID)
-    if newest is None:  # no mirror has claimed it yet
-        return end - start
-    records = (end - newest[1] - 1) % SEQUENCES
-    return records if records <= DELTA_MAX else 0  # otherwise, Kafka has lost some that are here
+async def count_uncopied(engine: Engine, topic: Topic, partition: int, kafka_start: int, kafka_end: int) -> int:
+    """Count the offsets that a partition has in Kafka, and that no mirror has copied. Its mirror can be finished.
+
+    Producers may have written here since then. So this does not use the log end, but the mirror's last sequence
+    number, which is the last copied offset modulo `SEQUENCES`.
+    """
+    sequences = await engine.log.last_sequences(topic, partition, PRODUCER_ID)
+    if sequences is None:  # no mirror has claimed it yet
+        return kafka_end - kafka_start
+    _, last_sequence = sequences
+    uncopied_count = (kafka_end - last_sequence - 1) % SEQUENCES
+    return uncopied_count if uncopied_count <= DELTA_MAX else 0  # otherwise, Kafka has lost some that are here
 
 
-async def copied_end(engine: Engine, topic: Topic, number: int, log_end: int) -> int:
-    """Where the mirror of a finished partition has ended. Later records were written here."""
-    newest = await engine.log.last_sequences(topic, number, PRODUCER_ID)
-    return 0 if newest is None else log_end - (log_end - newest[1] - 1) % SEQUENCES
+async def find_copied_end(engine: Engine, topic: Topic, partition: int, log_end: int) -> int:
+    """Return the offset at which the mirror of a finished partition has ended. Later records were written here.
+
+    The mirror's last sequence number is its last offset modulo `SEQUENCES`, so it gives the distance to `log_end`.
+    """
+    sequences = await engine.log.last_sequences(topic, partition, PRODUCER_ID)
+    if sequences is None:
+        return 0
+    _, last_sequence = sequences
+    written_here_count = (log_end - last_sequence - 1) % SEQUENCES
+    return log_end - written_here_count

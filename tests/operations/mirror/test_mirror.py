@@ -541,8 +541,8 @@ async def test_one_partition_or_group_that_fails_in_kafka_stops_no_other(
     for name in ("bad", "good"):
         await put(there, await there.topics.create(name, 1), count=5)
         await there.offsets.commit(name, [Commit("good", 0, 5)])
-    offsets = Source._offsets
-    committed = Source._committed_by
+    offsets = Source._list_offsets
+    committed = Source._load_group_offsets
 
     async def without_bad(self: Source, partitions: Any, which: Any) -> Any:
         found = await offsets(self, partitions, which)
@@ -552,13 +552,13 @@ async def test_one_partition_or_group_that_fails_in_kafka_stops_no_other(
         failure = KafkaError(ErrorCode.GROUP_AUTHORIZATION_FAILED, "no")
         return failure if group == "bad" else await committed(self, group)
 
-    monkeypatch.setattr(Source, "_offsets", without_bad)
-    monkeypatch.setattr(Source, "_committed_by", failing)
+    monkeypatch.setattr(Source, "_list_offsets", without_bad)
+    monkeypatch.setattr(Source, "_load_group_offsets", failing)
     async with following(here, running_kafka):
         await until(lambda: reaches(here, "good", [5]))
         await until(lambda: here.offsets.fetch("good"))
         assert await ends(here, "bad") == [0]
-        monkeypatch.setattr(Source, "_offsets", offsets)
+        monkeypatch.setattr(Source, "_list_offsets", offsets)
         await until(lambda: reaches(here, "bad", [5]))
 
 
