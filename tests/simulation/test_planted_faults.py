@@ -41,7 +41,7 @@ FAULTS = {
         "        if True:\n            partition.set_high",
     ),
     "an aborted transaction commits its offsets": Planted(
-        "transactions", "engine/lua/end_offsets.lua", "found == 'open' and commits == 1", "found == 'open'"
+        "transactions", "engine/lua/end_offsets.lua", "state == 'open' and commits == 1", "state == 'open'"
     ),
     "the SDK shows an aborted transaction that began in an earlier read": Planted(
         "transactions",
@@ -53,7 +53,7 @@ FAULTS = {
         "handlers", "app/handlers/processor.py", f"await {COPY}", f"__import__('asyncio').ensure_future({COPY})"
     ),
     "a member can acknowledge the job of another": Planted(
-        "queues", "engine/lua/acknowledge.lua", "to < offset or holder ~= owner or", "to < offset or"
+        "queues", "engine/lua/acknowledge.lua", "range_last < offset or range_owner ~= owner", "range_last < offset"
     ),
     "a delayed job that is sent again is stored again": Planted(
         "queues", "engine/lua/delay.lua", "if is_done(delayed, id) or ", "if "
@@ -63,10 +63,10 @@ FAULTS = {
     ),
     "Redis can evict the state of a job": Planted("functions", "engine/lua/lib/expire.lua", "held ~= 1", "true"),
     "a job keeps its unique text until it is acknowledged": Planted(
-        "functions", "engine/lua/delay.lua", "other ~= ended and ", ""
+        "functions", "engine/lua/delay.lua", "other_id ~= ended_id and ", ""
     ),
     "a commit of a stream task that is sent again runs again": Planted(
-        "streams", "engine/lua/commit_task.lua", "if tonumber(stored) == number then return 0 end", ""
+        "streams", "engine/lua/commit_task.lua", "if tonumber(stored_number) == number then return 0 end", ""
     ),
     "the changes of a row pass each other in an internal topic": Planted(
         "streams", "streams/tasks/pipeline.py", "keeps_order = not needs_time", "keeps_order = False"

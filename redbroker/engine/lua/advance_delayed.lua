@@ -1,10 +1,11 @@
--- advance_delayed: lets a record that waits for its time be due now.
+-- advance_delayed: makes a delayed record due now.
 --
--- `batch` replaces the stored one, whose timestamp is that time. `found` is 0 if the record does not wait any more.
+-- `batch` replaces the stored one, whose timestamp is the old due time. `advanced` is 0 if the record is not delayed
+-- any more.
 --
 -- KEYS     shares delayed delayed_batches
 -- ARGV     id unique_key batch
--- RETURNS  found
+-- RETURNS  advanced
 -- USES     clock delayed
 
 local due_ms = redis.call('HEXISTS', delayed_batches, id) == 1 and redis.call('ZSCORE', delayed, id .. unique_key)

@@ -25,6 +25,8 @@
 --
 -- If the caller passes `delayed` and no batches, the records that are due there are appended (see lib/delayed.lua).
 --
+-- `copies` is how many copies must be in sync, including the master. `alone` is explained in lib/producers.lua.
+--
 -- KEYS     log state epochs producers times tail
 -- OPTIONAL transactions open aborted stable outcome delayed delayed_batches unique
 -- ARGV     topic_id copies:int non_replicas expiration_s:int producers_max:int replicas:int
@@ -36,6 +38,7 @@
 -- USES     reject wrong_topic leader_epoch in_sync_replicas producers later_watermark allow_when_full transactions
 -- USES     clock delayed announce
 
+-- 1. Read the state, and check the topic and the replicas. `first` is the log start offset of a tiered partition.
 local id, stored_rid, stored_epoch, old_end, start, old_written, old_batches, largest, time, bumped, first =
   unpack(redis.call('HMGET', state, 'id', 'rid', 'epoch', 'next', 'start', 'written', 'batches', 'largest', 'time',
     'bumped', 'first'))
@@ -46,6 +49,8 @@ if copies > 1 and in_sync_replicas(info, non_replicas) + 1 < copies then
   return reject('NOT_ENOUGH_REPLICAS', 'fewer copies are in sync than min.insync.replicas requires')
 end
 
+-- 2. Parse `transaction`. `step` is its first word, `name` the transactional id, and `writer` the producer id. `marks`
+-- is true if the batch is a marker. `found` will be the state of the transaction here: 'new', 'open' or 'ended'.
 local step, token, number, name, writer, found, marks
 if transaction ~= '' then
   step, token, number, name = string.match(transaction, '^(%w+):?(%x*) (%d+) (.*)$')
@@ -57,16 +62,19 @@ end
 
 if delayed and #ARGV < REST then allow_when_full(state) end -- the records are in Redis already
 
+-- 3. Begin a new leader epoch if the master has changed.
 local rid = replication_id(info)
 if rid ~= stored_rid then redis.call('HSET', state, 'next', old_end) end -- Redis rejects it if memory is full
 local epoch, unsettled = leader_epoch(state, epochs, rid, stored_rid, tonumber(stored_epoch), old_end, bumped, replicas)
 if unsettled then return unsettled end
 
+-- `time` is the largest timestamp of the log. `time_at` is set to the last offset of a batch that raises it.
 local local_start, log_end, written = tonumber(start), tonumber(old_end), tonumber(old_written)
 largest, time = tonumber(largest), tonumber(time)
 local appended, duplicates, time_at, now = 0, 0, nil, nil
 local results = {}
 
+-- 4. Check the state of the transaction. A marker that has nothing to end is not appended.
 if step then
   if token ~= '' and not is_decided(outcome, token) then
     return {tonumber(first or start), epoch, log_end, written, replicas > 0 and rid or '', 'INVALID_TXN_STATE'}
@@ -89,6 +97,7 @@ end
 -- The producer id is read as two halves, because Lua numbers are exact only up to 2^53. Without a producer, it is -1.
 local HEADER, NO_PRODUCER_FROM = '>i4i8i8I4I4hi4', 2147483648
 
+-- 5. Add the delayed records that are due to the batches of this call. `due_ms` is the current time.
 local due_ms = delayed and clock()
 local due = {}
 if delayed then
@@ -97,10 +106,13 @@ if delayed then
   for _, batch in ipairs(due_batches) do ARGV[#ARGV + 1] = batch end
 end
 
+-- 6. Check the sequence of each batch, and append it. This loop runs for every batch, so it stays tight.
 for i = REST, #ARGV do
   local batch = ARGV[i]
   local delta, _, max_timestamp, high, low, producer_epoch, first_sequence = struct.unpack(HEADER, batch, 24)
   local last = log_end + delta
+  -- `verdict` is 'next', 'duplicate' or the name of an error. `earlier` has the stored batches of the producer, or the
+  -- first offset of a duplicate. `known` is the stored entry of the producer.
   local verdict, earlier, producer, last_sequence, known = 'next'
   if high < NO_PRODUCER_FROM and not marks then
     now = now or redis.call('TIME')[1]
@@ -143,6 +155,7 @@ for i = REST, #ARGV do
   end
 end
 
+-- 7. Store the new state, publish the log end, and open or close the transaction.
 if #due > 0 then remove_due(delayed, delayed_batches, unique, due, results, due_ms) end
 if duplicates > 0 then redis.call('HINCRBY', state, 'duplicates', duplicates) end
 if appended > 0 then

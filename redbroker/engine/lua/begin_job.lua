@@ -1,7 +1,11 @@
 -- begin_job: notes that an attempt at a job begins, unless the job was cancelled.
 --
 -- A cancelled job gets `if_cancelled` as its result, for `keep_ms`. A job that had failed loses its error and its
--- place: its dead letter was sent again. The job counts as running for `lock_ms`, see change_job.lua.
+-- stored position in the queue, because its dead letter was sent again. The job counts as running for `lock_ms`, see
+-- change_job.lua.
+--
+-- A result begins with '=' after a success, and with '!' after a failure. The reply is -1 if the job belongs to another
+-- queue than `queue`. `held` selects how the key expires, see lib/expire.lua.
 --
 -- KEYS     result
 -- ARGV     queue attempt lock_ms:int ttl_ms:int keep_ms:int if_cancelled held:int
@@ -20,7 +24,9 @@ end
 if value and string.sub(value, 1, 1) ~= '!' then return 0 end -- it has succeeded, but was not acknowledged
 if value and attempt == '1' then
   redis.call('HDEL', result, 'error')
-  if sent then redis.call('HSET', result, 'sent', (string.gsub(sent, '"topic":"[^"]*"', '"topic":""', 1))) end
+  if sent then
+    redis.call('HSET', result, 'sent', (string.gsub(sent, '"topic":"[^"]*"', '"topic":""', 1)))
+  end
 end
 redis.call('HDEL', result, 'value', 'progress')
 redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', string.format('%.0f', clock() + lock_ms))

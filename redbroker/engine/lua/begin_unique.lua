@@ -10,6 +10,9 @@
 -- RETURNS  cancelled
 
 if string.match(redis.call('HGET', unique, id) or '', '^cancelled') then return 1 end
-if unique_key ~= '' and redis.call('HGET', unique, string.sub(unique_key, 2)) ~= id .. ' ' .. offset then return 0 end
+if unique_key ~= '' then
+  local key_owner = redis.call('HGET', unique, string.sub(unique_key, 2))
+  if key_owner ~= id .. ' ' .. offset then return 0 end
+end
 redis.call('HSET', unique, id, 'begun ' .. offset)
 return 0

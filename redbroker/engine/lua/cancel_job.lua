@@ -5,14 +5,21 @@
 --
 -- `cancelled` is the same if the call is repeated. It then writes again, because WAIT covers only writes.
 --
+-- The reply is -1 if the job belongs to another queue than `queue`.
+--
 -- KEYS     result
 -- ARGV     queue if_cancelled
 -- RETURNS  cancelled
 -- USES     clock share_ranges allow_when_full
 
-local owner, value, cancel, until_ms = unpack(redis.call('HMGET', result, 'queue', 'value', 'cancel', 'until'))
-if queue ~= '' and (owner or queue) ~= queue then return -1 end -- of another queue
-if value and not (cancel and string.sub(value, 1, 1) == '!') or not (value or owner) then return 0 end
+local stored_queue, value, cancel, until_ms = unpack(redis.call('HMGET', result, 'queue', 'value', 'cancel', 'until'))
+if queue ~= '' and (stored_queue or queue) ~= queue then return -1 end -- of another queue
+if value then
+  local ended_as_cancelled = cancel and string.sub(value, 1, 1) == '!' -- '!' begins the result of a failure
+  if not ended_as_cancelled then return 0 end
+elseif not stored_queue then
+  return 0 -- the job is unknown
+end
 allow_when_full(result)
 redis.call('HSET', result, 'cancel', 1)
 if value then return 1 end

@@ -17,38 +17,46 @@
 local id, local_start, first_offset, epoch = unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'epoch'))
 if id ~= topic_id then return wrong_topic(id) end
 if epoch ~= leader_epoch then return 'changed' end
-local log_start, text, now = tonumber(first_offset or local_start), string.format('%.0f', offset), clock()
-local next_offset, in_flight, more = share_of(shares, group)
-next_offset, in_flight, more = math.max(next_offset or 0, log_start), in_flight or 0, more or ''
-local is_cancelled = has_cancelled(more) and redis.call('ZSCORE', cancelled, text)
-if offset < log_start or is_cancelled and action == 'run' then return 'finished' end
+local log_start = tonumber(first_offset or local_start)
+local offset_string = string.format('%.0f', offset)
+local now = clock()
+local next_offset, in_flight, share_flags = share_of(shares, group)
+next_offset = math.max(next_offset or 0, log_start)
+in_flight = in_flight or 0
+share_flags = share_flags or ''
+local is_cancelled = has_cancelled(share_flags) and redis.call('ZSCORE', cancelled, offset_string)
+if offset < log_start or (is_cancelled and action == 'run') then return 'finished' end
 
-local removed, added = {}, {}
+-- If the record is in flight, split its range, so that only this record changes.
+local removed = {}
+local added = {}
 if offset < next_offset and not is_cancelled then
-  removed[1] = redis.call('ZREVRANGEBYSCORE', held, text, '-inf', 'LIMIT', 0, 1)[1]
+  removed[1] = redis.call('ZREVRANGEBYSCORE', held, offset_string, '-inf', 'LIMIT', 0, 1)[1]
   if not removed[1] then return 'finished' end
-  local first, last, attempts, due_at, owner = read_range(removed[1])
+  local first, last, attempts, due_ms, owner = read_range(removed[1])
   if last < offset or string.sub(owner, 1, 1) == DEAD then return 'finished' end
-  if owner ~= FREE and due_at > now then return 'running' end
-  if first < offset then add_range(added, first, offset - 1, attempts, due_at, owner) end
-  if action == 'run' then add_range(added, offset, offset, attempts, math.min(due_at, now), owner) end
-  if offset < last then add_range(added, offset + 1, last, attempts, due_at, owner) end
+  if owner ~= FREE and due_ms > now then return 'running' end
+  if first < offset then add_range(added, first, offset - 1, attempts, due_ms, owner) end
+  if action == 'run' then
+    add_range(added, offset, offset, attempts, math.min(due_ms, now), owner)
+  end
+  if offset < last then add_range(added, offset + 1, last, attempts, due_ms, owner) end
   if action == 'cancel' then in_flight = in_flight - 1 end
 end
 
 allow_when_full(shares) -- finished records leave Redis
 store_ranges(held, due, removed, added)
 if action == 'cancel' then
-  if not has_cancelled(more) then
+  if not has_cancelled(share_flags) then
     redis.call('UNLINK', cancelled)
-    more = more .. CANCELLED
+    share_flags = share_flags .. CANCELLED
   end
-  redis.call('ZADD', cancelled, text, text)
-  for _ = 1, RANGES_MAX do -- so that the next record shows how long others wait
+  redis.call('ZADD', cancelled, offset_string, offset_string)
+  for _ = 1, RANGES_MAX do -- skip cancelled records, so that the next one shows how long the others wait
     if not redis.call('ZSCORE', cancelled, string.format('%.0f', next_offset)) then break end
     next_offset = next_offset + 1
   end
 end
-store_share(shares, group, next_offset, in_flight, more)
+store_share(shares, group, next_offset, in_flight, share_flags)
 announce_free(free)
 return 'done'

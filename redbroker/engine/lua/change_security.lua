@@ -9,7 +9,7 @@
 -- author, the number of the others, and the time. For requests of clients, `author` is empty: the worker has logged
 -- them.
 --
--- The journal gets a JSON object: table -> its changed fields. It gets an empty text if that would be too long.
+-- The journal gets a JSON object: table -> its changed fields. It gets an empty string if that would be too long.
 --
 -- KEYS     users acls quotas secret versions changes unlogged journal
 -- ARGV     changes_json new_secret entries_max:int author logged_max:int unlogged_max:int
@@ -19,35 +19,51 @@
 
 local ENTRY_BYTES_MAX = 2048
 
-allow_when_full(users) -- a quota, or a user without permissions, stops who fills Redis
+allow_when_full(users) -- a quota, or a user without permissions, can stop the client that fills Redis
 local tables = {users = users, acls = acls, quotas = quotas}
-local wanted = cjson.decode(changes_json)
-for name, fields in pairs(wanted) do
+local requested_changes = cjson.decode(changes_json)
+
+-- Check all tables before the first change.
+for name, fields in pairs(requested_changes) do
   local size = redis.call('HLEN', tables[name])
   for field, value in pairs(fields) do
-    if value ~= cjson.null and redis.call('HEXISTS', tables[name], field) == 0 then size = size + 1 end
+    if value ~= cjson.null and redis.call('HEXISTS', tables[name], field) == 0 then
+      size = size + 1
+    end
   end
   if size > entries_max then
     return reject('POLICY_VIOLATION', string.format('There can be at most %d entries of %s.', entries_max, name))
   end
 end
-local changed, now, named = 0, string.format('%.0f', clock()), {}
-for name, fields in pairs(wanted) do
-  named[name] = {}
+
+local changed_count = 0
+local now = string.format('%.0f', clock())
+local fields_by_table = {}
+for name, fields in pairs(requested_changes) do
+  fields_by_table[name] = {}
   for field, value in pairs(fields) do
-    table.insert(named[name], field)
-    local before = redis.call('HGET', tables[name], field) or cjson.null
-    if value == cjson.null then redis.call('HDEL', tables[name], field)
-    else redis.call('HSET', tables[name], field, value) end
-    if author ~= '' and value ~= before then
-      changed = changed + 1
+    table.insert(fields_by_table[name], field)
+    local old_value = redis.call('HGET', tables[name], field) or cjson.null
+    if value == cjson.null then
+      redis.call('HDEL', tables[name], field)
+    else
+      redis.call('HSET', tables[name], field, value)
+    end
+    if author ~= '' and value ~= old_value then
+      changed_count = changed_count + 1
       if name == 'users' and value ~= cjson.null then value = '' end
-      if changed <= logged_max then redis.call('RPUSH', unlogged, cjson.encode({author, name, field, value, now})) end
+      if changed_count <= logged_max then
+        redis.call('RPUSH', unlogged, cjson.encode({author, name, field, value, now}))
+      end
     end
   end
 end
-if changed > logged_max then redis.call('RPUSH', unlogged, cjson.encode({author, changed - logged_max, now})) end
-if changed > 0 then redis.call('LTRIM', unlogged, -unlogged_max, -1) end
+if changed_count > logged_max then
+  redis.call('RPUSH', unlogged, cjson.encode({author, changed_count - logged_max, now}))
+end
+if changed_count > 0 then redis.call('LTRIM', unlogged, -unlogged_max, -1) end
 redis.call('SET', secret, new_secret, 'NX')
-local entry = cjson.encode(named)
-return publish_in_journal(journal, versions, changes, #entry <= ENTRY_BYTES_MAX and entry or '', 'security')
+
+local journal_entry = cjson.encode(fields_by_table)
+if #journal_entry > ENTRY_BYTES_MAX then journal_entry = '' end
+return publish_in_journal(journal, versions, changes, journal_entry, 'security')

@@ -5,4 +5,4 @@
 -- RETURNS  ok
 -- USES     too_old
 
-return too_old(needs, level) or 1
+return check_data_level(needs, level) or 1

@@ -5,30 +5,33 @@
 --
 -- `epoch` is that of the caller's last claim, or -1. If another mirror has claimed the log since then, it keeps it.
 --
--- The `last` claim ends the mirror of this log: all later claims and batches of mirrors are rejected.
+-- A claim with `is_last` ends the mirror of this log: all later claims and batches of mirrors are rejected.
 --
 -- KEYS     state producers
--- ARGV     topic_id epoch:int last:int
+-- ARGV     topic_id epoch:int is_last:int
 -- RETURNS  log_end producer_epoch
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID INVALID_PRODUCER_EPOCH
 -- USES     reject wrong_topic producers
 
 local EPOCHS = 32768
 
-local id, log_end, mirrored = unpack(redis.call('HMGET', state, 'id', 'next', 'mirrored'))
+local id, log_end, is_finished = unpack(redis.call('HMGET', state, 'id', 'next', 'mirrored'))
 if id ~= topic_id then return wrong_topic(id) end
 local entry = redis.call('HGET', producers, MIRROR)
-local stored = tonumber(entry and string.match(entry, '^%d+') or epoch)
-local newer = (stored - epoch) % EPOCHS
-if last == 0 and (mirrored or epoch >= 0 and newer > 0 and newer < EPOCHS / 2) then
+local stored_epoch = tonumber(entry and string.match(entry, '^%d+') or epoch)
+local epochs_ahead = (stored_epoch - epoch) % EPOCHS -- epochs wrap around
+local has_newer_claim = epoch >= 0 and epochs_ahead > 0 and epochs_ahead < EPOCHS / 2
+if is_last == 0 and (is_finished or has_newer_claim) then
   return reject('INVALID_PRODUCER_EPOCH', 'another mirror copies this partition, or it is finished')
 end
-epoch = (stored + 1) % EPOCHS
-if last == 1 then redis.call('HSET', state, 'mirrored', 1) end
-if last == 1 and entry then -- producers may have written already, so the entry must still show where the mirror ended
+epoch = (stored_epoch + 1) % EPOCHS
+if is_last == 1 then redis.call('HSET', state, 'mirrored', 1) end
+if is_last == 1 and entry then
+  -- Producers may have written already, so the entry must still show where the mirror ended.
   redis.call('HSET', producers, MIRROR, epoch .. string.match(entry, ' .*'))
 else
-  local newest = (tonumber(log_end) - 1) % SEQUENCES
-  redis.call('HSET', producers, MIRROR, producer_entry(epoch, redis.call('TIME')[1], '', newest, newest, log_end))
+  local last_sequence = (tonumber(log_end) - 1) % SEQUENCES
+  local now_s = redis.call('TIME')[1]
+  redis.call('HSET', producers, MIRROR, producer_entry(epoch, now_s, '', last_sequence, last_sequence, log_end))
 end
 return {tonumber(log_end), epoch}

@@ -14,65 +14,78 @@
 -- Its time is never before that of the stored offset, although the clock of a new master may be behind. Otherwise
 -- end_offsets.lua would drop it. A question mark after the number says that it can be outdated.
 --
--- The commit time is inserted between `before` and `after`, the two parts of a JSON entry. `first` is 1 if the group
--- had no value and no offsets; then the caller adds it to the list of groups.
+-- The commit time is inserted between `before` and `after`, the two parts of a JSON entry. `is_new_group` is 1 if the
+-- group had no value and no offsets; then the caller adds it to the list of groups.
 --
 -- KEYS     head sessions beats assignment offsets
 -- OPTIONAL offset_transactions pending_offsets
 -- ARGV     member_id epoch:int instance api_version:int transaction
 -- REST     partition before after
--- RETURNS  first
+-- RETURNS  is_new_group
 -- ERRORS   UNKNOWN_MEMBER_ID FENCED_INSTANCE_ID ILLEGAL_GENERATION STALE_MEMBER_EPOCH REBALANCE_IN_PROGRESS
 -- ERRORS   GROUP_ID_NOT_FOUND UNSUPPORTED_VERSION CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
 -- USES     reject clock session transactions commit_time
 
 local group_type, phase, generation = unpack(redis.call('HMGET', head, 'type', 'phase', 'epoch'))
-if group_type == 'share' then return reject('GROUP_ID_NOT_FOUND', 'a share group has no committed offsets') end
+if group_type == 'share' then
+  return reject('GROUP_ID_NOT_FOUND', 'a share group has no committed offsets')
+end
 if not group_type and epoch >= 0 then
   if api_version >= 9 then return reject('GROUP_ID_NOT_FOUND', 'the group does not exist') end
   return reject('ILLEGAL_GENERATION', 'the group does not exist')
 end
 
--- Member ids and client ids can contain spaces, so each number in `owner` may be the epoch. If the text before one is
--- the id of another member, the owner is uncertain. Then, and after too many numbers, the current epoch is required.
 local NUMBERS_MAX = 20
-local function owned_since(partition, member_id, epoch)
-  local owner, numbers, since = redis.call('HGET', assignment, partition) or '', 0, nil
-  for space, number in string.gmatch(owner, '() (%d+)%f[ ]') do
-    local id = string.sub(owner, 1, space - 1)
-    numbers = numbers + 1
-    if id == member_id then
-      since = tonumber(number)
-    elseif numbers > NUMBERS_MAX or redis.call('HEXISTS', sessions, id) == 1 then
+
+-- Returns whether a member has owned a partition since `epoch` or longer.
+--
+-- The owner is stored as "<member id> <epoch> <client id> <host>". Member ids and client ids can contain spaces, so
+-- each number in it may be the epoch. If the string before a number is the id of another member, the owner is
+-- uncertain. Then, and after too many numbers, the result is false, so that the current epoch is required.
+local function has_owned_since(partition, member_id, epoch)
+  local owner = redis.call('HGET', assignment, partition) or ''
+  local number_count = 0
+  local assigned_epoch = nil
+  for space_position, number in string.gmatch(owner, '() (%d+)%f[ ]') do
+    local possible_id = string.sub(owner, 1, space_position - 1)
+    number_count = number_count + 1
+    if possible_id == member_id then
+      assigned_epoch = tonumber(number)
+    elseif number_count > NUMBERS_MAX or redis.call('HEXISTS', sessions, possible_id) == 1 then
       return false
     end
   end
-  return since ~= nil and since <= epoch
+  return assigned_epoch ~= nil and assigned_epoch <= epoch
 end
 
-local function may_commit(member_id, epoch, current)
-  if epoch == current then return true end
-  if group_type == 'classic' or epoch > current then return false end
+-- Returns whether a member may commit all partitions of this call with `epoch`.
+local function may_commit(member_id, epoch, current_epoch)
+  if epoch == current_epoch then return true end
+  if group_type == 'classic' or epoch > current_epoch then return false end
   for i = REST, #ARGV, 3 do
-    if not owned_since(ARGV[i], member_id, epoch) then return false end
+    if not has_owned_since(ARGV[i], member_id, epoch) then return false end
   end
   return true
 end
 
-local anonymous = epoch < 0 and member_id == '' and instance == ''
-local without_member = epoch < 0 and (not group_type or phase == 'Empty') or (anonymous and transaction ~= '')
+local is_anonymous = epoch < 0 and member_id == '' and instance == ''
+local is_empty_group = not group_type or phase == 'Empty'
+local without_member = (epoch < 0 and is_empty_group) or (is_anonymous and transaction ~= '')
 if not without_member then
-  if group_type == 'classic' and anonymous then
+  if group_type == 'classic' and is_anonymous then
     return reject('UNKNOWN_MEMBER_ID', 'the group has members, so only they can commit')
   end
-  local session, rejected = session_of(head, sessions, member_id, instance)
-  if rejected then return rejected end
-  local classic = string.find(session.flags, 'c', 1, true)
-  if not classic and api_version < 9 then
+  local session, rejection = load_session(head, sessions, member_id, instance)
+  if rejection then return rejection end
+  local is_classic_member = string.find(session.flags, 'c', 1, true)
+  if not is_classic_member and api_version < 9 then
     return reject('UNSUPPORTED_VERSION', 'members of the consumer protocol must commit with version 9 or above')
   end
-  if not may_commit(member_id, epoch, group_type == 'classic' and tonumber(generation) or session.epoch) then
-    if classic then return reject('ILLEGAL_GENERATION', 'the member has another generation') end
+  local current_epoch = group_type == 'classic' and tonumber(generation) or session.epoch
+  if not may_commit(member_id, epoch, current_epoch) then
+    if is_classic_member then
+      return reject('ILLEGAL_GENERATION', 'the member has another generation')
+    end
     return reject('STALE_MEMBER_EPOCH', 'the member epoch is ' .. session.epoch)
   end
   if phase == 'CompletingRebalance' and transaction == '' then
@@ -81,32 +94,43 @@ if not without_member then
   if group_type == 'classic' then extend_session(beats, member_id, session) end
 end
 
-local first = (group_type or redis.call('EXISTS', offsets) == 1) and 0 or 1
+local is_new_group = (group_type or redis.call('EXISTS', offsets) == 1) and 0 or 1
 local now = clock()
 local time = string.format('%.0f', now)
 if transaction == '' then
   for i = REST, #ARGV, 3 do
-    local partition, before, after = ARGV[i], ARGV[i + 1], ARGV[i + 2]
+    local partition = ARGV[i]
+    local before = ARGV[i + 1]
+    local after = ARGV[i + 2]
     redis.call('HSET', offsets, partition, before .. time .. after)
   end
-  return first
+  return is_new_group
 end
 
-local producer, number, unchecked, name = string.match(transaction, '^(%x+) (%d+)(%??) (.*)$')
-if unchecked == '?' and redis.call('HEXISTS', offset_transactions, producer) == 0 then
+-- In a transaction, the offsets are pending. `partitions` lists those that the producer has in `pending_offsets`.
+local producer, number, outdated_mark, transactional_id = string.match(transaction, '^(%x+) (%d+)(%??) (.*)$')
+if outdated_mark == '?' and redis.call('HEXISTS', offset_transactions, producer) == 0 then
   return reject('INVALID_TXN_STATE', 'the group may have forgotten that the transaction has ended')
 end
-local found, rejected = find_transaction(offset_transactions, producer, tonumber(number))
-if rejected then return rejected end
-if found == 'ended' then return reject('INVALID_TXN_STATE', 'the transaction has ended') end
-local partitions = {found == 'open' and redis.call('HGET', pending_offsets, producer) or ''}
+local transaction_state, rejection = find_transaction(offset_transactions, producer, tonumber(number))
+if rejection then return rejection end
+if transaction_state == 'ended' then
+  return reject('INVALID_TXN_STATE', 'the transaction has ended')
+end
+local partitions = {transaction_state == 'open' and redis.call('HGET', pending_offsets, producer) or ''}
 for i = REST, #ARGV, 3 do
-  local partition, before, after, stored = ARGV[i], ARGV[i + 1], ARGV[i + 2], redis.call('HGET', offsets, ARGV[i])
-  local time = string.format('%.0f', math.max(now, stored and commit_time(stored) or 0))
+  local partition = ARGV[i]
+  local before = ARGV[i + 1]
+  local after = ARGV[i + 2]
+  local stored_entry = redis.call('HGET', offsets, ARGV[i])
+  local time = string.format('%.0f', math.max(now, stored_entry and parse_commit_time(stored_entry) or 0))
   local added = redis.call('HSET', pending_offsets, producer .. ' ' .. partition, before .. time .. after)
-  if added == 1 or found == 'new' then partitions[#partitions + 1] = partition .. '\n' end
+  if added == 1 or transaction_state == 'new' then
+    partitions[#partitions + 1] = partition .. '\n'
+  end
 end
 redis.call('HSET', pending_offsets, producer, table.concat(partitions))
-store_transaction(offset_transactions, producer, tonumber(number), 'open', name, EXPIRATION_S, PRODUCERS_MAX)
+store_transaction(offset_transactions, producer, tonumber(number), 'open', transactional_id, EXPIRATION_S,
+  PRODUCERS_MAX)
 redis.call('PERSIST', offset_transactions) -- until end_offsets.lua
-return first
+return is_new_group

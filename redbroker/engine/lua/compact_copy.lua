@@ -1,7 +1,7 @@
 -- compact_copy: copies entries that a compaction does not change from the log to the compacted stream.
 --
--- It copies the entries after the ID `through`. `held` is 0 if the lease is lost, or if `after` is not the last ID of
--- the compacted stream: then the call was sent twice.
+-- It copies the entries after the ID `through`. `held` is 1 if the caller still holds the lease. It is 0 if the lease
+-- is lost, or if `after` is not the last ID of the compacted stream: then the call was sent twice.
 --
 -- `written` is the counter of the partition if the end of the log was reached, else -1.
 --

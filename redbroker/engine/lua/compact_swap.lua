@@ -23,11 +23,13 @@
 
 allow_when_full(janitor)
 if not renew_lease(state, janitor, topic_id, holder, lease_ms, rid) then return {'lost', after} end
+-- An earlier call of this compaction has replaced the log already.
 if redis.call('HGET', state, 'swapped') == holder then
   return {remove_aborted(aborted, cleaned) and 'more' or 'done', after}
 end
 if after == '' or stream_end(compacted) ~= after then return {'lost', after} end
 
+-- Copy the newest batches, and the entries of the time index after the offset `indexed`.
 local newest = redis.call('ZREVRANGE', times, 0, entries_max, 'WITHSCORES')
 if #newest > 2 * entries_max and tonumber(string.match(newest[2 * entries_max + 1], '^(%d+)')) > indexed then
   return {'behind', after}
@@ -40,6 +42,7 @@ for i = 1, #newest, 2 do
   redis.call('ZADD', compacted_times, score, entry)
 end
 
+-- Replace the log and its time index.
 redis.call('UNLINK', log, times)
 redis.call('RENAME', compacted, log)
 if redis.call('EXISTS', compacted_times) == 1 then redis.call('RENAME', compacted_times, times) end

@@ -6,6 +6,8 @@
 -- The write stores the high watermark that the caller knows. Other workers can then use it, also after the last
 -- replica is gone.
 --
+-- `least` is how many replicas must be in sync.
+--
 -- KEYS     state epochs
 -- ARGV     topic_id replicas:int least:int non_replicas watermark_epoch:int watermark
 -- RETURNS  log_start leader_epoch log_end written replication_id

@@ -13,20 +13,22 @@
 -- ERRORS   TOPIC_ALREADY_EXISTS INVALID_TOPIC_EXCEPTION POLICY_VIOLATION KAFKA_STORAGE_ERROR
 -- USES     reject journal topics_lost collision keep_note
 
-local known = redis.call('HGET', topics, name)
-if known then
-  local topic = cjson.decode(known)
-  if topic.id ~= topic_id then return reject('TOPIC_ALREADY_EXISTS', 'topic ' .. name .. ' already exists') end
-  redis.call('HSET', topics, name, known)
+local stored_topic = redis.call('HGET', topics, name)
+if stored_topic then
+  local topic = cjson.decode(stored_topic)
+  if topic.id ~= topic_id then
+    return reject('TOPIC_ALREADY_EXISTS', 'topic ' .. name .. ' already exists')
+  end
+  redis.call('HSET', topics, name, stored_topic)
   return {redis.call('HGET', versions, 'topics'), string.format('%.0f', topic.created_ms)}
 end
-if topics_lost(topics, versions) then return reject_lost(versions) end
+if are_topics_lost(topics, versions) then return reject_lost(versions) end
 if redis.call('HLEN', topics) >= topics_max then
   return reject('POLICY_VIOLATION', 'topics_max (' .. topics_max .. ') topics exist already')
 end
-local other = collision(topics, name)
-if other then
-  return reject('INVALID_TOPIC_EXCEPTION', 'topic ' .. name .. ' collides with existing topic ' .. other)
+local colliding_name = find_collision(topics, name)
+if colliding_name then
+  return reject('INVALID_TOPIC_EXCEPTION', 'topic ' .. name .. ' collides with existing topic ' .. colliding_name)
 end
 
 local version = publish_in_journal(journal, versions, changes, name)

@@ -4,6 +4,8 @@
 -- So a worker that does not know of the deletion cannot open the log again. A new topic with the same name begins
 -- with a greater epoch.
 --
+-- `held` selects how the key expires, see lib/expire.lua.
+--
 -- KEYS     log state epochs producers times tail janitor compacted compacted_times transactions open aborted
 -- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times resending
 -- ARGV     topic_id created_ms:int marker_ms:int held:int

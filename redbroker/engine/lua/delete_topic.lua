@@ -15,8 +15,8 @@
 -- RETURNS  version
 -- USES     journal discard_objects keep_note
 
-local known = redis.call('HGET', topics, name)
-local topic = known and cjson.decode(known)
+local stored_topic = redis.call('HGET', topics, name)
+local topic = stored_topic and cjson.decode(stored_topic)
 if not topic or topic.id ~= topic_id then
   local entry = redis.call('HGET', deleted, topic_id)
   if entry then redis.call('HSET', deleted, topic_id, entry) end

@@ -1,6 +1,6 @@
 -- deregister_worker: removes a worker that stops. Its address keeps its node id.
 --
--- It is not missing, also if the others have removed it just before.
+-- It does not count as missing, even if other workers have just removed it for a timeout.
 --
 -- KEYS     workers beats versions changes missing absent
 -- ARGV     node_id instance address

@@ -4,10 +4,12 @@
 -- not read the partition. `in_flight` records between them are not finished. `locked` has the owners of some of these,
 -- each followed by the number of its records.
 --
--- `later` records wait for their time. Others are `late`, the first one by `late_ms`, because no member has appended
--- them yet. That time also counts for a schedule. Of the records in flight, `unbegun` ones were returned before their
--- first attempt, and the first one that can be acquired is due for `due_ms`; -1 if since an unknown time. `cancels`
--- records from `next` on are cancelled.
+-- `later` is the number of delayed records that are not due yet. `late` ones are due, but no member has appended them
+-- yet. `late_ms` is how long the first of them, or a schedule, has been due.
+--
+-- `unbegun` is the number of records in flight that were returned before their first attempt. `due_ms` is how long the
+-- first record in flight that can be acquired has been due, or -1 if that is unknown. `cancels` is the number of
+-- cancelled records from `next` on.
 --
 -- KEYS     state shares held due delayed cancelled schedule_times
 -- ARGV     topic_id group
@@ -21,37 +23,48 @@ local now = clock()
 local later, late, late_ms = count_delayed(delayed, now)
 local scheduled_ms = redis.call('ZRANGE', schedule_times, 0, 0, 'WITHSCORES')[2]
 late_ms = math.max(late_ms, now - tonumber(scheduled_ms or now))
-local next_offset, in_flight, more = share_of(shares, group)
+local next_offset, in_flight, share_flags = share_of(shares, group)
 if not next_offset then return {-1, -1, 0, {}, later, late, late_ms, 0, 0, 0} end
 local log_start = tonumber(first_offset or local_start)
 next_offset = math.max(next_offset, log_start)
 
-local first = first_in_flight(held, log_start) or next_offset
-for _, text in ipairs(redis.call('ZRANGEBYSCORE', held, '-inf', log_start - 1, 'LIMIT', 0, 10 * RANGES_MAX)) do
-  local from, to = read_range(text) -- deleted ranges stay until they are due
-  in_flight = in_flight - (math.min(to + 1, log_start) - from)
+local first_unfinished = first_in_flight(held, log_start) or next_offset
+
+-- Ranges that retention has deleted stay until they are due, but their records do not count.
+for _, range in ipairs(redis.call('ZRANGEBYSCORE', held, '-inf', log_start - 1, 'LIMIT', 0, 10 * RANGES_MAX)) do
+  local first, last = read_range(range)
+  in_flight = in_flight - (math.min(last + 1, log_start) - first)
 end
 
-local locked, place, unbegun, due_ms = {}, {}, 0, nil
-for _, text in ipairs(redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, 2 * RANGES_MAX)) do
-  local from, to, attempts, due_at = read_range(text)
-  if to >= log_start then
-    due_ms = due_ms or due_at == 0 and -1 or now - due_at
-    if attempts == 0 then unbegun = unbegun + to - math.max(from, log_start) + 1 end
+local locked = {} -- owner, count, owner, count, …
+local count_positions = {} -- by owner: the position of its count in `locked`
+local unbegun = 0
+local due_ms = nil
+
+-- Ranges that are due, the oldest one first.
+for _, range in ipairs(redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, 2 * RANGES_MAX)) do
+  local first, last, attempts, due_at = read_range(range)
+  if last >= log_start then
+    if not due_ms then due_ms = due_at == 0 and -1 or now - due_at end
+    if attempts == 0 then unbegun = unbegun + last - math.max(first, log_start) + 1 end
   end
 end
-for _, text in ipairs(redis.call('ZRANGEBYSCORE', due, now + 1, '+inf', 'LIMIT', 0, 10 * RANGES_MAX)) do
-  local from, to, attempts, _, owner = read_range(text)
-  local count = math.max(0, to - math.max(from, log_start) + 1)
+
+-- Ranges that are locked, or wait for their next attempt.
+for _, range in ipairs(redis.call('ZRANGEBYSCORE', due, now + 1, '+inf', 'LIMIT', 0, 10 * RANGES_MAX)) do
+  local first, last, attempts, _, owner = read_range(range)
+  local count = math.max(0, last - math.max(first, log_start) + 1)
   if attempts == 0 then unbegun = unbegun + count end
   if attempts == 0 and owner == FREE and count > 0 then due_ms = -1 end -- no member knows what to do with it
   if owner ~= FREE and count > 0 then
-    if not place[owner] then
-      place[owner] = #locked + 2
-      locked[place[owner] - 1], locked[place[owner]] = owner, 0
+    if not count_positions[owner] then
+      locked[#locked + 1] = owner
+      locked[#locked + 1] = 0
+      count_positions[owner] = #locked
     end
-    locked[place[owner]] = locked[place[owner]] + count
+    local position = count_positions[owner]
+    locked[position] = locked[position] + count
   end
 end
-local cancels = has_cancelled(more) and redis.call('ZCOUNT', cancelled, next_offset, '+inf') or 0
-return {first, next_offset, in_flight, locked, later, late, late_ms, unbegun, due_ms or 0, cancels}
+local cancels = has_cancelled(share_flags) and redis.call('ZCOUNT', cancelled, next_offset, '+inf') or 0
+return {first_unfinished, next_offset, in_flight, locked, later, late, late_ms, unbegun, due_ms or 0, cancels}

@@ -10,25 +10,28 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock epoch_at
 
-local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, tombstones, horizons,
-  stable =
+local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, tombstones, horizons, stable =
   unpack(redis.call('HMGET', state, 'id', 'start', 'next', 'written', 'trimmed', 'cleaned', 'cleaned_written',
     'tombstones', 'horizons', 'stable'))
 if id ~= topic_id then return wrong_topic(id) end
-local now, ready = clock(), tonumber(written)
+local now = clock()
+local ready = tonumber(written)
 if lag_ms > 0 then
-  local old = redis.call('ZREVRANGEBYSCORE', times, string.format('(%.0f', now - lag_ms), '-inf', 'LIMIT', 0, 1)[1]
-  ready = old and tonumber(string.match(old, ':(%d+)')) or 0
+  local index_entry =
+    redis.call('ZREVRANGEBYSCORE', times, string.format('(%.0f', now - lag_ms), '-inf', 'LIMIT', 0, 1)[1]
+  ready = index_entry and tonumber(string.match(index_entry, ':(%d+)')) or 0
 end
 
 -- From byte 21 of a batch: attributes, lastOffsetDelta, firstTimestamp, maxTimestamp. If bit 3 of the attributes is 1,
 -- all records have maxTimestamp.
-local first_ms, dirty = -1, math.max(tonumber(log_start), tonumber(cleaned or 0))
-local epoch = epoch_at(log, state, epochs, dirty)
-local entry = redis.call('XRANGE', log, string.format('%s-%.0f', epoch, dirty), '+', 'COUNT', 1)[1]
+local first_ms = -1
+local first_dirty = math.max(tonumber(log_start), tonumber(cleaned or 0))
+local epoch = epoch_at(log, state, epochs, first_dirty)
+local entry = redis.call('XRANGE', log, string.format('%s-%.0f', epoch, first_dirty), '+', 'COUNT', 1)[1]
 if entry and tonumber(string.match(entry[1], '%-(%d+)$')) + 1 < tonumber(stable or log_end) then
-  local attributes, _, oldest, youngest = struct.unpack('>Hi4i8i8', entry[2][2], 22)
-  first_ms = math.max(0, math.floor(attributes / 8) % 2 == 1 and youngest or oldest)
+  local attributes, _, first_timestamp, max_timestamp = struct.unpack('>Hi4i8i8', entry[2][2], 22)
+  local has_append_time = math.floor(attributes / 8) % 2 == 1
+  first_ms = math.max(0, has_append_time and max_timestamp or first_timestamp)
 end
 return {now, tonumber(written), tonumber(trimmed), tonumber(cleaned_written or 0), ready, first_ms,
   tonumber(tombstones or 0), horizons or ''}

@@ -6,13 +6,18 @@
 -- RETURNS  now_ms next_ms schedule...
 -- USES     clock
 
-local DUE_MAX, DUE_BYTES = 100, 524288 -- after so many schedules or bytes, one call returns no more
+-- After so many schedules or bytes, one call returns no more.
+local DUE_MAX = 100
+local DUE_BYTES = 524288
 
-local now, found, bytes = clock(), {}, 0
+local now = clock()
+local names_and_schedules = {}
+local bytes = 0
 for _, name in ipairs(redis.call('ZRANGEBYSCORE', schedule_times, '-inf', now, 'LIMIT', 0, DUE_MAX)) do
   local schedule = redis.call('HGET', schedules, name)
   if schedule then
-    found[#found + 1], found[#found + 2] = name, schedule
+    names_and_schedules[#names_and_schedules + 1] = name
+    names_and_schedules[#names_and_schedules + 1] = schedule
     bytes = bytes + #schedule
     if bytes >= DUE_BYTES then break end
   else
@@ -20,4 +25,4 @@ for _, name in ipairs(redis.call('ZRANGEBYSCORE', schedule_times, '-inf', now, '
   end
 end
 local first_ms = redis.call('ZRANGE', schedule_times, 0, 0, 'WITHSCORES')[2]
-return {now, tonumber(first_ms or -1), unpack(found)}
+return {now, tonumber(first_ms or -1), unpack(names_and_schedules)}

@@ -22,7 +22,8 @@ if unsettled then return unsettled end
 if asked == current then return {current, tonumber(log_end), current} end
 if asked > current or asked < 0 then return {-1, -1, current} end
 
--- The table has one entry per failover. Epochs and their first offsets grow together.
+-- The table has one entry per failover. Epochs and their first offsets grow together. `below` becomes the newest epoch
+-- that is not above `asked`, and `following` the first offset of the epoch after it.
 local below, following = -1, -1
 restore_epochs(log, state, epochs)
 local known = redis.call('ZRANGE', epochs, 0, -1, 'WITHSCORES')

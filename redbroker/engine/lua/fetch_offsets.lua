@@ -13,17 +13,17 @@
 -- USES     reject session
 
 local group_type = (epoch >= 0 or member_id ~= '') and redis.call('HGET', head, 'type')
-if group_type == 'consumer' and epoch >= 0 or group_type == 'streams' then
-  local session, rejected = session_of(head, sessions, member_id, '')
-  if rejected then return rejected end
+if (group_type == 'consumer' and epoch >= 0) or group_type == 'streams' then
+  local session, rejection = load_session(head, sessions, member_id, '')
+  if rejection then return rejection end
   if epoch ~= session.epoch then
-    if string.find(session.flags, 'c', 1, true) then
+    if string.find(session.flags, 'c', 1, true) then -- a member with the classic protocol
       return reject('ILLEGAL_GENERATION', 'the member has another generation')
     end
     return reject('STALE_MEMBER_EPOCH', 'the member epoch is ' .. session.epoch)
   end
 end
-local pending = {}
+local pending = {} -- by partition: the empty entry that replaces its committed one
 if stable == 1 then
   for _, field in ipairs(redis.call('HKEYS', pending_offsets)) do
     local partition = string.match(field, ' (.*)$')
@@ -32,14 +32,20 @@ if stable == 1 then
 end
 local entries = {}
 if everything == 1 then
-  local stored = redis.call('HGETALL', offsets)
-  for i = 1, #stored, 2 do
-    if not pending[stored[i]] then
-      entries[#entries + 1], entries[#entries + 2] = stored[i], stored[i + 1]
+  local stored_offsets = redis.call('HGETALL', offsets)
+  for i = 1, #stored_offsets, 2 do
+    if not pending[stored_offsets[i]] then
+      entries[#entries + 1] = stored_offsets[i]
+      entries[#entries + 1] = stored_offsets[i + 1]
     end
   end
-  for partition in pairs(pending) do entries[#entries + 1], entries[#entries + 2] = partition, '' end
+  for partition in pairs(pending) do
+    entries[#entries + 1] = partition
+    entries[#entries + 1] = ''
+  end
   return entries
 end
-for i = REST, #ARGV do entries[#entries + 1] = pending[ARGV[i]] or redis.call('HGET', offsets, ARGV[i]) end
+for i = REST, #ARGV do
+  entries[#entries + 1] = pending[ARGV[i]] or redis.call('HGET', offsets, ARGV[i])
+end
 return entries

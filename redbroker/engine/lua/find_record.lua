@@ -1,9 +1,9 @@
--- find_record: returns what has become of a record with an id, or at an offset, that a share group should handle.
+-- find_record: returns the status of a record that a share group should handle, by its id or its offset.
 --
 -- If `offset` is -1, the record was stored by delay.lua with `id` and `unique_key`. The result has the offset, if the
--- record is in the log and was not finished long ago. `found` is one of
+-- record is in the log and was not finished long ago. `status` is one of
 --
---   waiting     it waits for its time
+--   waiting     it is delayed, and not in the log yet
 --   unfinished  it is in the log, and a member handles it now or later
 --   cancelled   see cancel_delayed.lua and change_record.lua
 --   deleted     the log begins after it
@@ -12,23 +12,31 @@
 --
 -- KEYS     state shares held delayed unique cancelled
 -- ARGV     topic_id group id unique_key offset:int
--- RETURNS  found offset
+-- RETURNS  status offset
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic share_ranges
 
-local topic, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
-if topic ~= topic_id then return wrong_topic(topic) end
+local stored_topic_id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
+if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
 if offset < 0 then
-  if string.match(redis.call('HGET', unique, id) or '', '^cancelled') then return {'cancelled', -1} end
-  local record, place = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-  if record ~= id then return {redis.call('ZSCORE', delayed, 'cancelled ' .. id) and 'cancelled' or 'unknown', -1} end
-  offset = tonumber(place)
-  if offset < 0 then return {redis.call('ZSCORE', delayed, id .. unique_key) and 'waiting' or 'unknown', -1} end
+  if string.match(redis.call('HGET', unique, id) or '', '^cancelled') then
+    return {'cancelled', -1}
+  end
+  local record_id, stored_offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
+  if record_id ~= id then
+    local was_cancelled = redis.call('ZSCORE', delayed, 'cancelled ' .. id)
+    return {was_cancelled and 'cancelled' or 'unknown', -1}
+  end
+  offset = tonumber(stored_offset)
+  if offset < 0 then
+    local is_waiting = redis.call('ZSCORE', delayed, id .. unique_key)
+    return {is_waiting and 'waiting' or 'unknown', -1}
+  end
 end
 local log_start = tonumber(first_offset or local_start)
 if offset < log_start then return {'deleted', offset} end
-local _, _, more = share_of(shares, group)
-if has_cancelled(more) and redis.call('ZSCORE', cancelled, string.format('%.0f', offset)) then
+local _, _, share_flags = share_of(shares, group)
+if has_cancelled(share_flags) and redis.call('ZSCORE', cancelled, string.format('%.0f', offset)) then
   return {'cancelled', offset}
 end
 return {is_finished(shares, group, held, log_start, offset) and 'finished' or 'unfinished', offset}

@@ -16,7 +16,9 @@ local log_start = tonumber(first_offset or local_start)
 if redis.call('HEXISTS', shares, group) == 0 then return log_start end
 redis.call('ZREMRANGEBYSCORE', cancelled, '-inf', log_start - 1)
 local offset = math.huge
-for _, each in ipairs(redis.call('HKEYS', shares)) do
-  offset = math.min(offset, first_in_flight(shares .. ':' .. each .. ':held', log_start) or (share_of(shares, each)))
+for _, share_group in ipairs(redis.call('HKEYS', shares)) do
+  local held = shares .. ':' .. share_group .. ':held'
+  local group_offset = first_in_flight(held, log_start) or share_of(shares, share_group)
+  offset = math.min(offset, group_offset)
 end
 return math.max(log_start, offset)

@@ -4,11 +4,13 @@
 -- timeout, there is no live worker, and `version` is "silent".
 --
 -- KEYS     workers beats versions
--- ARGV     known timeout_ms:int
+-- ARGV     known_version timeout_ms:int
 -- RETURNS  version workers changed
 -- USES     clock list_workers
 
-local newest = redis.call('ZREVRANGE', beats, 0, 0, 'WITHSCORES')[2]
-if newest and clock() - tonumber(newest) > timeout_ms then return {'silent', {}, {}} end
-local version, list, changed = list_workers(workers, versions, known)
-return {version, list, changed}
+local newest_beat_ms = redis.call('ZREVRANGE', beats, 0, 0, 'WITHSCORES')[2]
+if newest_beat_ms and clock() - tonumber(newest_beat_ms) > timeout_ms then
+  return {'silent', {}, {}}
+end
+local version, entries, changed_ids = list_workers(workers, versions, known_version)
+return {version, entries, changed_ids}

@@ -9,12 +9,12 @@
 --
 -- KEYS     state head offsets pending_offsets
 -- OPTIONAL earlier_state
--- ARGV     known
+-- ARGV     known_version
 -- RETURNS  version now offsets_only value
 -- USES     clock
 
 local version = redis.call('HGET', head, 'version')
-if version and version == known then return {version, clock(), 0, ''} end
+if version and version == known_version then return {version, clock(), 0, ''} end
 local value = version and redis.call('GET', state)
 if version and not value and earlier_state and type(redis.pcall('GET', earlier_state)) == 'string' then
   redis.call('RENAME', earlier_state, state)

@@ -1,4 +1,4 @@
--- log_change: keeps a note of a change that is stored elsewhere.
+-- log_change: keeps a note for the audit log about a change that another call has stored.
 --
 -- KEYS     unlogged changes
 -- ARGV     others_max note

@@ -1,22 +1,24 @@
 -- move_share: lets a share group continue at an offset of a partition. Its locks there end. With `offset` -1, the group
 -- forgets the partition.
 --
+-- `existed` is 1 if the group had read the partition before.
+--
 -- KEYS     state shares held due free cancelled
 -- ARGV     topic_id group offset:int
--- RETURNS  known
+-- RETURNS  existed
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic share_ranges
 
 local id = redis.call('HGET', state, 'id')
 if id ~= topic_id then return wrong_topic(id) end
-local known = redis.call('HEXISTS', shares, group)
+local existed = redis.call('HEXISTS', shares, group)
 redis.call('UNLINK', held, due)
-local _, _, more = share_of(shares, group)
+local _, _, share_flags = share_of(shares, group)
 if offset < 0 then
   redis.call('HDEL', shares, group)
   redis.call('UNLINK', cancelled)
 else
-  store_share(shares, group, offset, 0, more)
+  store_share(shares, group, offset, 0, share_flags)
 end
 announce_free(free)
-return known
+return existed

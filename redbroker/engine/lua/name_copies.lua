@@ -11,6 +11,7 @@
 -- RETURNS  replication_id offset
 -- USES     allow_when_full
 
+-- Compare epoch, term and step, in this order. The first one that differs must be greater than the stored one.
 local stored = redis.call('HMGET', copies, 'epoch', 'term', 'step')
 for i, new in ipairs({epoch, term, step}) do
   local old = tonumber(stored[i] or 0)

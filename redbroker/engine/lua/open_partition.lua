@@ -30,6 +30,7 @@ if again == 1 and not created and redis.call('EXISTS', log) == 1 then
     .. 'fix: restore a backup, or delete the topic')
 end
 local epoch = (again == 1 or old_epoch) and math.max(epoch_of_clock(), tonumber(old_epoch or 0) + 1) or 1
+-- Delete what an older topic has left, but remember its producers.
 local old_producers = {}
 if #KEYS > 100 or redis.call('EXISTS', unpack(KEYS)) > 0 then -- `unpack` has a limit
   local undeclared = undeclared_shares(shares)

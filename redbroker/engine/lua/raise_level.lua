@@ -7,9 +7,9 @@
 -- RETURNS  raised
 -- USES     publish_change
 
-local stored = redis.call('GET', needs)
-if stored and (tonumber(string.match(stored, '^%d+')) or math.huge) >= level then
-  redis.call('SET', needs, stored)
+local requirement = redis.call('GET', needs)
+if requirement and (tonumber(string.match(requirement, '^%d+')) or math.huge) >= level then
+  redis.call('SET', needs, requirement)
   return 0
 end
 redis.call('SET', needs, string.format('%d %s', level, version))

@@ -1,14 +1,17 @@
--- read_fields: as HMGET, but it returns no more fields when they have `max_bytes`. A missing one is empty.
+-- read_fields: returns the values of fields as HMGET does, but stops when they have reached `max_bytes`.
+--
+-- The value of a missing field is an empty string.
 --
 -- KEYS     hash
 -- ARGV     max_bytes:int
 -- REST     field
 -- RETURNS  content...
 
-local found, bytes = {}, 0
-for at = REST, #ARGV do
-  found[#found + 1] = redis.call('HGET', hash, ARGV[at]) or ''
-  bytes = bytes + #found[#found]
+local values = {}
+local bytes = 0
+for i = REST, #ARGV do
+  values[#values + 1] = redis.call('HGET', hash, ARGV[i]) or ''
+  bytes = bytes + #values[#values]
   if bytes >= max_bytes then break end
 end
-return found
+return values

@@ -8,12 +8,13 @@
 -- RETURNS  now_ms field_or_content...
 -- USES     clock
 
-local owner = queue ~= '' and redis.call('HGET', result, 'queue')
-if owner and owner ~= queue then return {clock(), 'queue', owner} end
+local stored_queue = queue ~= '' and redis.call('HGET', result, 'queue')
+if stored_queue and stored_queue ~= queue then return {clock(), 'queue', stored_queue} end
 if brief == 0 then return {clock(), unpack(redis.call('HGETALL', result))} end
-local found = {clock()}
-for _, name in ipairs(redis.call('HKEYS', result)) do
-  found[#found + 1] = name
-  found[#found + 1] = (name == 'value' or name == 'progress') and '' or redis.call('HGET', result, name)
+local reply = {clock()}
+for _, field in ipairs(redis.call('HKEYS', result)) do
+  reply[#reply + 1] = field
+  local can_be_large = field == 'value' or field == 'progress'
+  reply[#reply + 1] = can_be_large and '' or redis.call('HGET', result, field)
 end
-return found
+return reply

@@ -1,5 +1,7 @@
 -- read_leader_epochs: returns the epochs of many partitions; 0 where read_state.lua is needed, as after a failover.
 --
+-- The call has one key `state` and one `topic_id` for each partition.
+--
 -- KEYS     state
 -- REST     topic_id
 -- RETURNS  epoch...

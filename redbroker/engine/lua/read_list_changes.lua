@@ -1,14 +1,14 @@
--- read_list_changes: returns the entries of a list that have changed after the position `known` (lib/journal.lua).
+-- read_list_changes: returns the entries of a list that have changed after `known_position` (lib/journal.lua).
 --
--- `gap` is 1 if `known` is empty, or if changes after it are not known any more. `size` is the number of all entries,
--- `readers` that of the workers.
+-- `gap` is 1 if `known_position` is empty, or if changes after it are not known any more. `size` is the number of all
+-- entries, `readers` that of the workers.
 --
 -- KEYS     listed changed workers
--- ARGV     known:int
+-- ARGV     known_position:int
 -- RETURNS  position gap size readers entries
 -- USES     journal
 
-local position = newest_note(changed)
-local names = noted_between(changed, known, position)
-return {position, names and 0 or 1, redis.call('HLEN', listed), redis.call('HLEN', workers),
-  values_of(listed, names or {})}
+local position = read_newest_score(changed)
+local changed_names = read_notes_between(changed, known_position, position)
+return {position, changed_names and 0 or 1, redis.call('HLEN', listed), redis.call('HLEN', workers),
+  values_of(listed, changed_names or {})}

@@ -31,18 +31,21 @@ if first or copied or redis.call('EXISTS', objects) == 1 then
 end
 local partition = {next = log_end, start = log_start, written = written, trimmed = trimmed, batches = batches,
   time = largest_time, untimed = stored_untimed}
-local new_start, unseen, untimed =
-  expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
+local new_start, may_have_more, untimed =
+  find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
 
 if redis.call('EXISTS', compacted) == 1 and tonumber(redis.call('HGET', janitor, 'until') or 0) < clock() then
   redis.call('UNLINK', compacted, compacted_times, janitor)
 end
-local most = math.max(tonumber(log_start),
+local trim_limit = math.max(tonumber(log_start),
   high_watermark(log_end, stored_epoch, confirmed, replicas, watermark_epoch, watermark))
-local held = new_start > most
-if held then new_start, unseen = most, false end
+local held = new_start > trim_limit
+if held then
+  new_start = trim_limit
+  may_have_more = false
+end
 if untimed then store_untimed(state, untimed) end
 local removed, trimmed_now = trim_to(log, state, epochs, times, aborted, new_start, partition,
   entries_max, bytes_max)
-local more = removed > 0 or (unseen and new_start > tonumber(log_start))
+local more = removed > 0 or (may_have_more and new_start > tonumber(log_start))
 return {new_start, removed, trimmed_now - tonumber(trimmed), more and 1 or 0, held and 1 or 0, -1}

@@ -11,7 +11,11 @@
 
 allow_when_full(configs) -- a shorter retention frees memory
 for name, value in pairs(cjson.decode(values)) do
-  if value == cjson.null then redis.call('HDEL', configs, name) else redis.call('HSET', configs, name, value) end
+  if value == cjson.null then
+    redis.call('HDEL', configs, name)
+  else
+    redis.call('HSET', configs, name, value)
+  end
 end
 if unlogged then keep_note(unlogged, changes, ARGV[REST], ARGV[REST + 1]) end
 return publish_in_journal(journal, versions, changes, '')

@@ -1,35 +1,37 @@
 -- set_schedule: replaces a schedule, and stores a record that it makes due.
 --
--- Nothing happens unless the schedule is still `seen`, or `seen` is "any": so each time is used once, by one process.
--- An empty `value` deletes the schedule. Such a call can be repeated with the same `id`. An empty `batch` stores no
--- record; otherwise see delay.lua.
+-- Nothing happens unless the schedule is still `known_value`, or `known_value` is "any": so each time is used once, by
+-- one process. An empty `value` deletes the schedule. Such a call can be repeated with the same `id`. An empty `batch`
+-- stores no record; otherwise see delay.lua.
 --
--- If the schedule is now the first one that is due, this is announced on the channel `schedules`. Processes look at
--- the others when the first one is due.
+-- If the schedule is now the first one that is due, a notification is published on the channel `schedules`. Processes
+-- look at the others when the first one is due.
 --
 -- KEYS     state shares delayed delayed_batches schedules schedule_times
--- ARGV     topic_id name seen value id batch
+-- ARGV     topic_id name known_value value id batch
 -- RETURNS  done
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed write_for_wait
 
-local topic = redis.call('HGET', state, 'id')
-if topic ~= topic_id then return wrong_topic(topic) end
+local stored_topic_id = redis.call('HGET', state, 'id')
+if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
 if value == '' and is_done(delayed, id) then
   write_for_wait(schedules)
   return 1
 end
-local before = redis.call('HGET', schedules, name) or ''
-if seen ~= 'any' and before ~= seen then return 0 end
+local stored_value = redis.call('HGET', schedules, name) or ''
+if known_value ~= 'any' and stored_value ~= known_value then return 0 end
 if value == '' then
-  if before == '' then return 0 end
+  if stored_value == '' then return 0 end
   redis.call('HDEL', schedules, name)
   redis.call('ZREM', schedule_times, name)
   keep_ids(delayed, {id}, clock())
 else
   redis.call('HSET', schedules, name, value)
   redis.call('ZADD', schedule_times, string.match(value, '^%d+'), name)
-  if batch == '' and redis.call('ZRANGE', schedule_times, 0, 0)[1] == name then announce_free(schedules) end
+  if batch == '' and redis.call('ZRANGE', schedule_times, 0, 0)[1] == name then
+    announce_free(schedules)
+  end
 end
 if batch ~= '' then
   store_delayed(delayed, delayed_batches, id, '', clock(), batch)

@@ -1,11 +1,11 @@
 -- store_activity: stores what a process reports about the jobs of a queue. It does nothing without the group.
 --
--- `texts` has "<time> <text>" of each field, and `times` the fields by this time. An empty text deletes its field. So
--- does an age of `keep_ms`, and being older than `most` others.
+-- `reports` has "<time> <report>" of each field, and `times` the fields by this time. An empty report deletes its
+-- field. A field is also deleted after `keep_ms`, or if there are `fields_max` newer ones.
 --
--- KEYS     head texts times
--- ARGV     keep_ms:int most:int
--- REST     field text
+-- KEYS     head reports times
+-- ARGV     keep_ms:int fields_max:int
+-- REST     field report
 -- RETURNS  stored
 -- USES     clock
 
@@ -13,24 +13,29 @@ local DROPPED_MAX = 2000
 
 if redis.call('EXISTS', head) == 0 then return 0 end
 local now = clock()
-local function drop(fields)
+
+local function delete_fields(fields)
   if #fields == 0 then return end
-  redis.call('HDEL', texts, unpack(fields))
+  redis.call('HDEL', reports, unpack(fields))
   redis.call('ZREM', times, unpack(fields))
 end
 
 for i = REST, #ARGV, 2 do
-  if ARGV[i + 1] == '' then
-    drop({ARGV[i]})
+  local field = ARGV[i]
+  local report = ARGV[i + 1]
+  if report == '' then
+    delete_fields({field})
   else
-    redis.call('ZADD', times, now, ARGV[i])
-    redis.call('HSET', texts, ARGV[i], string.format('%.0f ', now) .. ARGV[i + 1])
+    redis.call('ZADD', times, now, field)
+    redis.call('HSET', reports, field, string.format('%.0f ', now) .. report)
   end
 end
-drop(redis.call('ZRANGEBYSCORE', times, '-inf', now - keep_ms, 'LIMIT', 0, DROPPED_MAX))
-local excess = math.min(DROPPED_MAX, redis.call('ZCARD', times) - most)
-if excess > 0 then drop(redis.call('ZRANGE', times, 0, excess - 1)) end
-if redis.call('HLEN', texts) ~= redis.call('ZCARD', times) then redis.call('UNLINK', texts, times) end -- one is evicted
-redis.call('PEXPIRE', texts, keep_ms)
+delete_fields(redis.call('ZRANGEBYSCORE', times, '-inf', now - keep_ms, 'LIMIT', 0, DROPPED_MAX))
+local excess = math.min(DROPPED_MAX, redis.call('ZCARD', times) - fields_max)
+if excess > 0 then delete_fields(redis.call('ZRANGE', times, 0, excess - 1)) end
+if redis.call('HLEN', reports) ~= redis.call('ZCARD', times) then
+  redis.call('UNLINK', reports, times) -- Redis has evicted one of them
+end
+redis.call('PEXPIRE', reports, keep_ms)
 redis.call('PEXPIRE', times, keep_ms)
 return 1

@@ -9,9 +9,10 @@
 -- ERRORS   POLICY_VIOLATION
 -- USES     reject journal
 
-local listed = redis.call('HEXISTS', groups, name) == 1
-if only == (listed and 'unlisted' or 'listed') then return 0 end
-if not listed and redis.call('HLEN', groups) >= groups_max then
+local is_listed = redis.call('HEXISTS', groups, name) == 1
+if is_listed and only == 'unlisted' then return 0 end
+if not is_listed and only == 'listed' then return 0 end
+if not is_listed and redis.call('HLEN', groups) >= groups_max then
   return reject('POLICY_VIOLATION', 'groups_max (' .. groups_max .. ') groups exist already')
 end
 redis.call('HSET', groups, name, summary)

@@ -1,26 +1,33 @@
--- store_result: stores the result of a job for `ttl_ms`, and announces it.
+-- store_result: stores the result of a job for `ttl_ms`, and publishes a notification.
 --
 -- If Redis is full, a small result is stored, so that its job can be acknowledged. Large ones could use all the memory.
 -- An error does not replace a success: an attempt that has lost its lock can end after the next one. With an
 -- empty `value`, any result stays.
 --
--- A small success is the text of its notification, which saves a round trip. A space would end this text, so the byte 1
--- stands for it.
+-- A small success is sent in its notification, which saves a round trip. A space would end the value there, so the
+-- byte 1 stands for it.
+--
+-- A result begins with '=' after a success, and with '!' after a failure. The reply is -1 if the job belongs to another
+-- queue than `queue`. `held` selects how the key expires, see lib/expire.lua.
 --
 -- KEYS     result
 -- ARGV     queue value ttl_ms:int cancelled:int held:int
 -- RETURNS  done
 -- USES     share_ranges allow_when_full expire
 
+local SMALL_BYTES = 4096
+
 if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
 if value == '' and redis.call('EXISTS', result) == 0 then return 1 end
-local stored = string.sub(value, 1, 1) == '!' and redis.call('HGET', result, 'value')
-if stored and string.sub(stored, 1, 1) == '=' then value = '' end
-if #value <= 4096 then allow_when_full(result) end
+if string.sub(value, 1, 1) == '!' then
+  local stored_value = redis.call('HGET', result, 'value')
+  if stored_value and string.sub(stored_value, 1, 1) == '=' then value = '' end
+end
+if #value <= SMALL_BYTES then allow_when_full(result) end
 if value ~= '' then redis.call('HSET', result, 'value', value) end
 if queue ~= '' then redis.call('HSET', result, 'queue', queue) end
 if cancelled == 1 then redis.call('HSET', result, 'cancel', 1) end
 expire(result, ttl_ms, held)
-local is_sent = #value <= 4096 and string.sub(value, 1, 1) == '=' and not string.find(value, '\1', 1, true)
-announce_free(result, is_sent and string.gsub(value, ' ', '\1'))
+local is_published = #value <= SMALL_BYTES and string.sub(value, 1, 1) == '=' and not string.find(value, '\1', 1, true)
+announce_free(result, is_published and string.gsub(value, ' ', '\1'))
 return 1

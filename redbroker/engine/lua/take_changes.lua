@@ -3,23 +3,24 @@
 -- `taken` has what each worker is writing: its name -> JSON {call, time, changes}. Its next call removes this. If it is
 -- killed before, another worker gets the changes after `timeout_ms`. A repeated call returns the same ones.
 --
--- Each is JSON; see change_security.lua and keep_note.lua.
+-- Each change is JSON; see change_security.lua and keep_note.lua.
 --
 -- KEYS     unlogged taken
 -- ARGV     worker call count_max:int timeout_ms:int
 -- RETURNS  change...
 -- USES     clock
 
-local now, before = clock(), redis.call('HGET', taken, worker)
-local last = before and cjson.decode(before)
-if last and last.call == call then return last.changes end
+local now = clock()
+local stored_call = redis.call('HGET', taken, worker)
+local last_call = stored_call and cjson.decode(stored_call)
+if last_call and last_call.call == call then return last_call.changes end
 redis.call('HDEL', taken, worker)
 local changes
-for _, name in ipairs(redis.call('HKEYS', taken)) do
-  local lost = cjson.decode(redis.call('HGET', taken, name))
-  if not changes and lost.time + timeout_ms < now then
-    redis.call('HDEL', taken, name)
-    changes = lost.changes
+for _, other_worker in ipairs(redis.call('HKEYS', taken)) do
+  local other_call = cjson.decode(redis.call('HGET', taken, other_worker))
+  if not changes and other_call.time + timeout_ms < now then
+    redis.call('HDEL', taken, other_worker)
+    changes = other_call.changes
   end
 end
 changes = changes or redis.call('LPOP', unlogged, count_max)

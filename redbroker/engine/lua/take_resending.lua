@@ -9,8 +9,10 @@
 -- USES     clock
 
 local now = clock()
-local until_ms, other = string.match(redis.call('GET', resending) or '', '^(%d+) (.*)$')
-if other and other ~= holder and tonumber(until_ms) > now then return tonumber(until_ms) - now end
+local until_ms, last_holder = string.match(redis.call('GET', resending) or '', '^(%d+) (.*)$')
+if last_holder and last_holder ~= holder and tonumber(until_ms) > now then
+  return tonumber(until_ms) - now
+end
 if lease_ms == 0 then
   redis.call('UNLINK', resending)
 else

@@ -15,9 +15,11 @@
 -- USES     allow_when_full clock
 
 allow_when_full(task)
-local before, counting, commits = unpack(redis.call('HMGET', task, 'epoch', 'counting', 'commit'))
-if counting ~= before and commits ~= '0' then redis.call('HSET', task, 'uncounted', 1) end
-local epoch = string.format('%d', math.max(tonumber(before or 0) + 1, clock()))
+local previous_epoch, counting_epoch, last_commit = unpack(redis.call('HMGET', task, 'epoch', 'counting', 'commit'))
+if counting_epoch ~= previous_epoch and last_commit ~= '0' then
+  redis.call('HSET', task, 'uncounted', 1)
+end
+local epoch = string.format('%d', math.max(tonumber(previous_epoch or 0) + 1, clock()))
 redis.call('HSET', task, 'epoch', epoch, 'counting', epoch, 'owner', owner)
 redis.call('HSETNX', task, 'producer', producer_id)
 redis.call('HSETNX', task, 'commit', 0)

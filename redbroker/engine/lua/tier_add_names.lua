@@ -12,17 +12,18 @@
 -- RETURNS  missing
 -- USES     allow_when_full
 
-local id, first, start, copied, log_end = unpack(redis.call('HMGET', state, 'id', 'first', 'start', 'tiered', 'next'))
-if id ~= topic_id or start ~= log_end and redis.call('EXISTS', log) == 0 then return -1 end
+local id, log_start, local_start, copied, log_end =
+  unpack(redis.call('HMGET', state, 'id', 'first', 'start', 'tiered', 'next'))
+if id ~= topic_id or (local_start ~= log_end and redis.call('EXISTS', log) == 0) then return -1 end
 if not copied then return 0 end
-local oldest = redis.call('ZRANGE', objects, 0, 0)[1]
-local begin = tonumber(oldest and string.match(oldest, '^%d+') or copied)
+local oldest_name = redis.call('ZRANGE', objects, 0, 0)[1]
+local known_start = tonumber(oldest_name and string.match(oldest_name, '^%d+') or copied)
 for i = REST, #ARGV do
   local name_first, name_last = string.match(ARGV[i], '^(%d+)%-(%d+)')
-  if tonumber(name_last) + 1 == begin then
+  if tonumber(name_last) + 1 == known_start then
     allow_when_full(state)
     redis.call('ZADD', objects, tonumber(name_last), ARGV[i])
-    begin = tonumber(name_first)
+    known_start = tonumber(name_first)
   end
 end
-return tonumber(first) < begin and begin or 0
+return tonumber(log_start) < known_start and known_start or 0

@@ -1,8 +1,8 @@
 -- tier_begin: takes the lease to copy the next records of a partition to the bucket, if there are enough.
 --
--- These are `bytes_min` bytes, or any records if nothing was copied for `wait_ms`. `taken` is 0 if there are fewer, or
--- if another holder has the lease. Then only `held` follows: 1 if there are records that replicas do not have, and -1
--- if the log is missing, because Redis has evicted or deleted it.
+-- Enough means `bytes_min` bytes, or any records if nothing was copied for `wait_ms`. `taken` is 0 if there are fewer,
+-- or if another holder has the lease. Then only `held` follows: 1 if there are records that replicas do not have, and
+-- -1 if the log is missing, because Redis has evicted or deleted it.
 --
 -- Only records that replicas have, and whose transactions have ended, are copied: they end at `ready`. `copied` is the
 -- first offset that is not in the bucket, and `copied_written` the counter `written` there.

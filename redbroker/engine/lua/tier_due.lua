@@ -12,7 +12,8 @@
 
 local id = redis.call('HGET', state, 'id')
 if id ~= topic_id then return wrong_topic(id) end
-local now, names = clock(), {}
+local now = clock()
+local names = {}
 for _, name in ipairs(redis.call('ZRANGEBYSCORE', waste, '-inf', string.format('%.0f', now), 'LIMIT', 0, count)) do
   if redis.call('ZSCORE', objects, name) then
     redis.call('ZREM', waste, name)

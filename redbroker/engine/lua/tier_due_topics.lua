@@ -11,19 +11,20 @@
 -- RETURNS  now entries
 -- USES     clock allow_when_full
 
-local now, found = clock(), {}
+local now = clock()
+local due_entries = {}
 for _, entry in ipairs(redis.call('ZRANGEBYSCORE', waste, '-inf', string.format('%.0f', now), 'LIMIT', 0, count)) do
   local topic_id, name = string.match(entry, '^(%x+) (.*)$')
-  local stored = redis.call('HGET', topics, name)
-  if stored and cjson.decode(stored).id == topic_id then
+  local stored_topic = redis.call('HGET', topics, name)
+  if stored_topic and cjson.decode(stored_topic).id == topic_id then
     redis.call('ZREM', waste, entry)
   else
-    found[#found + 1] = entry
+    due_entries[#due_entries + 1] = entry
   end
 end
-if #found > 0 then
+if #due_entries > 0 then
   allow_when_full(topics)
-  local due = redis.call('ZSCORE', waste, found[1])
-  redis.call('ZADD', waste, string.format('%.0f', due - 1), found[1])
+  local due_ms = redis.call('ZSCORE', waste, due_entries[1])
+  redis.call('ZADD', waste, string.format('%.0f', due_ms - 1), due_entries[1])
 end
-return {now, found}
+return {now, due_entries}

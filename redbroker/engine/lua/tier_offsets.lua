@@ -9,13 +9,13 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic epoch_at
 
-local id, log_start, copied = unpack(redis.call('HMGET', state, 'id', 'start', 'tiered'))
+local id, local_start, copied = unpack(redis.call('HMGET', state, 'id', 'start', 'tiered'))
 if id ~= topic_id then return wrong_topic(id) end
-local waiting = tonumber(copied or log_start)
+local waiting = tonumber(copied or local_start)
 local copied_last = redis.call('EXISTS', objects) == 1 and waiting - 1 or -1
-local found = {}
-for _, offset in ipairs({tonumber(log_start), copied_last, waiting}) do
-  found[#found + 1] = offset
-  found[#found + 1] = offset < 0 and -1 or tonumber(epoch_at(log, state, epochs, offset))
+local offsets_and_epochs = {}
+for _, offset in ipairs({tonumber(local_start), copied_last, waiting}) do
+  offsets_and_epochs[#offsets_and_epochs + 1] = offset
+  offsets_and_epochs[#offsets_and_epochs + 1] = offset < 0 and -1 or tonumber(epoch_at(log, state, epochs, offset))
 end
-return found
+return offsets_and_epochs

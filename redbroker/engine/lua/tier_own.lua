@@ -1,8 +1,8 @@
 -- tier_own: compares the token in the bucket with the tokens of this Redis.
 --
--- `owned` is 1 if the bucket has a token of this Redis, or none yet. Otherwise it is 0, or -1 if this Redis has no
--- tokens at all: it has lost its data. It is -2 if the bucket had a token before, and has none now: a folder may not be
--- mounted. It is -3 if this Redis must only read the bucket.
+-- `token` is the one that the caller has read from the bucket. `owned` is 1 if the bucket has a token of this Redis, or
+-- none yet. Otherwise it is 0, or -1 if this Redis has no tokens at all: it has lost its data. It is -2 if the bucket
+-- had a token before, and has none now: a folder may not be mounted. It is -3 if this Redis must only read the bucket.
 --
 -- If Redis has another master than before, a copy of it may have been promoted, while the cluster still lives. `owned`
 -- is then 2, until the token in the bucket has not changed for 3 * `wait_ms`.
@@ -18,6 +18,7 @@
 local KEPT = 5 -- another worker may have read the bucket a moment ago
 local cluster_id, now = redis.call('GET', cluster) or '', clock()
 local stored, used, stored_run, silent = unpack(redis.call('HMGET', tier, 'tokens', 'used', 'run', 'silent'))
+-- `known` has the tokens of this Redis, the newest one first, and `since` is when they last changed.
 local since, known = string.match(stored or '', '^(%d+) (.+)$')
 if known == 'only-read' then return {-3, '', cluster_id} end
 local tokens, owned = {}, token == ''
@@ -47,6 +48,7 @@ if stored_run ~= run then
   redis.call('HDEL', tier, 'silent')
   redis.call('HSET', tier, 'run', run)
 end
+-- This Redis owns the bucket. The rest replaces the token: first in Redis, and after `wait_ms` in the bucket.
 if new_token == '' then return {1, '', cluster_id} end
 if known and tokens[1] ~= token then
   return {1, math.abs(now - tonumber(since)) >= wait_ms and tokens[1] or '', cluster_id}

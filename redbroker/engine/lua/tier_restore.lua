@@ -30,6 +30,7 @@
 -- RETURNS  result
 -- USES     clock epoch_at leader_epoch discard_objects share_keys share_ranges
 
+-- 1. Check that nothing in Redis forbids the restore.
 local id, created, old_epoch, old_start, old_end, first =
   unpack(redis.call('HMGET', state, 'id', 'created', 'epoch', 'start', 'next', 'first'))
 local has_log = redis.call('EXISTS', log) == 1
@@ -48,6 +49,7 @@ elseif not created and has_log then
 end
 local undeclared = id and id ~= topic_id and undeclared_shares(shares)
 if undeclared then return undeclared end
+-- 2. Add the names of this call. The first call begins with empty keys.
 if added == 0 then
   redis.call('UNLINK', log, epochs, producers, times, janitor, compacted, compacted_times, transactions, open, aborted,
     objects, waste)
@@ -61,6 +63,7 @@ for i = REST, #ARGV do
 end
 if log_end < 0 then return 'done' end
 
+-- 3. In the last call, restore the share groups, the leader epochs and the state.
 if id and id ~= topic_id then
   redis.call('UNLINK', delayed, delayed_batches, unique, schedules, schedule_times)
   drop_shares(shares)

@@ -10,9 +10,14 @@
 -- USES     publish_change
 
 for i = REST, #ARGV, 3 do
-  local stored = redis.call('HGET', topics, ARGV[i]) or ''
-  if stored ~= ARGV[i + 1] and stored ~= ARGV[i + 2] then return ARGV[i] end
+  local name = ARGV[i]
+  local before = ARGV[i + 1]
+  local after = ARGV[i + 2]
+  local stored = redis.call('HGET', topics, name) or ''
+  if stored ~= before and stored ~= after then return name end
 end
-for i = REST, #ARGV, 3 do redis.call('HSET', topics, ARGV[i], ARGV[i + 2]) end
+for i = REST, #ARGV, 3 do
+  redis.call('HSET', topics, ARGV[i], ARGV[i + 2])
+end
 redis.call('HSET', versions, 'listed', publish_change(versions, changes, 'topics')) -- see topics_lost.lua
 return ''

@@ -19,54 +19,62 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock expired trim_to high_watermark discard_objects
 
-local id, log_end, local_start, written, trimmed, largest_time, batches, stored_epoch, confirmed, untimed_before,
+local id, log_end, local_start, written, trimmed, largest_time, batches, stored_epoch, confirmed, stored_untimed,
   first, copied =
   unpack(redis.call('HMGET', state, 'id', 'next', 'start', 'written', 'trimmed', 'time', 'batches', 'epoch',
     'confirmed', 'untimed', 'first', 'tiered'))
 if id ~= topic_id then return wrong_topic(id) end
 local partition = {next = log_end, start = local_start, written = written, trimmed = trimmed, batches = batches,
-  time = largest_time, untimed = untimed_before}
-local before = tonumber(local_start)
-first, copied = tonumber(first or local_start), tonumber(copied or local_start)
-local log_start, more = first, false
+  time = largest_time, untimed = stored_untimed}
+local old_local_start = tonumber(local_start)
+first = tonumber(first or local_start)
+copied = tonumber(copied or local_start)
+local log_start = first
+local more = false
 
 -- 1. By object. Their names are described in engine/tier/objects.py.
-if log_start < before then
-  local oldest_ms = retention_ms >= 0 and clock() - retention_ms or -1
+if log_start < old_local_start then
+  local cutoff_ms = retention_ms >= 0 and clock() - retention_ms or -1
   local names = redis.call('ZRANGEBYSCORE', objects, string.format('%.0f', log_start),
-    string.format('(%.0f', before), 'LIMIT', 0, OBJECTS_MAX)
+    string.format('(%.0f', old_local_start), 'LIMIT', 0, OBJECTS_MAX)
   for _, name in ipairs(names) do
-    local last, time, object_end = string.match(name, '^%d+%-(%d+)%-(%d+)c?%-%d+%-(%d+)')
-    local too_old = tonumber(time) < oldest_ms
-    local too_large = retention_bytes >= 0 and tonumber(written) - tonumber(object_end) >= retention_bytes
-    if not (too_old or too_large) then break end
-    log_start = tonumber(last) + 1
+    local last_offset, object_time, object_end = string.match(name, '^%d+%-(%d+)%-(%d+)c?%-%d+%-(%d+)')
+    local is_too_old = tonumber(object_time) < cutoff_ms
+    local is_too_large = retention_bytes >= 0 and tonumber(written) - tonumber(object_end) >= retention_bytes
+    if not (is_too_old or is_too_large) then break end
+    log_start = tonumber(last_offset) + 1
   end
   more = #names == OBJECTS_MAX and log_start > first
 end
 
 -- 2. By batch.
-local most = math.max(before, high_watermark(log_end, stored_epoch, confirmed, replicas, watermark_epoch, watermark))
-local held, unseen, untimed = false, false, nil
-if log_start >= before then
-  log_start, unseen, untimed =
-    expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
-  held = log_start > most
-  log_start = math.min(log_start, most)
+local trim_limit =
+  math.max(old_local_start, high_watermark(log_end, stored_epoch, confirmed, replicas, watermark_epoch, watermark))
+local held = false
+local may_have_more = false
+local untimed = nil
+if log_start >= old_local_start then
+  log_start, may_have_more, untimed =
+    find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
+  held = log_start > trim_limit
+  log_start = math.min(log_start, trim_limit)
 end
+
+-- 3. From Redis only: what the bucket has, and the local retention expires.
 if relief_bytes > 0 then
-  local rest = math.max(0, tonumber(written) - tonumber(trimmed) - relief_bytes)
-  local_bytes = local_bytes < 0 and rest or math.min(local_bytes, rest)
+  local remaining_bytes = math.max(0, tonumber(written) - tonumber(trimmed) - relief_bytes)
+  local_bytes = local_bytes < 0 and remaining_bytes or math.min(local_bytes, remaining_bytes)
 end
-local new_start, unseen_here, untimed_here =
-  expired(log, state, epochs, times, partition, local_ms, local_bytes, scan_max)
+local new_start, may_have_more_locally, local_untimed =
+  find_expired(log, state, epochs, times, partition, local_ms, local_bytes, scan_max)
 local waiting = new_start > math.max(copied, log_start)
-new_start = math.max(log_start, before, math.min(new_start, copied))
-if untimed or untimed_here then store_untimed(state, untimed or untimed_here) end
+new_start = math.max(log_start, old_local_start, math.min(new_start, copied))
+if untimed or local_untimed then store_untimed(state, untimed or local_untimed) end
 
 partition.first = string.format('%.0f', log_start)
 local removed, trimmed_now = trim_to(log, state, epochs, times, aborted, new_start, partition, entries_max, bytes_max)
 if log_start > first then move_first(state, log_start) end
 if discard_objects(objects, waste, log_start, state) == OBJECTS_MAX then more = true end
-more = more or removed > 0 or ((unseen or unseen_here) and not waiting and new_start > before)
+local must_scan_again = (may_have_more or may_have_more_locally) and not waiting and new_start > old_local_start
+more = more or removed > 0 or must_scan_again
 return {log_start, removed, trimmed_now - tonumber(trimmed), more and 1 or 0, held and 1 or 0, waiting and 1 or 0}

@@ -16,28 +16,32 @@
 
 local DELAY_MS = 86400000
 
-local id, first_kept, copied, copying, lost =
+local id, log_start, copied, copying, lost =
   unpack(redis.call('HMGET', state, 'id', 'first', 'tiered', 'copying', 'lost'))
 if id ~= topic_id then return wrong_topic(id) end
-local oldest = epoch_at(log, state, epochs, copied or 0) and redis.call('ZRANGE', epochs, 0, 0, 'WITHSCORES')
+epoch_at(log, state, epochs, copied or 0) -- restores `epochs` if Redis has lost it
+local oldest_entry = redis.call('ZRANGE', epochs, 0, 0, 'WITHSCORES')
+local oldest_epoch = oldest_entry[1]
+local oldest_epoch_start = oldest_entry[2]
 
--- Redis keeps no leader epoch of offsets before the log start offset.
-local function in_log(first, last, epoch)
-  if lost and last >= tonumber(lost) and first < tonumber(first_kept) then return false end
-  if last < tonumber(oldest[2]) then return tonumber(epoch) < tonumber(oldest[1]) end
+-- Returns whether the offsets from `first` to `last` were written to this log in the leader epoch `epoch`.
+-- Redis keeps no leader epoch of offsets before the log start offset. There, each epoch before the oldest one counts.
+local function is_in_log(first, last, epoch)
+  if lost and last >= tonumber(lost) and first < tonumber(log_start) then return false end
+  if last < tonumber(oldest_epoch_start) then return tonumber(epoch) < tonumber(oldest_epoch) end
   return epoch_at(log, state, epochs, first) == epoch and epoch_at(log, state, epochs, last) == epoch
 end
 
-local found = {}
+local reply = {}
 for i = REST, #ARGV do
   local name = ARGV[i]
   local first, last, epoch = string.match(name, '^(%d+)%-(%d+)%-%d+c?%-(%d+)%-')
-  local unneeded = copied and last and tonumber(last) < tonumber(copied) and name ~= copying
-    and not redis.call('ZSCORE', objects, name) and in_log(tonumber(first), tonumber(last), epoch)
-  if unneeded and delete == 1 then
+  local is_unneeded = copied and last and tonumber(last) < tonumber(copied) and name ~= copying
+    and not redis.call('ZSCORE', objects, name) and is_in_log(tonumber(first), tonumber(last), epoch)
+  if is_unneeded and delete == 1 then
     allow_when_full(state)
     redis.call('ZADD', waste, 'NX', string.format('%.0f', clock() + DELAY_MS), name)
   end
-  found[#found + 1] = unneeded and 1 or 0
+  reply[#reply + 1] = is_unneeded and 1 or 0
 end
-return found
+return reply

@@ -18,9 +18,9 @@ end
 local log_start = math.max(tonumber(first or local_start), before)
 local partition = {next = log_end, start = local_start, written = written, trimmed = trimmed, batches = batches,
   first = first and string.format('%.0f', log_start)}
-local removed = trim_to(log, state, epochs, times, aborted, math.max(tonumber(local_start), log_start), partition,
-  entries_max, bytes_max)
-if first then
+local new_local_start = math.max(tonumber(local_start), log_start)
+local removed = trim_to(log, state, epochs, times, aborted, new_local_start, partition, entries_max, bytes_max)
+if first then -- the partition is tiered
   if log_start > tonumber(first) then move_first(state, log_start) end
   discard_objects(objects, waste, log_start, state)
 end

@@ -1,11 +1,11 @@
 -- unfinished_ranges: returns which records the share groups of a partition have not finished, from an offset on.
 --
--- Each of the `ranges` has a first and a last offset. All other records before `known` are finished, and the next call
--- begins there. With `is_end`, one of the groups has not acquired the records from there on.
+-- Each of the `ranges` has a first and a last offset. All other records before `known_end` are finished, and the next
+-- call begins there. With `is_end`, one of the groups has not acquired the records from there on.
 --
 -- KEYS     state shares
 -- ARGV     topic_id offset:int
--- RETURNS  known is_end ranges
+-- RETURNS  known_end is_end ranges
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic share_keys share_ranges
 
@@ -13,17 +13,26 @@ local id = redis.call('HGET', state, 'id')
 if id ~= topic_id then return wrong_topic(id) end
 local undeclared = undeclared_shares(shares)
 if undeclared then return undeclared end
-local groups, from = redis.call('HKEYS', shares), string.format('%.0f', offset)
-local acquired, listed, ranges = #groups == 0 and 0 or math.huge, math.huge, {}
+local groups = redis.call('HKEYS', shares)
+local offset_string = string.format('%.0f', offset)
+local acquired_end = #groups == 0 and 0 or math.huge -- all groups have acquired the records before it
+local listed_end = math.huge -- `ranges` is complete before it
+local ranges = {}
 for _, group in ipairs(groups) do
   local held = shares .. ':' .. group .. ':held'
-  local found = redis.call('ZRANGEBYSCORE', held, '(' .. from, '+inf', 'LIMIT', 0, RANGES_MAX)
-  if #found == RANGES_MAX then listed = math.min(listed, (read_range(found[RANGES_MAX]))) end
-  found[#found + 1] = redis.call('ZREVRANGEBYSCORE', held, from, '-inf', 'LIMIT', 0, 1)[1]
-  for _, text in ipairs(found) do
-    local first, last = read_range(text)
+  local stored_ranges = redis.call('ZRANGEBYSCORE', held, '(' .. offset_string, '+inf', 'LIMIT', 0, RANGES_MAX)
+  if #stored_ranges == RANGES_MAX then
+    local last_range_start = read_range(stored_ranges[RANGES_MAX])
+    listed_end = math.min(listed_end, last_range_start)
+  end
+  -- The last range that begins at or before the offset can reach beyond it.
+  stored_ranges[#stored_ranges + 1] = redis.call('ZREVRANGEBYSCORE', held, offset_string, '-inf', 'LIMIT', 0, 1)[1]
+  for _, stored_range in ipairs(stored_ranges) do
+    local first, last = read_range(stored_range)
     ranges[#ranges + 1] = {first, last}
   end
-  acquired = math.min(acquired, (share_of(shares, group)))
+  local next_offset = share_of(shares, group)
+  acquired_end = math.min(acquired_end, next_offset)
 end
-return {math.min(acquired, listed), acquired <= listed and 1 or 0, ranges}
+local is_end = acquired_end <= listed_end and 1 or 0
+return {math.min(acquired_end, listed_end), is_end, ranges}

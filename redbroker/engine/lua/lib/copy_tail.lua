@@ -8,6 +8,7 @@ local function copy_tail(log, compacted, through, entries_max, bytes_max)
     local entry = redis.call('XRANGE', log, '(' .. through, '+', 'COUNT', 1)[1]
     if not entry then return through, bytes, true end
     if bytes >= bytes_max then return through, bytes, false end
+    -- An entry is {ID, {field, batch}}.
     redis.call('XADD', compacted, entry[1], unpack(entry[2]))
     through, bytes = entry[1], bytes + #entry[2][2]
   end

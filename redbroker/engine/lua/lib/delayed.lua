@@ -1,10 +1,10 @@
 -- delayed: records that are not in the log before their time.
 --
--- `delayed` has "<id, 16 characters><unique key>" of each record, by this time. `delayed_batches` has the batches by
--- id, so that nothing reads a large batch only to know when it is due.
+-- The sorted set `delayed` has "<id, 16 characters><unique key>" of each record, scored by the time when it is due.
+-- `delayed_batches` has the batches by id, so that nothing reads a large batch only to know when it is due.
 --
--- When a record is in the log, its id stays in `delayed` for KEPT_MS, at APPENDED plus the time. So a call that is
--- repeated with the same id does not store the record again.
+-- When a record is in the log, its id stays in `delayed` for KEPT_MS, with the score APPENDED plus the current time. So
+-- a call that is repeated with the same id does not store the record again.
 --
 -- `unique` has, for each unique key, "<id> <offset>". The offset is -1 until the record is in the log. The key is free
 -- again when the share group has finished the record.
@@ -13,6 +13,7 @@
 local DUE_MAX, DUE_BYTES = 200, 524288 -- after so many records or bytes, one call appends no more
 local APPENDED, KEPT_MS, EXPIRED_MAX = 1e15, 120000, 1000
 local SOON_MS = 6000 -- members ask more often than that
+-- The length of an id.
 local ID = 16
 
 -- Returns whether a call with this id has succeeded before.
@@ -20,7 +21,7 @@ local function is_done(delayed, id)
   return redis.call('ZSCORE', delayed, id)
 end
 
--- Keeps the ids of calls for `is_done`.
+-- Stores the ids of calls that have succeeded, for `is_done`, and removes ids that are older than KEPT_MS.
 local function keep_ids(delayed, ids, now)
   local expired = redis.call('ZRANGEBYSCORE', delayed, APPENDED, APPENDED + now - KEPT_MS, 'LIMIT', 0, EXPIRED_MAX)
   if #expired > 0 then redis.call('ZREM', delayed, unpack(expired)) end
@@ -29,6 +30,7 @@ local function keep_ids(delayed, ids, now)
   redis.call('ZADD', delayed, unpack(words))
 end
 
+-- Stores a record that is due at `due_ms`, unless it is stored already.
 local function store_delayed(delayed, delayed_batches, id, unique_key, due_ms, batch)
   if redis.call('ZADD', delayed, 'NX', due_ms, id .. unique_key) == 1 then
     redis.call('HSET', delayed_batches, id, batch)
@@ -65,7 +67,8 @@ local function count_delayed(delayed, now)
   return redis.call('ZCOUNT', delayed, '-inf', APPENDED) - late, late, late_ms
 end
 
--- Records were appended, each at its offset. `members` come from `due_records`.
+-- Removes records from `delayed` after they were appended to the log, and stores the offsets of those with a unique
+-- key. `members` come from `due_records`, and `offsets` has the offset of each.
 local function remove_due(delayed, delayed_batches, unique, members, offsets, now)
   local ids = {}
   for i, member in ipairs(members) do
@@ -78,7 +81,7 @@ local function remove_due(delayed, delayed_batches, unique, members, offsets, no
   keep_ids(delayed, ids, now)
 end
 
--- Wakes the members of all groups: a record is due earlier than they know.
+-- Wakes the members of all share groups, because a record is due earlier than they expect.
 local function announce_delayed(shares)
   for _, group in ipairs(redis.call('HKEYS', shares)) do announce_free(shares .. ':' .. group .. ':free') end
 end

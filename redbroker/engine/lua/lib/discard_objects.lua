@@ -6,12 +6,13 @@
 -- USES     clock
 local OBJECTS_MAX, DELAY_MS = 500, 3600000
 
+-- Schedules one object for deletion after DELAY_MS.
 local function discard_object(waste, name)
   redis.call('ZADD', waste, string.format('%.0f', clock() + DELAY_MS), name)
 end
 
--- Discards the objects that end before an offset, at most OBJECTS_MAX. Returns how many. With `state`, it stores where
--- the first one begins that is kept.
+-- Discards the objects that end before an offset, at most OBJECTS_MAX. Returns how many. With `state`, it also updates
+-- `first_written`: the counter `written` where the oldest remaining object begins.
 local function discard_objects(objects, waste, before, state)
   local names = redis.call('ZRANGEBYSCORE', objects, '-inf', string.format('(%.0f', before), 'LIMIT', 0, OBJECTS_MAX)
   if #names == 0 then return 0 end

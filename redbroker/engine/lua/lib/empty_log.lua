@@ -1,5 +1,7 @@
 -- empty_log: stores the state of a log without records.
 --
+-- `rid` is the replication id of the master. engine/keys.py describes the fields.
+--
 -- USES     allow_when_full
 local function empty_log(state, epochs, topic_id, created, rid, epoch)
   allow_when_full(state)

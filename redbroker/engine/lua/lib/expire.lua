@@ -1,16 +1,22 @@
--- expire: lets a hash end after some time. If `held` is 1, it gets no expiry, with which Redis could evict it.
+-- expire: lets a hash expire after some time.
 --
--- Its field `ends` is then "<time> <stamp>", see health/expiry.py. The stamp is of the fields that change when a hash
--- must stay, also by an earlier version: an open transaction, a cancelled job, a new partition. Then the time is void.
+-- Redis can evict any key that has an expiry. So if `held` is 1, the hash gets none. Instead, its field `ends` is set
+-- to "<time> <stamp>", and end_held.lua deletes the hash at that time (see health/expiry.py).
+--
+-- The stamp consists of the fields that change when a hash must stay: for an open transaction, a cancelled job, or a
+-- new partition. Earlier versions change them, too. If the stamp has changed, the time in `ends` does not apply.
 --
 -- USES     clock
-local function stamp_of(hash)
+
+-- Returns the stamp of a hash: the fields that change when it must stay, as one string.
+local function read_stamp(hash)
   local version, cancel, id = unpack(redis.call('HMGET', hash, 'version', 'cancel', 'id'))
   return (version or '') .. (cancel or '') .. (id or '')
 end
 
-local function expire(hash, ms, held)
-  if held ~= 1 then return redis.call('PEXPIRE', hash, ms) end
-  redis.call('HSET', hash, 'ends', string.format('%.0f ', clock() + ms) .. stamp_of(hash))
+-- Lets a hash expire in `ttl_ms`: by Redis' own expiry, or by the field `ends` if `held` is 1.
+local function expire(hash, ttl_ms, held)
+  if held ~= 1 then return redis.call('PEXPIRE', hash, ttl_ms) end
+  redis.call('HSET', hash, 'ends', string.format('%.0f ', clock() + ttl_ms) .. read_stamp(hash))
   redis.call('PERSIST', hash)
 end

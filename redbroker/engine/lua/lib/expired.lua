@@ -14,62 +14,89 @@
 -- USES     clock epoch_at
 local SCAN_BYTES = 1048576
 
-local function indexed(entry) -- of an index entry: the offset after it, and the bytes written up to there
-  local last, bytes = string.match(entry, '^(%d+):(%d+)')
-  return tonumber(last) + 1, tonumber(bytes)
+-- Returns the offset after an entry of the time index, and the bytes that were written up to there.
+local function parse_index_entry(entry)
+  local last_offset, written = string.match(entry, '^(%d+):(%d+)')
+  return tonumber(last_offset) + 1, tonumber(written)
 end
 
-local function expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
-  local log_start, log_end, written = tonumber(partition.start), tonumber(partition.next), tonumber(partition.written)
-  local new_start, unseen, untimed = log_start, false, nil
+-- Returns the new log start offset, whether more batches may have expired, and the new value of `untimed` or nil.
+local function find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
+  local log_start = tonumber(partition.start)
+  local log_end = tonumber(partition.next)
+  local written = tonumber(partition.written)
+  local new_start = log_start
+  local may_have_more = false
+  local untimed = nil
 
+  -- By size: a binary search in the time index.
   if retention_bytes >= 0 and written - tonumber(partition.trimmed) > retention_bytes then
-    local low, high = 0, redis.call('ZCARD', times) -- entries with a rank below `low` are expired
+    local low = 0 -- entries with a rank below it are expired
+    local high = redis.call('ZCARD', times)
     while low < high do
       local middle = math.floor((low + high) / 2)
-      local offset, written_there = indexed(redis.call('ZRANGE', times, middle, middle)[1])
+      local offset, written_there = parse_index_entry(redis.call('ZRANGE', times, middle, middle)[1])
       if written_there <= written - retention_bytes then
-        low, new_start = middle + 1, math.max(new_start, offset)
+        low = middle + 1
+        new_start = math.max(new_start, offset)
       else
         high = middle
       end
     end
   end
 
-  if retention_ms < 0 or log_start == log_end then return new_start, unseen, untimed end
-  local horizon, youngest = clock() - retention_ms, tonumber(partition.time)
-  if youngest < 0 then
-    local seen_ms, seen = string.match(partition.untimed or '', '^(%d+) (%d+)')
-    if not seen or tonumber(seen_ms) < horizon then
-      new_start = math.max(new_start, tonumber(seen or 0))
-      untimed = string.format('%.0f %.0f', horizon + retention_ms, log_end)
+  -- By time: batches before `cutoff_ms` are expired.
+  if retention_ms < 0 or log_start == log_end then return new_start, may_have_more, untimed end
+  local cutoff_ms = clock() - retention_ms
+  local largest_time = tonumber(partition.time)
+  if largest_time < 0 then -- no batch has a timestamp
+    local seen_ms, seen_end = string.match(partition.untimed or '', '^(%d+) (%d+)')
+    if not seen_end or tonumber(seen_ms) < cutoff_ms then
+      new_start = math.max(new_start, tonumber(seen_end or 0))
+      local now = cutoff_ms + retention_ms
+      untimed = string.format('%.0f %.0f', now, log_end)
     end
-  elseif youngest < horizon then
+  elseif largest_time < cutoff_ms then
     new_start = log_end
   else
-    local entry, time = unpack(redis.call('ZREVRANGEBYSCORE', times, string.format('(%.0f', horizon), 0, 'WITHSCORES',
-      'LIMIT', 0, 1))
-    local running = -1
-    if entry then
-      running = tonumber(time)
-      new_start = math.max(new_start, (indexed(entry)))
+    -- Skip to the last expired entry of the time index, and read the batches after it one by one.
+    local index_entry, index_time =
+      unpack(redis.call('ZREVRANGEBYSCORE', times, string.format('(%.0f', cutoff_ms), 0, 'WITHSCORES', 'LIMIT', 0, 1))
+    local largest_time_so_far = -1
+    if index_entry then
+      largest_time_so_far = tonumber(index_time)
+      local offset_after_entry = parse_index_entry(index_entry)
+      new_start = math.max(new_start, offset_after_entry)
     end
-    local from, bytes = string.format('%s-%.0f', epoch_at(log, state, epochs, new_start), new_start), 0
-    unseen = true
+    local from_id = string.format('%s-%.0f', epoch_at(log, state, epochs, new_start), new_start)
+    local scanned_bytes = 0
+    may_have_more = true
     for _ = 1, scan_max do
-      local found = redis.call('XRANGE', log, from, '+', 'COUNT', 1)[1]
-      if not found then unseen = false break end
-      local entry_id, batch = found[1], found[2][2]
-      running = math.max(running, (struct.unpack('>i8', batch, 36))) -- maxTimestamp
-      if running >= horizon then unseen = false break end
-      from, bytes = '(' .. entry_id, bytes + #batch
-      if running >= 0 then new_start = tonumber(string.match(entry_id, '%-(%d+)$')) + 1 end
-      if bytes > SCAN_BYTES then break end
+      local entry = redis.call('XRANGE', log, from_id, '+', 'COUNT', 1)[1]
+      if not entry then
+        may_have_more = false
+        break
+      end
+      local entry_id = entry[1]
+      local batch = entry[2][2]
+      local max_timestamp = struct.unpack('>i8', batch, 36)
+      largest_time_so_far = math.max(largest_time_so_far, max_timestamp)
+      if largest_time_so_far >= cutoff_ms then
+        may_have_more = false
+        break
+      end
+      from_id = '(' .. entry_id
+      scanned_bytes = scanned_bytes + #batch
+      if largest_time_so_far >= 0 then
+        new_start = tonumber(string.match(entry_id, '%-(%d+)$')) + 1
+      end
+      if scanned_bytes > SCAN_BYTES then break end
     end
   end
-  return new_start, unseen, untimed
+  return new_start, may_have_more, untimed
 end
 
+-- Stores the third result of `find_expired`, also if Redis is full.
 local function store_untimed(state, untimed)
   redis.call('HDEL', state, 'untimed') -- first a removal: see allow_when_full.lua
   redis.call('HSET', state, 'untimed', untimed)

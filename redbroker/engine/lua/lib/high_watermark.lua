@@ -4,6 +4,8 @@
 -- A failover can remove the records after it, so they are neither deleted nor compacted. The result is the greater
 -- of the stored high watermark and the one that the caller knows, if that belongs to the current epoch.
 --
+-- `confirmed` is the stored high watermark. `known` is that of the caller, from the leader epoch `known_epoch`.
+--
 -- If none is stored, nothing was appended since the first replica was added: it is the log end.
 local function high_watermark(log_end, epoch, confirmed, replicas, known_epoch, known)
   log_end = tonumber(log_end)

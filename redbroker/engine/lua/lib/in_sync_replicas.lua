@@ -8,10 +8,12 @@
 -- can be -1, because the server caches its clock.
 local LAG_MAX_S = 2
 
+-- Returns whether the entry of INFO that begins in `text` has the address of one of the `non_replicas`.
 local function is_non_replica(non_replicas, text) -- from the end of the entry before to the state of this one
   return string.find(non_replicas, string.match(text, 'slave%d+(:ip=.*)$'), 1, true)
 end
 
+-- Counts the replicas in `info`, the reply to INFO replication, that are online and lag by at most LAG_MAX_S.
 local function in_sync_replicas(info, non_replicas)
   local count, at = 0, 1
   while true do -- a plain search: a pattern would be tried at each of about 400 bytes

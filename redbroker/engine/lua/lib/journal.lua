@@ -13,67 +13,77 @@
 -- USES     clock publish_change
 local ENTRIES_MAX = 1000
 
+-- Adds an entry to a journal, and removes the oldest ones beyond ENTRIES_MAX.
 local function add_entry(journal, score, entry)
   redis.call('ZADD', journal, score, entry)
   redis.call('ZREMRANGEBYRANK', journal, 0, -ENTRIES_MAX - 1)
 end
 
--- A set of fields with their values, as HGETALL returns them. The value of a removed field is 0.
+-- Returns each field of the set `fields`, followed by its value, as HGETALL does. The value of a removed field is 0.
 local function values_of(hash, fields)
-  local found = {}
+  local fields_and_values = {}
   for field in pairs(fields) do
-    found[#found + 1] = field
-    found[#found + 1] = redis.call('HGET', hash, field) or 0
+    fields_and_values[#fields_and_values + 1] = field
+    fields_and_values[#fields_and_values + 1] = redis.call('HGET', hash, field) or 0
   end
-  return found
+  return fields_and_values
 end
 
 -- Chains
 
-local function publish_in_journal(journal, versions, changes, topic, kind)
+-- Stores and publishes a new version of `kind`, adds its entry to the journal, and returns the version. `subject` is
+-- what has changed, such as the name of a topic.
+local function publish_in_journal(journal, versions, changes, subject, kind)
   kind = kind or 'topics'
-  local before = redis.call('HGET', versions, kind) or '0'
-  local version, time = publish_change(versions, changes, kind), redis.call('TIME')
-  add_entry(journal, version, string.format('%s %s %s.%s %s', version, before, time[1], time[2], topic))
+  local previous_version = redis.call('HGET', versions, kind) or '0'
+  local version = publish_change(versions, changes, kind)
+  local time = redis.call('TIME')
+  add_entry(journal, version, string.format('%s %s %s.%s %s', version, previous_version, time[1], time[2], subject))
   return version
 end
 
--- The entry of a version, or only the version if it has none.
-local function position_of(journal, version)
+-- Returns the position of a version in the journal: its entry, or only the version if it has none.
+local function read_position(journal, version)
   return redis.call('ZRANGEBYSCORE', journal, version, version)[1] or version
 end
 
--- The set of topics that have changed between two positions, or nil if the journal does not have all changes.
-local function changed_between(journal, first, last)
-  if first == last then return {} end
-  local version = string.match(first, '^(%d+) ')
+-- Returns the set of subjects that have changed between two positions, or nil if the journal does not have all changes.
+local function read_changes_between(journal, first_position, last_position)
+  if first_position == last_position then return {} end
+  local version = string.match(first_position, '^(%d+) ')
   local entries = version and redis.call('ZRANGEBYSCORE', journal, version, '+inf') or {}
-  if entries[1] ~= first or entries[#entries] ~= last then return nil end
+  if entries[1] ~= first_position or entries[#entries] ~= last_position then return nil end
   local changed = {}
   for i = 2, #entries do
-    local after, before, topic = string.match(entries[i], '^(%d+) (%d+) %S+ (.*)$')
-    if before ~= version then return nil end
-    version, changed[topic] = after, true
+    local entry_version, previous_version, subject = string.match(entries[i], '^(%d+) (%d+) %S+ (.*)$')
+    if previous_version ~= version then return nil end -- the chain has a gap
+    version = entry_version
+    changed[subject] = true
   end
   return changed
 end
 
 -- Notes
 
-local function newest_note(journal) return tonumber(redis.call('ZREVRANGE', journal, 0, 0, 'WITHSCORES')[2] or 0) end
-
-local function note_changed(journal, name)
-  add_entry(journal, string.format('%.0f', math.max(clock(), newest_note(journal) + 1)), name)
+-- Returns the greatest score in a journal, or 0 if it is empty.
+local function read_newest_score(journal)
+  return tonumber(redis.call('ZREVRANGE', journal, 0, 0, 'WITHSCORES')[2] or 0)
 end
 
--- The set of names that have changed between two scores, or nil if the journal does not have all changes.
-local function noted_between(journal, first, last)
-  if first == last then return {} end
-  if not first or first > last then return nil end
+-- Notes that a name has changed, with a score that is greater than all others.
+local function note_changed(journal, name)
+  local score = math.max(clock(), read_newest_score(journal) + 1)
+  add_entry(journal, string.format('%.0f', score), name)
+end
+
+-- Returns the set of names that have changed between two scores, or nil if the journal does not have all changes.
+local function read_notes_between(journal, first_score, last_score)
+  if first_score == last_score then return {} end
+  if not first_score or first_score > last_score then return nil end
   local oldest_if_full = redis.call('ZRANGE', journal, -ENTRIES_MAX, -ENTRIES_MAX, 'WITHSCORES')[2]
-  if first < tonumber(oldest_if_full or 0) then return nil end
+  if first_score < tonumber(oldest_if_full or 0) then return nil end
   local changed = {}
-  for _, name in ipairs(redis.call('ZRANGEBYSCORE', journal, string.format('(%.0f', first), '+inf')) do
+  for _, name in ipairs(redis.call('ZRANGEBYSCORE', journal, string.format('(%.0f', first_score), '+inf')) do
     changed[name] = true
   end
   return changed

@@ -18,15 +18,20 @@ local BARRIER_MS = 1000
 
 local function replication_info() return redis.call('INFO', 'replication') end
 
+-- Returns the master_replid in `info`, the reply to INFO replication. Scripts call it `rid`.
 local function replication_id(info) -- a plain search: a pattern would be tried at each of about 400 bytes
   local _, colon = string.find(info, 'master_replid:', 1, true)
   return string.sub(info, colon + 1, colon + 40)
 end
 
+-- Returns the epoch that the clock suggests: the seconds since EPOCH_ZERO.
 local function epoch_of_clock() return math.max(1, tonumber(redis.call('TIME')[1]) - EPOCH_ZERO) end
 
+-- Returns the error which says that the replicas may not have the new epoch yet.
 local function unsettled(state, replicas) return redis.error_reply('UNSETTLED ' .. replicas .. ' ' .. state) end
 
+-- Returns the current leader epoch, and the error UNSETTLED or nil. Stores a new epoch if `rid`, the replication id of
+-- this master, is not `stored_rid`. `epoch`, `log_end` and `bumped` are the stored fields of the state.
 local function leader_epoch(state, epochs, rid, stored_rid, epoch, log_end, bumped, replicas)
   if rid == stored_rid then
     if bumped and replicas > 0 then

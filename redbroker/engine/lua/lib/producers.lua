@@ -8,8 +8,8 @@
 -- and 0 follows the greatest.
 --
 -- As in Kafka, an unknown producer may begin with any sequence, because its entry may have expired. But if an earlier
--- batch of it is still under way, this batch has overtaken it and must wait. `alone` is 1 if the caller excludes
--- that.
+-- batch of it is still under way, this batch has overtaken it and must wait. `alone` is 1 if the caller knows
+-- that no earlier batch is under way.
 --
 --   before <producer id>  ->  "0 <time, s>"
 --
@@ -20,6 +20,7 @@ local SEQUENCES = 2147483648
 local MIRROR = '3fffffffffffffff'
 
 -- Returns 'next' and the stored batches, 'duplicate' and the first offset of the stored batch, or the name of an error.
+-- `known` is the stored entry of the producer, if any. `first` and `last` are the sequences of the new batch.
 local function check_sequence(known, epoch, first, last, alone)
   if not known then
     if first ~= 0 and alone == 0 then return 'UNKNOWN_PRODUCER_ID' end
@@ -41,6 +42,7 @@ local function check_sequence(known, epoch, first, last, alone)
   return 'next', ''
 end
 
+-- Returns whether a producer has written to a deleted topic with the same name.
 local function wrote_before(producers, producer)
   return redis.call('HEXISTS', producers, 'before ' .. producer) == 1
 end
@@ -50,6 +52,7 @@ local function was_mirrored(producers)
   return redis.call('HEXISTS', producers, MIRROR) == 1
 end
 
+-- Returns the entry to store for a producer: its new batch, followed by the newest four of the stored `batches`.
 local function producer_entry(epoch, now, batches, first, last, offset)
   local newest_four = string.match(batches, '^( %S+ %S+ %S+ %S+) ') or batches
   return string.format('%d %s %d:%d:%d%s', epoch, now, first, last, offset, newest_four)

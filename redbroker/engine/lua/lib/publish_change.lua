@@ -5,10 +5,12 @@
 --
 -- USES     clock
 local function publish_change(versions, changes, kind)
-  local before, listed = unpack(redis.call('HMGET', versions, kind, 'listed'))
-  local version = string.format('%.0f', math.max(clock(), tonumber(before or 0) + 1))
+  local previous_version, listed_version = unpack(redis.call('HMGET', versions, kind, 'listed'))
+  local version = string.format('%.0f', math.max(clock(), tonumber(previous_version or 0) + 1))
   redis.call('HSET', versions, kind, version)
-  if before and before == listed then redis.call('HSET', versions, 'listed', version) end -- see topics_lost.lua
+  if previous_version and previous_version == listed_version then
+    redis.call('HSET', versions, 'listed', version) -- see topics_lost.lua
+  end
   redis.call('SPUBLISH', changes, kind)
   return version
 end

@@ -7,9 +7,11 @@
 local HISTORY_BYTES = 4000
 
 local function publish_workers(versions, changes, ids)
-  local before, history = unpack(redis.call('HMGET', versions, 'workers', 'workers_history'))
-  before = before and ';' .. before or ''
-  if not history or before == '' or string.sub(history, -#before) ~= before then history = before end
+  local previous_version, history = unpack(redis.call('HMGET', versions, 'workers', 'workers_history'))
+  local expected_end = previous_version and ';' .. previous_version or ''
+  if not history or expected_end == '' or string.sub(history, -#expected_end) ~= expected_end then
+    history = expected_end
+  end
   history = history .. ' ' .. table.concat(ids, ' ') .. ';' .. publish_change(versions, changes, 'workers')
   redis.call('HSET', versions, 'workers_history', string.sub(history, -HISTORY_BYTES))
 end

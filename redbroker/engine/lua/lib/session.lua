@@ -3,21 +3,26 @@
 -- `instance` is "=<group.instance.id>", or empty if the request has none.
 --
 -- USES     reject clock
-local function session_of(head, sessions, member_id, instance)
+local function load_session(head, sessions, member_id, instance)
   if instance ~= '' then
     local owner = redis.call('HGET', head, 'static:' .. string.sub(instance, 2))
     if owner and owner ~= member_id then
       return nil, reject('FENCED_INSTANCE_ID', 'another member has this group.instance.id')
     end
-    if not owner then return nil, reject('UNKNOWN_MEMBER_ID', 'no member has this group.instance.id') end
+    if not owner then
+      return nil, reject('UNKNOWN_MEMBER_ID', 'no member has this group.instance.id')
+    end
   end
-  local known = redis.call('HGET', sessions, member_id)
-  if not known then return nil, reject('UNKNOWN_MEMBER_ID', 'the group has no member with this id') end
-  local timeout, epoch, flags = string.match(known, '^(%d+) (%-?%d+) (%S+)')
+  local stored_session = redis.call('HGET', sessions, member_id)
+  if not stored_session then
+    return nil, reject('UNKNOWN_MEMBER_ID', 'the group has no member with this id')
+  end
+  local timeout, epoch, flags = string.match(stored_session, '^(%d+) (%-?%d+) (%S+)')
   return {timeout = tonumber(timeout), epoch = tonumber(epoch), flags = flags}
 end
 
--- A member that waits for a rebalance has no deadline, and gets none here (XX).
+-- Moves the deadline of a member to one session timeout from now. A member that waits for a rebalance has no deadline,
+-- and gets none here (XX).
 local function extend_session(beats, member_id, session)
   redis.call('ZADD', beats, 'XX', clock() + session.timeout, member_id)
 end

@@ -8,6 +8,7 @@ local function share_keys(shares)
   return keys
 end
 
+-- Returns nil if the call has declared the keys of all share groups. Otherwise returns the reply that asks for them.
 local function undeclared_shares(shares)
   local declared, keys = {}, share_keys(shares)
   for _, key in ipairs(KEYS) do declared[key] = true end
@@ -16,6 +17,7 @@ local function undeclared_shares(shares)
   end
 end
 
+-- Deletes all keys of the share groups of a partition.
 local function drop_shares(shares)
   for _, key in ipairs(share_keys(shares)) do redis.call('UNLINK', key) end
   redis.call('UNLINK', shares)

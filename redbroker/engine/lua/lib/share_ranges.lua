@@ -3,16 +3,16 @@
 --   offsets   start ─────────────────────── next ─────── log end
 --             │ in flight, or finished      │ never acquired
 --
--- `shares` has "<next> <in flight>" for each group, and `more`, which a later version appends. Records are in flight
--- from their first acquisition until they are finished. They are in ranges, "<first> <last> <attempts> <due> <owner>".
--- The owner is one of
+-- `shares` has "<next> <in flight>" for each group, followed by `more`: flags, to which a later version can add.
+-- Records are in flight from their first acquisition until they are finished. They are in ranges, "<first> <last>
+-- <attempts> <due> <owner>". The owner is one of
 --
 --   =<member id>    the records are locked for a member, until `due`
 --   -               they were released, and can be acquired again from `due` on
 --   !<reason>       they must be copied to the dead-letter topic; until `due`, a process does that
 --
--- `held` has the ranges by first offset, and `due` has them by this time. So nothing must watch the locks: who acquires
--- records finds those whose lock has ended.
+-- `held` has the ranges by first offset, and `due` has them by this time. So no timer has to watch the locks:
+-- acquire.lua finds the records whose lock has ended.
 --
 -- `cancelled` has offsets that no member acquires. It only counts if `more` has CANCELLED: earlier versions delete a
 -- topic without it.
@@ -22,19 +22,24 @@ local FREE, DEAD, CANCELLED = '-', '!', ' cancelled'
 local EXHAUSTED, REJECTED = 1, 2 -- the reasons
 local RANGES_MAX = 1000 -- how many ranges one command has
 
+-- Returns a group's first offset that was never acquired, its number of records in flight, and its flags. All are nil
+-- if the group has not read the partition.
 local function share_of(shares, group)
   local next_offset, in_flight, more = string.match(redis.call('HGET', shares, group) or '', '^(%d+) (%d+)(.*)$')
   return tonumber(next_offset), tonumber(in_flight), more
 end
 
+-- Stores the three values that `share_of` returns.
 local function store_share(shares, group, next_offset, in_flight, more)
   redis.call('HSET', shares, group, string.format('%.0f %.0f', next_offset, in_flight) .. (more or ''))
 end
 
+-- Returns whether the flags of a group say that its key `cancelled` is valid.
 local function has_cancelled(more)
   return string.find(more or '', CANCELLED, 1, true)
 end
 
+-- Parses a stored range. Returns its first offset, last offset, attempts, due time and owner.
 local function read_range(text)
   local first, last, attempts, due, owner = string.match(text, '^(%d+) (%d+) (%d+) (%d+) (.*)$')
   return tonumber(first), tonumber(last), tonumber(attempts), tonumber(due), owner
@@ -57,7 +62,7 @@ local function is_finished(shares, group, held, log_start, offset)
   return not text or select(2, read_range(text)) < offset
 end
 
--- Appends a range, or extends the last one.
+-- Appends a range to the list `ranges`. If it continues the last one with the same values, extends that one instead.
 local function add_range(ranges, first, last, attempts, due, owner)
   local before = ranges[#ranges] or {}
   local _, end_before, attempts_before, due_before, owner_before = unpack(before)
@@ -68,7 +73,7 @@ local function add_range(ranges, first, last, attempts, due, owner)
   end
 end
 
--- `removed` are ranges as text, `added` come from `add_range`.
+-- Replaces ranges in both sorted sets. `removed` has ranges as stored strings, and `added` comes from `add_range`.
 local function store_ranges(held, due, removed, added)
   for i = 1, #removed, RANGES_MAX do
     local last = math.min(#removed, i + RANGES_MAX - 1)
@@ -89,7 +94,8 @@ local function store_ranges(held, due, removed, added)
   end
 end
 
--- Wakes members that wait for records.
+-- Publishes a notification on the channel `free`, with `text` if there is one. It wakes members that wait for records.
+-- Scripts also use it to publish a change of a job or of the schedules.
 local function announce_free(free, text)
   local seconds, microseconds = unpack(redis.call('TIME'))
   announce(free, text or 0, string.format('%d%06d', seconds, microseconds))

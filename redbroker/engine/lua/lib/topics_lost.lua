@@ -4,11 +4,12 @@
 -- field `listed` of `versions` therefore equals the field `topics`.
 --
 -- USES     reject
-local function topics_lost(topics, versions)
-  local version, listed = unpack(redis.call('HMGET', versions, 'topics', 'listed'))
-  return version and version == listed and redis.call('EXISTS', topics) == 0
+local function are_topics_lost(topics, versions)
+  local version, listed_version = unpack(redis.call('HMGET', versions, 'topics', 'listed'))
+  return version and version == listed_version and redis.call('EXISTS', topics) == 0
 end
 
+-- Returns the error for a lost list of topics. It names the key `versions`, which an operator can delete.
 local function reject_lost(versions)
   return reject('KAFKA_STORAGE_ERROR', 'Redis has lost the list of topics (evicted or deleted); fix: restore a backup, '
     .. "or begin without topics: redis-cli DEL '" .. versions .. "'")

@@ -19,9 +19,12 @@ local function find_transaction(transactions, producer, number)
   return nil, reject('CONCURRENT_TRANSACTIONS', 'an older transaction of this producer has no marker')
 end
 
--- Whether the call of swap_transaction.lua with this token has stored an outcome, and nothing has replaced it since.
+-- Returns whether the call of swap_transaction.lua with this token has stored an outcome, and nothing has replaced it
+-- since.
 local function is_decided(outcome, token) return redis.call('HGET', outcome, 'token') == token end
 
+-- Stores the number and the state ('open' or 'ended') of a producer's last transaction. `name` is the transactional id.
+-- For a new producer, it first removes some expired ones.
 local function store_transaction(transactions, producer, number, state, name, expiration_s, producers_max)
   local now = redis.call('TIME')[1]
   if redis.call('HEXISTS', transactions, producer) == 0 then
@@ -31,8 +34,8 @@ local function store_transaction(transactions, producer, number, state, name, ex
   redis.call('HSET', transactions, producer, string.format('%.0f %s %s ', number, now, state) .. name)
 end
 
--- After the marker of a transaction: updates the last stable offset, and the list of aborted transactions. Returns the
--- last stable offset.
+-- Closes a transaction whose marker was appended at the offset `marker`. Updates the last stable offset, and the list
+-- of aborted transactions. Returns the last stable offset.
 local function close_transaction(state, open, aborted, producer, commits, marker)
   local first = redis.call('ZSCORE', open, producer)
   redis.call('ZREM', open, producer)

@@ -13,13 +13,19 @@ local NODE_ENTRIES_MAX = 16384
 
 local function trim_to(log, state, epochs, times, aborted, start, partition, entries_max, bytes_max)
   local epoch = epoch_at(log, state, epochs, start)
-  local first_kept = string.format('%s-%.0f', epoch, start)
-  local average = tonumber(partition.written) / math.max(1, tonumber(partition.batches))
-  local removed, most = 0, math.max(1, math.floor(math.min(entries_max, bytes_max / math.max(1, average))))
-  while removed == 0 and most <= NODE_ENTRIES_MAX do -- '~' removes whole nodes; their size is a setting of the server
-    removed, most = redis.call('XTRIM', log, 'MINID', '~', first_kept, 'LIMIT', most), 4 * most
+  local first_kept_id = string.format('%s-%.0f', epoch, start)
+  local average_batch_bytes = tonumber(partition.written) / math.max(1, tonumber(partition.batches))
+  local entries_in_bytes_max = bytes_max / math.max(1, average_batch_bytes)
+  local limit = math.max(1, math.floor(math.min(entries_max, entries_in_bytes_max)))
+  local removed = 0
+  -- '~' removes only whole nodes, whose size is a setting of the server. So the limit grows until one fits.
+  while removed == 0 and limit <= NODE_ENTRIES_MAX do
+    removed = redis.call('XTRIM', log, 'MINID', '~', first_kept_id, 'LIMIT', limit)
+    limit = 4 * limit
   end
-  if removed == 0 then removed = redis.call('XTRIM', log, 'MINID', '=', first_kept) end -- less than a node is left
+  if removed == 0 then -- less than a node is left
+    removed = redis.call('XTRIM', log, 'MINID', '=', first_kept_id)
+  end
   local trimmed = tonumber(partition.trimmed)
   if removed == 0 and start == tonumber(partition.start) then return 0, trimmed end
 
@@ -27,11 +33,11 @@ local function trim_to(log, state, epochs, times, aborted, start, partition, ent
   redis.call('HSET', state, 'start', string.format('%.0f', start))
   -- The newest index entry below the start has the number of trimmed bytes. Then all entries below it are removed.
   for _ = 1, math.max(entries_max, removed) do
-    local entry = redis.call('ZRANGE', times, 0, 0)[1]
-    if not entry then break end
-    local last, written = string.match(entry, '^(%d+):(%d+)')
-    if tonumber(last) >= start then break end
-    redis.call('ZREM', times, entry)
+    local index_entry = redis.call('ZRANGE', times, 0, 0)[1]
+    if not index_entry then break end
+    local last_offset, written = string.match(index_entry, '^(%d+):(%d+)')
+    if tonumber(last_offset) >= start then break end
+    redis.call('ZREM', times, index_entry)
     trimmed = math.max(trimmed, tonumber(written))
   end
   if start == tonumber(partition.next) then trimmed = tonumber(partition.written) end

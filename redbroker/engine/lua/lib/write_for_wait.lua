@@ -1,6 +1,6 @@
--- write_for_wait: writes without changing anything, for a call that finds its work done.
+-- write_for_wait: writes without changing anything, for a call that finds that its work is done already.
 --
--- WAIT covers only the writes of its own connection. Without one, it would confirm work that no replica has.
+-- WAIT covers only the writes of its own connection. Without a write, it would confirm work that no replica has.
 --
 -- USES     allow_when_full
 local function write_for_wait(hash)
