@@ -285,9 +285,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
             "cps",
             {"{{reason}}": rate("redbroker_connections_closed_total", "reason", INSTANCE)},
         ),
-        Panel(
-            "Clients that pause", "short", {"{{quota}}": rate("redbroker_throttle_seconds_total", "quota", INSTANCE)}
-        ),
+        Panel("Throttled clients", "short", {"{{quota}}": rate("redbroker_throttle_seconds_total", "quota", INSTANCE)}),
         Panel("Open files", "short", {"{{instance}}": f"process_open_fds{{{JOB}}}"}),
         Panel("Request bytes in memory", "bytes", {"{{instance}}": f"redbroker_frame_bytes{{{INSTANCE}}}"}),
     ],

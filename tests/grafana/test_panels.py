@@ -36,7 +36,7 @@ EMPTY = {
     "redis: Redis redirects and errors ({{error}})": "a single master does not redirect",
     "tiering: Duration of a read ({{instance}})": "all consumers read the newest records",
     "tiering: Reads without a request (share)": "all consumers read the newest records",
-    "workers: Clients that pause ({{quota}})": "there are no quotas",
+    "workers: Throttled clients ({{quota}})": "there are no quotas",
     "workers: Connections closed by the worker ({{reason}})": "no client was idle",
 }
 """Panels that can be empty, and the reason."""
