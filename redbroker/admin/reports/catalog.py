@@ -1,7 +1,7 @@
 """The name and the type of each report. Pass one of these constants to `Cluster.load_report`.
 
 A report whose name begins with `topic.`, `group.`, `queue` or `transaction.` is about the one that the caller names.
-The types are imported only for the type checker, so a command that asks a worker does not load the code of reports.
+The types are imported only for the type checker, so this module does not load the code of reports.
 """
 
 from __future__ import annotations
