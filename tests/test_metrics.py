@@ -19,7 +19,7 @@ def scraped(metrics: Metrics) -> dict[tuple[str, tuple[tuple[str, str], ...]], f
 def test_requests_are_counted_by_api_and_error() -> None:
     metrics = Metrics()
     for code in (0, 0, 16, 9_999):
-        metrics.api("Fetch").done(code, 0.001)
+        metrics.get_request_stats("Fetch").count_requests(code, 0.001)
     samples = scraped(metrics)
     for error, count in (("NONE", 2), ("NOT_COORDINATOR", 1), ("9999", 1)):
         assert samples["redbroker_requests_total", (("api", "Fetch"), ("error", error))] == count
@@ -28,7 +28,7 @@ def test_requests_are_counted_by_api_and_error() -> None:
 def test_the_latency_histogram_is_cumulative() -> None:
     metrics = Metrics()
     for seconds in (0.0001, 0.0002, 0.3, 99.0):
-        metrics.api("Produce").done(0, seconds)
+        metrics.get_request_stats("Produce").count_requests(0, seconds)
     samples = scraped(metrics)
 
     def bucket(bound: str) -> float:
@@ -53,8 +53,8 @@ def test_bytes_and_connections_are_counted() -> None:
     metrics.bytes_received = 10
     metrics.bytes_sent = 20
     metrics.connections_refused = 3
-    metrics.closed("idle")
-    metrics.closed("idle")
+    metrics.count_closed("idle")
+    metrics.count_closed("idle")
     samples = scraped(metrics)
     assert samples["redbroker_bytes_received_total", ()] == 10
     assert samples["redbroker_bytes_sent_total", ()] == 20

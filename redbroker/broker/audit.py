@@ -8,8 +8,8 @@ Clients repeat requests that fail. Therefore, the first of several equal events 
 counted: another line with their number follows after `FOLD_S`.
 
 Each change has a line. But a client can change some things thousands of times per second, for example offsets. So after
-`CLIENT_LINES_MAX` changes of one user, those that differ only in `VALUES` are counted together, too. Their second line
-has the last values. Changes with an error always are, because clients repeat them.
+`CLIENT_LINES_MAX` changes of one user, those that differ only in `VALUE_FIELDS` are counted together, too. Their
+second line has the last values. Changes with an error always are, because clients repeat them.
 
 Commands and apps need no worker. One of the workers writes their changes later, with the time of the change, and with
 `author` instead of the client.
@@ -35,7 +35,7 @@ import orjson
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.audit.stored_audit import VALUE_CHARACTERS_MAX, Line, Part, StoredAudit
-from redbroker.metrics import Text, labelled
+from redbroker.metrics import Text, format_labels
 from redbroker.security.changes import described
 
 if TYPE_CHECKING:
@@ -52,12 +52,12 @@ LINES_MAX = 1_000
 CLIENT_LINES_MAX = 100
 EPOCH = datetime(1970, 1, 1)
 TIME_DIGITS = 13
-"""Of a time in ms, until the year 2286."""
-VALUES = {"offsets", "before", "set", "unset", "partitions", "error"}
+"""The length of a Unix time in ms, until the year 2286."""
+VALUE_FIELDS = {"offsets", "before", "set", "unset", "partitions", "error"}
 """The fields of changes that name no resource."""
-OF_WORKERS = {"timestamp", "logger", "event", "principal", "host", "listener", "count"}
+WORKER_FIELDS = {"timestamp", "logger", "event", "principal", "host", "listener", "count"}
 """The fields that a worker knows itself."""
-OF_SECURITY = {"user", "acl", "quota", "field"}
+SECURITY_FIELDS = {"user", "acl", "quota", "field"}
 """Each change of users, ACLs or quotas has one of these fields."""
 
 
@@ -70,7 +70,9 @@ class Event(enum.StrEnum):
     CHANGED = "changed"
 
 
-PARTS: dict[str, Part] = {Event.ALLOWED: Part.ALLOWED, Event.LOGIN_FAILED: Part.LOGINS}
+PARTS_BY_EVENT: dict[str, Part] = {Event.ALLOWED: Part.ALLOWED, Event.LOGIN_FAILED: Part.LOGINS}
+EventKey = tuple[tuple[str, str], ...]
+"""The fields of an event that must be equal in its repetitions."""
 
 
 class Audit:
@@ -81,42 +83,57 @@ class Audit:
         self._stored = stored
         self.allowed = allowed
         self.counts = dict.fromkeys(Event, 0)
-        self._repeated: dict[tuple[tuple[str, str], ...], tuple[int, dict[str, str]]] = {}  # since the last flush
-        self._lines, self._lines_of = 0, Counter[str]()  # without changes; by `Session.holder`
-        self._changes_of = Counter[str]()
-        self._omitted = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._flush_timer: asyncio.TimerHandle | None = None
+        # All that follows is counted since the last flush. A user is a `Session.holder`.
+        self._repetitions: dict[EventKey, tuple[int, dict[str, str]]] = {}  # their number, and the fields of the last
+        self._line_count = 0  # without changes
+        self._line_counts_by_user = Counter[str]()  # without changes
+        self._change_counts_by_user = Counter[str]()
+        self._omitted_count = 0
 
     def record(self, event: Event, session: Session, **details: str) -> None:
-        """Write an event of a client, or count it if it is a repetition. `details` become fields of the line.
+        """Write an event of a client, or only count it if it is a repetition or the client has caused too many.
 
-        Never pass a password or a token.
+        `details` become fields of the line. Never pass a password or a token.
         """
         if self.omits(event, session):
             return
         self.counts[event] += 1
-        who = {"principal": session.principal, "host": session.host, "listener": session.listener}
-        fields = {"event": event} | who | shortened(details)
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(FOLD_S, self.flush)
+        client_fields = {"principal": session.principal, "host": session.host, "listener": session.listener}
+        fields = {"event": event} | client_fields | truncate_values(details)
+        if self._flush_timer is None:
+            self._flush_timer = asyncio.get_running_loop().call_later(FOLD_S, self.flush)
         if event is Event.CHANGED:
-            self._changes_of[session.holder] += 1
-            few = self._changes_of[session.holder] <= CLIENT_LINES_MAX or VALUES.isdisjoint(details)
-            if few and "error" not in details:
-                self._write(fields, 1)
-                return
-        key = tuple(item for item in fields.items() if event is not Event.CHANGED or item[0] not in VALUES)
-        if key in self._repeated:
-            self._repeated[key] = self._repeated[key][0] + 1, fields
-            return
-        self._write(fields, 1)
-        self._repeated[key] = 0, fields
-        if event is not Event.CHANGED:
-            self._lines += 1
-            self._lines_of[session.holder] += 1
+            self._record_change(session.holder, fields)
+        elif self._write_unless_repeated(tuple(fields.items()), fields):
+            self._line_count += 1
+            self._line_counts_by_user[session.holder] += 1
+
+    def _record_change(self, user: str, fields: dict[str, str]) -> None:
+        """Write a change. If it failed, or the user makes too many, those that differ only in values count as one."""
+        self._change_counts_by_user[user] += 1
+        is_frequent = self._change_counts_by_user[user] > CLIENT_LINES_MAX and not VALUE_FIELDS.isdisjoint(fields)
+        if is_frequent or "error" in fields:
+            key = tuple((name, value) for name, value in fields.items() if name not in VALUE_FIELDS)
+            self._write_unless_repeated(key, fields)
+        else:
+            self._write_event(fields, count=1)
+
+    def _write_unless_repeated(self, key: EventKey, fields: dict[str, str]) -> bool:
+        """Write the first event with this key, and return True. Count later ones for `flush`, and return False."""
+        if key in self._repetitions:
+            count, _ = self._repetitions[key]
+            self._repetitions[key] = count + 1, fields
+            return False
+        self._write_event(fields, count=1)
+        self._repetitions[key] = 0, fields
+        return True
 
     async def store(self) -> None:
-        """Store the lines for the console, if they have a place, until this is cancelled. Then store the last ones."""
+        """Keep storing the lines in Redis for the console. When cancelled, store the last ones.
+
+        Return at once if this audit log has no `StoredAudit`.
+        """
         if self._stored is None:
             return
         try:
@@ -125,8 +142,11 @@ class Audit:
             self.flush()
             await self._stored.finish()
 
-    async def log_commands(self, engine: Engine) -> None:
-        """Write what commands and apps have changed, as soon as this worker or another one can. Never returns."""
+    async def log_command_changes(self, engine: Engine) -> None:
+        """Take the changes that commands and apps have noted in Redis, and write them to the audit log. Never returns.
+
+        All workers do this, and the first one that can takes a change.
+        """
         while True:
             try:
                 while changes := await engine.security.take_changes():
@@ -139,96 +159,117 @@ class Audit:
                 await engine.changes.wait()
 
     async def _write_taken(self, lines: Iterable[Line], part: Part) -> None:
-        """Write lines, and store them now: the next `take` removes their notes."""
+        """Write lines for changes taken from Redis, and store them now: the next `take` removes their notes."""
         for line in lines:
             self.counts[Event.CHANGED] += 1
             self._write_line(line, part)
         if self._stored is not None:
             await self._stored.send()
 
-    def _write(self, fields: dict[str, str], count: int) -> None:
-        self._write_line(Line(time_of(""), count, fields), part_of(fields))
+    def _write_event(self, fields: dict[str, str], count: int) -> None:
+        """Write a line with the present time for an event that has happened `count` times."""
+        self._write_line(Line(_get_now_ms(), count, fields), choose_part(fields))
 
     def _write_line(self, line: Line, part: Part) -> None:
-        """Write one line. JSON escapes control characters, so no name can begin a new line."""
-        timestamp = (EPOCH + timedelta(milliseconds=line.time_ms)).isoformat(timespec="milliseconds") + "Z"
-        written = {"timestamp": timestamp, "logger": log.name, **line.fields, "count": line.repeats}
-        log.info("%s", orjson.dumps(written).decode())
+        """Log one line as JSON, and add it to this part of the stored audit log.
+
+        JSON escapes control characters, so no name can begin a new line.
+        """
+        moment = EPOCH + timedelta(milliseconds=line.time_ms)
+        timestamp = moment.isoformat(timespec="milliseconds") + "Z"
+        entry = {"timestamp": timestamp, "logger": log.name, **line.fields, "count": line.repeats}
+        log.info("%s", orjson.dumps(entry).decode())
         if self._stored is not None:
             self._stored.add(part, line)
 
     def omits(self, event: Event, session: Session) -> bool:
-        """Return True if this client has caused too many events, and count this one.
+        """If this client, or all together, have caused too many lines, count the event as omitted and return True.
 
-        One request may cause 100,000 of them. Ask this before you collect the details.
+        Changes are never omitted. One request may cause 100,000 events, so call this before you collect the details.
         """
-        few = self._lines < LINES_MAX and self._lines_of[session.holder] < CLIENT_LINES_MAX
-        if few or event is Event.CHANGED:
+        has_room = self._line_count < LINES_MAX and self._line_counts_by_user[session.holder] < CLIENT_LINES_MAX
+        if has_room or event is Event.CHANGED:
             return False
         self.counts[event] += 1
-        self._omitted += 1
+        self._omitted_count += 1
         return True
 
     def flush(self) -> None:
-        """Write how often the events were repeated."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        for count, fields in self._repeated.values():
+        """Write how often events were repeated or omitted since the last flush, and begin to count anew."""
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
+        for count, fields in self._repetitions.values():
             if count:
-                self._write(fields, count)
-        if self._omitted:
-            self._write({"event": "omitted"}, self._omitted)
-        self._repeated.clear()
-        self._lines_of.clear()
-        self._changes_of.clear()
-        self._lines = 0
-        self._omitted = 0
+                self._write_event(fields, count)
+        if self._omitted_count:
+            self._write_event({"event": "omitted"}, self._omitted_count)
+        self._repetitions.clear()
+        self._line_counts_by_user.clear()
+        self._change_counts_by_user.clear()
+        self._line_count = 0
+        self._omitted_count = 0
 
     def write_metrics(self, text: Text) -> None:
-        """Append the metrics."""
-        samples = [(labelled(event=event), count) for event, count in self.counts.items()]
+        """Append the number of events of each type to `text`."""
+        samples = [(format_labels(event=event), count) for event, count in self.counts.items()]
         text.counter("redbroker_audit_events_total", "Events in the audit log, with repetitions.", samples)
 
 
-def shortened(details: dict[str, str]) -> dict[str, str]:
-    """Return the details of an event without the end of very long ones."""
+def truncate_values(details: dict[str, str]) -> dict[str, str]:
+    """Return the details of an event, with each value cut to `VALUE_CHARACTERS_MAX`."""
     return {name: value[:VALUE_CHARACTERS_MAX] for name, value in details.items()}
 
 
-def part_of(fields: dict[str, str]) -> Part:
-    """Return where the event of a client is stored."""
+def choose_part(fields: dict[str, str]) -> Part:
+    """Return the part of the stored audit log that the event of a client belongs to."""
     if fields["event"] != Event.CHANGED:
-        return PARTS.get(fields["event"], Part.DENIED)
-    if not OF_SECURITY.isdisjoint(fields):
+        return PARTS_BY_EVENT.get(fields["event"], Part.DENIED)
+    if not SECURITY_FIELDS.isdisjoint(fields):
         return Part.SECURITY
-    return Part.OFFSETS if fields.get("change") == "move offsets" and fields.get("api") != "console" else Part.CLIENTS
+    if fields.get("change") == "move offsets" and fields.get("api") != "console":
+        return Part.OFFSETS
+    return Part.CLIENTS
 
 
 def line_of_note(note: bytes) -> Line:
-    """Return what a command or an app has noted. It cannot pretend to be a client: only workers name `principal`."""
-    time_ms, _, text = note.partition(b" ")
+    """Return the audit line for a change that a command or an app has noted in Redis as `<time in ms> <JSON>`.
+
+    Fields that only workers may set, such as `principal`, are dropped. So a note cannot pretend to be a client.
+    """
+    noted_time, _, encoded_details = note.partition(b" ")
     try:
-        details = {str(name): str(value) for name, value in orjson.loads(text).items() if name not in OF_WORKERS}
+        noted_details = orjson.loads(encoded_details)
+        details = {str(name): str(value) for name, value in noted_details.items() if name not in WORKER_FIELDS}
     except (ValueError, AttributeError, RecursionError):
         details = {"change": "unreadable", "note": note.decode(errors="replace")}
-    return Line(time_of(time_ms.decode(errors="replace")), 1, {"event": Event.CHANGED, **shortened(details)})
+    time_ms = _parse_time_ms(noted_time.decode(errors="replace"))
+    return Line(time_ms, repeats=1, fields={"event": Event.CHANGED, **truncate_values(details)})
 
 
 def line_of_command(change: list[Any]) -> Line:
-    """Return how a command has changed users, ACLs or quotas; see `Security.take_changes`."""
-    author, table, field, value, time_ms, *_ = *change, "", "", ""  # older versions have less, newer ones may add more
-    if isinstance(table, int):  # `field` is the time
+    """Return the audit line for a command's change of users, ACLs or quotas, from `Security.take_changes`.
+
+    `change` is `[author, table, field, value, time]`, or `[author, number of omitted fields, time]`.
+    """
+    padded_change = [*change, "", "", ""]  # older versions have fewer items, and newer ones may add more
+    author, table, field, value, noted_time = padded_change[:5]
+    if isinstance(table, int):
+        _, count, noted_time = padded_change[:3]
         details = {"change": "other fields, which are omitted"}
-        count = table
-        time_ms = field
     else:
-        details = described(table, field, value)
         count = 1
-    fields = {"event": Event.CHANGED, "author": author, "api": "command", **shortened(details)}
-    return Line(time_of(time_ms), count, fields)
+        details = described(table, field, value)
+    fields = {"event": Event.CHANGED, "author": author, "api": "command", **truncate_values(details)}
+    return Line(_parse_time_ms(noted_time), count, fields)
 
 
-def time_of(noted: str) -> int:
-    """Return the time of a note in ms, or the present one if it has none."""
-    return int(noted) if len(noted) == TIME_DIGITS and noted.isdecimal() else time.time_ns() // 1_000_000
+def _parse_time_ms(noted_time: str) -> int:
+    """Return the Unix time of a note in ms, or the present time if it has no valid one."""
+    if len(noted_time) == TIME_DIGITS and noted_time.isdecimal():
+        return int(noted_time)
+    return _get_now_ms()
+
+
+def _get_now_ms() -> int:
+    return time.time_ns() // 1_000_000

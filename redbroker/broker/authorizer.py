@@ -1,4 +1,4 @@
-"""The authorizer decides which client has a right.
+"""The authorizer decides which client has a permission.
 
 Each API declares the permissions that it needs. `RequestContext.allows` is the only caller of the authorizer.
 """
@@ -24,8 +24,8 @@ __all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "Resource
 log = logging.getLogger(__name__)
 
 REMEMBERED_MAX = 20_000
-REMEMBERED_CHARACTERS_MAX = 249
-DESCRIBABLE_MAX = 100
+REMEMBERED_NAME_CHARACTERS_MAX = 249
+DESCRIBABLE_CACHE_MAX = 100
 
 
 class Authorizer:
@@ -37,11 +37,11 @@ class Authorizer:
     """Grows when an ACL changes. A request that has waited asks for its permissions again."""
 
     def allows(self, session: Session, permission: Permission, name: str) -> bool:
-        """Return True if the client has the right on the resource of this name."""
+        """Return True if the client has the permission on the resource of this name."""
         return True
 
     def allows_any(self, session: Session, permission: Permission) -> bool:
-        """Return True if there can be a resource on which the client has the right."""
+        """Return True if there can be a resource on which the client has the permission."""
         return self.allows(session, permission, ANY_NAME)
 
     def reason(self, session: Session, permission: Permission, name: str) -> str:
@@ -62,14 +62,15 @@ class AclAuthorizer(Authorizer):
         self.rules = AclRules(open_by_default=open_by_default)
         self._engine = engine
         self._super_users = frozenset(super_users)
-        self._acls: dict[str, AclBinding | None] = {}  # by their text in Redis; None: malformed
-        self._reloads = engine.security.reloads  # the last one that `rules` has
-        self._allowed: set[tuple[str, str, Permission, str]] = set()
-        self._describable: dict[tuple[str, tuple[str, ...]], tuple[str, ...]] = {}
+        self._acls: dict[str, AclBinding | None] = {}  # by their string in Redis; None: malformed
+        self._applied_reloads = engine.security.reloads  # `rules` has the ACLs as of this reload
+        self._allowed: set[tuple[str, str, Permission, str]] = set()  # principal, host, permission, resource name
+        self._describable_cache: dict[tuple[str, tuple[str, ...]], tuple[str, ...]] = {}
         engine.security.on_change.append(self._reload)
         self._reload()
 
     def allows(self, session: Session, permission: Permission, name: str) -> bool:
+        """Return True if the client has the permission on the resource of this name. Cache the answer if it is True."""
         principal = session.principal
         host = session.host
         key = principal, host, permission, name
@@ -79,64 +80,79 @@ class AclAuthorizer(Authorizer):
             return False
         if len(self._allowed) >= REMEMBERED_MAX:
             self._allowed.clear()
-        if len(name) <= REMEMBERED_CHARACTERS_MAX:
+        if len(name) <= REMEMBERED_NAME_CHARACTERS_MAX:
             self._allowed.add(key)
         return True
 
     def allows_any(self, session: Session, permission: Permission) -> bool:
-        principal = session.principal
-        host = session.host
-        return principal in self._super_users or self.rules.allows_any(
-            principal, host, permission.operation, permission.resource_type
-        )
+        """Return True for a super user, or if the ACLs give the client the permission on any possible resource."""
+        if session.principal in self._super_users:
+            return True
+        return self.rules.allows_any(session.principal, session.host, permission.operation, permission.resource_type)
 
     def _decide(self, principal: str, host: str, permission: Permission, name: str) -> bool:
-        return principal in self._super_users or self.rules.allows(
-            principal, host, permission.operation, permission.resource_type, name
-        )
+        """Return True for a super user, or if the ACLs give the permission on this resource. This uses no cache."""
+        if principal in self._super_users:
+            return True
+        return self.rules.allows(principal, host, permission.operation, permission.resource_type, name)
 
-    def describable(self, principal: str, topics: tuple[str, ...]) -> tuple[str, ...]:
-        """Return those of the topics that a user may describe. ACLs for a single address do not count.
+    def filter_describable(self, principal: str, topics: tuple[str, ...]) -> tuple[str, ...]:
+        """Return those of the topics that a principal may describe. The result is cached until an ACL changes.
 
-        The members of a group with the same pattern get the same topics, although their addresses differ.
+        ACLs for a single address do not count. So the members of a group that subscribe to the same pattern get the
+        same topics, although their addresses differ.
         """
         key = principal, topics
-        if key not in self._describable:
-            if len(self._describable) >= DESCRIBABLE_MAX:
-                self._describable.clear()
-            self._describable[key] = tuple(
-                name for name in topics if self._decide(principal, "", Permission.DESCRIBE_TOPIC, name)
+        if key not in self._describable_cache:
+            if len(self._describable_cache) >= DESCRIBABLE_CACHE_MAX:
+                self._describable_cache.clear()
+            self._describable_cache[key] = tuple(
+                name
+                for name in topics
+                if self._decide(principal, host="", permission=Permission.DESCRIBE_TOPIC, name=name)
             )
-        return self._describable[key]
+        return self._describable_cache[key]
 
     def reason(self, session: Session, permission: Permission, name: str) -> str:
-        return self.rules.reason(session.principal, session.host, permission.operation, permission.resource_type, name)
+        """Return which ACL denies the client this permission, or that none allows it, for the audit log."""
+        return self.rules.explain_denial(
+            session.principal, session.host, permission.operation, permission.resource_type, name
+        )
 
     def _reload(self) -> None:
-        """Use the current ACLs. Consumer groups then match their patterns again."""
+        """Apply the changes of the stored ACLs to `rules`, and forget all cached decisions.
+
+        Consumer groups then match their topic patterns again. If no ACL has changed, all of this is skipped.
+        """
         security = self._engine.security
-        known = self._acls
-        changed = security.changed_acls
-        if changed is None or security.reloads != self._reloads + 1:
-            changed = known.keys() ^ security.acls.keys()
-        self._reloads = security.reloads
-        gone = [known.pop(text) for text in changed if text in known and text not in security.acls]
-        new = unpack_acls(text for text in changed if text in security.acls and text not in known)
-        if self.version and not gone and not new:
+        changed = security.changed_acls  # in the last reload only
+        missed_reload = security.reloads != self._applied_reloads + 1
+        if changed is None or missed_reload:
+            changed = self._acls.keys() ^ security.acls.keys()
+        self._applied_reloads = security.reloads
+
+        removed_strings = [packed for packed in changed if packed in self._acls and packed not in security.acls]
+        removed = [self._acls.pop(packed) for packed in removed_strings]
+        added = unpack_acls(packed for packed in changed if packed in security.acls and packed not in self._acls)
+        is_first_load = self.version == 0
+        if not (is_first_load or removed or added):
             return  # only users or quotas have changed
-        for text, acl in new.items():
+
+        for packed, acl in added.items():
             if acl is None:
-                log.error("An ACL in Redis is malformed and has no effect: %r. Was it added by a newer version?", text)
-        known.update(new)
-        self.rules.change(filter(None, gone), filter(None, new.values()))
+                log.error(
+                    "An ACL in Redis is malformed and has no effect: %r. Was it added by a newer version?", packed
+                )
+        self._acls.update(added)
+        self.rules.change(removed=filter(None, removed), added=filter(None, added.values()))
         self.version += 1
-        self._describable.clear()
+        self._describable_cache.clear()
         self._allowed.clear()
-        self._engine.groups.limit_patterns(self.describable)
+        self._engine.groups.limit_patterns(self.filter_describable)
 
 
 def authorizer_for(engine: Engine, settings: Settings) -> Authorizer:
-    """Return the authorizer that the settings of a worker select."""
+    """Return an authorizer that checks ACLs if the settings require that, or else one that allows everything."""
     if not checks_acls(settings, named_listeners(settings)):
         return Authorizer()
     return AclAuthorizer(engine, settings.super_users, open_by_default=settings.allow_everyone_if_no_acl_found)

@@ -1,4 +1,4 @@
-"""Process one request: decode its frame, check its right, call the handler, and encode the response.
+"""Process one request: decode its frame, check its permission, call the handler, and encode the response.
 
 This module does not know sockets. `connection.py` is responsible for order, concurrency and flow control. Errors:
 
@@ -31,7 +31,7 @@ LARGE_BYTES = 65_536
 """A larger request without records may contain many thousand items."""
 JOIN_BYTES = 32_768
 """Smaller segments are joined, because the socket sends one large segment faster than many small ones."""
-DENIED = frozenset(
+AUTHORIZATION_ERRORS = frozenset(
     {
         ErrorCode.CLUSTER_AUTHORIZATION_FAILED,
         ErrorCode.GROUP_AUTHORIZATION_FAILED,
@@ -62,9 +62,9 @@ its interval, so a short session would end."""
 class Request:
     """One decoded request. If `error` is set, it is the response, and the handler is not called.
 
-    If `closes` is True after `respond`, the connection ends after this response. The response to a `large` request is
-    encoded in a thread, because this may take a second. `opened` is the session of a Fetch request that has begun the
-    short way (`repeated/fetch.py`).
+    If `closes` is True after `respond`, the connection ends after this response. If the request `is_large`, its
+    response is encoded in a thread, because this may take a second. `opened` is the `FetchContext` of a Fetch request
+    that has begun on the fast path (`repeated/fetch.py`), which has already advanced its fetch session.
     """
 
     __slots__ = (
@@ -75,7 +75,7 @@ class Request:
         "codec",
         "correlation_id",
         "error",
-        "large",
+        "is_large",
         "opened",
         "throttle_ms",
         "version",
@@ -93,7 +93,7 @@ class Request:
         self.error: KafkaError | None = None
         self.opened: Any = None
         self.closes = False
-        self.large = False
+        self.is_large = False
         self.throttle_ms = 0  # the worker stops reading from the client for this time after the response
 
 
@@ -111,24 +111,27 @@ def read_request(frame: Buffer, control_bytes_max: int = CONTROL_BYTES_MAX) -> R
         if api is None:
             raise CloseConnection("unknown_api", f"API key {key} (version {version}) is unknown")
         if not api.low <= version <= api.high:
-            return unsupported(api, version, correlation_id)
+            return make_unsupported_request(api, version, correlation_id)
         if len(frame) > control_bytes_max and not api.bulk:
             raise CloseConnection("too_large", f"{api.name} in {len(frame)} bytes is above control_frame_bytes_max")
         codec = api.codec(version)
-        header, pos = read_request_header(frame, codec.flexible)
-        body, _ = codec.decode(frame, pos)
+        header, body_start = read_request_header(frame, codec.flexible)
+        body, _ = codec.decode(frame, body_start)
     except MalformedMessage as error:
         raise CloseConnection("malformed", f"a request of {len(frame)} bytes is malformed: {error}") from None
-    request = Request(api, codec, version, correlation_id, header.client_id, body)
-    request.large = len(frame) > LARGE_BYTES and not api.bulk
+    request = Request(api, codec, version, correlation_id, client_id=header.client_id, body=body)
+    request.is_large = len(frame) > LARGE_BYTES and not api.bulk
     return request
 
 
-def unsupported(api: Api, version: int, correlation_id: int) -> Request:
-    """Return a request with an error if the API has a fallback version. Otherwise raise `CloseConnection`."""
+def make_unsupported_request(api: Api, version: int, correlation_id: int) -> Request:
+    """Return a request that is answered with UNSUPPORTED_VERSION, in the fallback version of its API.
+
+    Raise `CloseConnection` if the API has no fallback version.
+    """
     if api.fallback is None:
         raise CloseConnection("unsupported_version", f"{api.name} version {version} is not supported")
-    request = Request(api, api.codec(api.fallback), api.fallback, correlation_id, None, None)
+    request = Request(api, api.codec(api.fallback), api.fallback, correlation_id, client_id=None, body=None)
     request.error = KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"{api.name} version {version} is not supported.")
     return request
 
@@ -140,112 +143,134 @@ async def respond(
     connection: ConnectionState | None = None,
     login: Login | None = None,
 ) -> list[Any] | None:
-    """Return the segments of the response's frame, or None if the client expects no response (acks=0)."""
+    """Check the permission for a request, call its handler, and return the frame of the response as segments.
+
+    Return None if the client expects no response (acks=0). An exception of the handler becomes an error response; if
+    the API has none, this raises `CloseConnection`. This also counts the request in the metrics, and sets
+    `request.throttle_ms` and `request.closes` for the connection.
+
+    It is one function because it runs for every request, and each further coroutine would cost time.
+    """
     started_s = perf_counter()
     api = request.api
     ctx = RequestContext(
-        broker, api.name, request.version, request.client_id, session, connection or ConnectionState(), login
+        broker,
+        api=api.name,
+        version=request.version,
+        client_id=request.client_id,
+        session=session,
+        connection=connection or ConnectionState(),
+        login=login,
     )
     ctx.opened = request.opened
-    CREATOR.set((session.holder, session.holder in broker.settings.super_users))
+    is_super_user = session.holder in broker.settings.super_users
+    CREATOR.set((session.holder, is_super_user))
     try:
         if request.error is not None:
             raise request.error
         if broker.leaving:
-            check_leaving(request)
+            redirect_to_other_worker(request)
         if api.request_permission is not None:
-            name = getattr(request.body, api.resource_field) if api.resource_field else CLUSTER_NAME
-            ctx.require_for_request(api.request_permission, name)
+            resource_name = getattr(request.body, api.resource_field) if api.resource_field else CLUSTER_NAME
+            ctx.require_for_request(api.request_permission, resource_name)
         assert api.handler is not None
         if broker.quotas.active:
             response = await broker.quotas.respond(api.handler, request.body, ctx, produces=api.pipelined)
         else:
             response = await api.handler(request.body, ctx)
-        if request.large:
-            segments = await asyncio.to_thread(encode, request, response)
+        if request.is_large:
+            segments = await asyncio.to_thread(encode_response, request, response)
         else:
-            segments = encode(request, response)
-        code = first_error(response, api.error_fields) if ctx.error_code is None else ctx.error_code
+            segments = encode_response(request, response)
+        error_code = find_first_error(response, api.error_fields) if ctx.error_code is None else ctx.error_code
     except KafkaError as error:
-        key = (session.holder, api.name, error.code)
-        what = description(request, session)
-        broker.failed_log.add(key, logging.INFO, "%s failed: %s", what, error)
-        code = error.code
-        if request.large:
+        log_key = (session.holder, api.name, error.code)
+        broker.failed_log.add(log_key, logging.INFO, "%s failed: %s", describe_request(request, session), error)
+        error_code = error.code
+        if request.is_large:
             segments = await asyncio.to_thread(encode_error, request, error, ctx.throttle_ms)
         else:
             segments = encode_error(request, error, ctx.throttle_ms)
-        if code in DENIED:
+        if error_code in AUTHORIZATION_ERRORS:
             ctx.slow_down()
     except Exception as unexpected:
-        log.exception("%s failed unexpectedly: %r", description(request, session), unexpected)
-        code = ErrorCode.UNKNOWN_SERVER_ERROR
-        segments = encode_error(request, KafkaError(code, "The server failed unexpectedly. See its log."))
+        log.exception("%s failed unexpectedly: %r", describe_request(request, session), unexpected)
+        error_code = ErrorCode.UNKNOWN_SERVER_ERROR
+        segments = encode_error(request, KafkaError(error_code, "The server failed unexpectedly. See its log."))
     request.throttle_ms = ctx.throttle_ms
     request.closes = ctx.closes
-    broker.metrics.api(api.name).done(code, perf_counter() - started_s)
+    broker.metrics.get_request_stats(api.name).count_requests(error_code, perf_counter() - started_s)
     return segments
 
 
-def check_leaving(request: Request) -> None:
+def redirect_to_other_worker(request: Request) -> None:
     """Raise the error after which the client asks for the new leader or coordinator, and repeats the request there.
 
-    All others are served, also Fetch: after an error, consumers pause. So are records with acks=0, and the heartbeat of
-    a member that leaves, because clients do not repeat them.
+    This is for a worker that stops. It raises only for Produce and `COORDINATOR_APIS`. All others are served, also
+    Fetch: after an error, consumers pause. So are records with acks=0, and the heartbeat of a member that leaves,
+    because clients do not repeat them.
     """
-    if request.api.name in COORDINATOR_APIS and getattr(request.body, "member_epoch", 0) >= 0:
+    member_leaves = getattr(request.body, "member_epoch", 0) < 0
+    if request.api.name in COORDINATOR_APIS and not member_leaves:
         raise KafkaError(ErrorCode.NOT_COORDINATOR, "This worker stops.")
     if request.api.name == "Produce" and request.body.acks != 0:
         raise KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, "This worker stops.")
 
 
-def first_error(value: Any, fields: ErrorFields) -> int:
-    """Return the first error code in a response, or 0."""
-    for name, nested in fields:
-        inner = getattr(value, name, None)
-        if not nested:
-            if inner:
-                return int(inner)
+def find_first_error(response: Any, fields: ErrorFields) -> int:
+    """Return the first error code in a response, or in a part of it. Return 0 if there is none.
+
+    `fields` says where to look: each is an error code, or a list whose items have the nested fields.
+    """
+    for name, nested_fields in fields:
+        value = getattr(response, name, None)
+        if not value:
             continue
-        for each in inner or ():
-            if code := first_error(each, nested):
-                return code
+        if not nested_fields:
+            return int(value)
+        for item in value:
+            if error_code := find_first_error(item, nested_fields):
+                return error_code
     return 0
 
 
-def encode(request: Request, response: Any) -> list[Any] | None:
-    """Return the frame of a response as segments. `bytes`, or a list of segments, are a body that is encoded."""
+def encode_response(request: Request, response: Any) -> list[Any] | None:
+    """Return the frame of a response as segments, or None if `response` is None.
+
+    `response` is a message, or a body that is already encoded: `bytes`, or a list of segments.
+    """
     if response is None:
         return None
-    body: list[Any] = [b""]  # the header, which contains the size of the others
+    segments: list[Any] = [b""]  # for the header, which contains the size of the others
     if type(response) is bytes:
-        body.append(response)
+        segments.append(response)
     elif type(response) is list:
-        body += response
+        segments += response
     else:
-        request.codec.encode(response, body.append)
-    nbytes = RESPONSE_HEAD.size + sum(map(len, body))
+        request.codec.encode(response, segments.append)
+    nbytes = RESPONSE_HEAD.size + sum(map(len, segments))
     if request.codec.flexible and not request.api.plain_header:
-        body[0] = RESPONSE_FRAME_HEAD.pack(nbytes + 1, request.correlation_id) + b"\0"
+        # This header has one more byte: the number of its tagged fields, 0.
+        segments[0] = RESPONSE_FRAME_HEAD.pack(nbytes + 1, request.correlation_id) + b"\0"
     else:
-        body[0] = RESPONSE_FRAME_HEAD.pack(nbytes, request.correlation_id)
-    return [b"".join(body)] if nbytes < JOIN_BYTES else joined(body)
+        segments[0] = RESPONSE_FRAME_HEAD.pack(nbytes, request.correlation_id)
+    return [b"".join(segments)] if nbytes < JOIN_BYTES else join_small_segments(segments)
 
 
-def joined(segments: list[Any]) -> list[Any]:
-    """Return the same bytes in fewer segments. Large segments are not copied."""
+def join_small_segments(segments: list[Any]) -> list[Any]:
+    """Return the same bytes with each run of small segments joined into one. Large segments are not copied."""
     result: list[Any] = []
-    small: list[Any] = []
+    small_segments: list[Any] = []
     for segment in segments:
         if len(segment) < JOIN_BYTES:
-            small.append(segment)
+            small_segments.append(segment)
             continue
-        if small:
-            result.append(b"".join(small))
+        if small_segments:
+            result.append(b"".join(small_segments))
         result.append(segment)
-        small = []
-    if small:
-        result.append(b"".join(small))
+        small_segments = []
+    if small_segments:
+        result.append(b"".join(small_segments))
     return result
 
 
@@ -256,10 +281,10 @@ def encode_error(request: Request, error: KafkaError, throttle_ms: int = 0) -> l
     response = request.api.error_response(request.body, error, request.version)
     if throttle_ms and hasattr(response, "throttle_time_ms"):
         response.throttle_time_ms = throttle_ms
-    return encode(request, response)
+    return encode_response(request, response)
 
 
-def description(request: Request, session: Session) -> str:
+def describe_request(request: Request, session: Session) -> str:
     """Return the request and its client for the log. The client id is quoted and cut."""
     return (
         f"{request.api.name} v{request.version} correlation_id={request.correlation_id}"

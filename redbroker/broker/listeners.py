@@ -26,8 +26,10 @@ if TYPE_CHECKING:
 
 PROTOCOLS = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
 CLIENT_AUTH = ("none", "requested", "required")
-FORM = re.compile(r"(?P<name>[A-Za-z0-9_-]{1,64})=(?P<protocol>[A-Za-z_]+)://(?P<address>[^,]*)(?:,(?P<options>.*))?")
-ADDRESS = re.compile(r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+)\]|(?P<host>[^\s:\[\]$<>{}/]*)):(?P<port>\d{1,5})")
+LISTENER_PATTERN = re.compile(
+    r"(?P<name>[A-Za-z0-9_-]{1,64})=(?P<protocol>[A-Za-z_]+)://(?P<address>[^,]*)(?:,(?P<options>.*))?"
+)
+ADDRESS_PATTERN = re.compile(r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+)\]|(?P<host>[^\s:\[\]$<>{}/]*)):(?P<port>\d{1,5})")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,10 +47,13 @@ class Listener:
     client_auth: str = "none"
 
     def __str__(self) -> str:
-        """Return the form that `parse_listener` reads."""
-        options = f",advertise={joined(*self.advertised)}" if self.advertised else ""
-        options += f",client_auth={self.client_auth}" if self.client_auth != "none" else ""
-        return f"{self.name}={self.protocol}://{joined(self.host, self.port)}{options}"
+        """Return the listener as `parse_listener` reads it."""
+        string = f"{self.name}={self.protocol}://{format_address(self.host, self.port)}"
+        if self.advertised:
+            string += f",advertise={format_address(*self.advertised)}"
+        if self.client_auth != "none":
+            string += f",client_auth={self.client_auth}"
+        return string
 
     @property
     def tls(self) -> bool:
@@ -72,17 +77,28 @@ class Listener:
 
     def shares_port(self, listeners: Iterable[Listener]) -> bool:
         """Return True if another listener has the same port, on another address."""
-        return any(each.port == self.port != 0 and each.name != self.name for each in listeners)
+        if self.port == 0:  # each gets a free one
+            return False
+        return any(other.port == self.port and other.name != self.name for other in listeners)
 
-    def address(self, port: int) -> tuple[str, int]:
-        """Return the advertised host and port, or else the listening ones. `port` is the real port."""
+    def address(self, bound_port: int) -> tuple[str, int]:
+        """Return the host and port that clients receive: the advertised ones, or else those that the worker listens on.
+
+        `bound_port` is the real port. A listener on all addresses returns the name of this machine.
+        """
         if self.advertised:
-            return self.advertised[0], self.advertised[1] or port
-        return (socket.gethostname() if self.host in ("", "0.0.0.0", "::") else self.host), port
+            host, port = self.advertised
+            return host, port or bound_port
+        if self.host in ("", "0.0.0.0", "::"):
+            return socket.gethostname(), bound_port
+        return self.host, bound_port
 
 
 def listeners_of(settings: Settings) -> list[Listener]:
-    """Return the listeners of a worker, at least one. Raises `SettingsError`, also if `allow_anonymous` is missing."""
+    """Return the listeners of a worker, at least one, after checking that none is open to others by mistake.
+
+    Raises `SettingsError` if one is invalid, or lets other machines in without a login and `allow_anonymous` is off.
+    """
     listeners = named_listeners(settings)
     for listener in listeners:
         if listener.open_to_anyone and not settings.allow_anonymous:
@@ -94,71 +110,82 @@ def listeners_of(settings: Settings) -> list[Listener]:
 
 
 def named_listeners(settings: Settings) -> list[Listener]:
-    """Return the listeners of a worker, at least one. Raises `SettingsError`."""
+    """Parse the setting `listeners`. If it is empty, return one plaintext listener for `host` and `port`.
+
+    Raises `SettingsError` if a listener is invalid, or if two have the same name.
+    """
     if not settings.listeners:
-        advertised = address_of(settings.advertise) if settings.advertise else None
+        advertised = parse_address(settings.advertise) if settings.advertise else None
         return [
             Listener(name="kafka", protocol="plaintext", host=settings.host, port=settings.port, advertised=advertised)
         ]
-    listeners = [parse_listener(text) for text in settings.listeners]
-    if repeated := {name for name, count in Counter(each.name for each in listeners).items() if count > 1}:
-        raise SettingsError(f"listeners: two listeners have the name {min(repeated)}.")
+    listeners = [parse_listener(string) for string in settings.listeners]
+    name_counts = Counter(listener.name for listener in listeners)
+    if duplicate_names := [name for name, count in name_counts.items() if count > 1]:
+        raise SettingsError(f"listeners: two listeners have the name {min(duplicate_names)}.")
     return listeners
 
 
 def advertised_hosts(settings: Settings) -> set[str]:
-    """Return the names of this machine that clients know, as the header Host has them."""
-    return {each.advertised[0].lower() for each in named_listeners(settings) if each.advertised}
+    """Return the advertised host names of all listeners, in lower case, as the HTTP header Host has them."""
+    return {listener.advertised[0].lower() for listener in named_listeners(settings) if listener.advertised}
 
 
 def checks_acls(settings: Settings, listeners: Iterable[Listener]) -> bool:
-    """Return True if a worker with these listeners checks ACLs."""
-    return any(listener.names_clients for listener in listeners) if settings.acls is None else settings.acls
+    """Return True if a worker checks ACLs: as the setting `acls` says, or else if a listener identifies its clients."""
+    if settings.acls is not None:
+        return settings.acls
+    return any(listener.names_clients for listener in listeners)
 
 
 def needs_no_login(settings: Settings) -> bool:
-    """Return True if Kafka clients that can connect to the HTTP port can use the worker without a login, too."""
+    """Return True if those who can connect to the HTTP port can also use the Kafka port without a login."""
     listeners = named_listeners(settings)
     if settings.http_port is None or is_loopback(settings.http_host):
-        return any(not each.requires_login and each.client_auth != "required" for each in listeners)
-    return any(each.open_to_anyone for each in listeners)
+        return any(not listener.requires_login and listener.client_auth != "required" for listener in listeners)
+    return any(listener.open_to_anyone for listener in listeners)
 
 
 def console_mode(settings: Settings, *, dev: bool = False) -> str:
-    """Return `off`, `read` or `write`. `dev`: the user of this machine has started the worker to try something.
+    """Return the mode of the console: `off`, `read` or `write`.
 
-    If `console` is unset, only visitors who can use the Kafka port without a login get one. So an update of RedBroker
-    never shows messages to others.
+    If the setting `console` is unset, there is one only for users of this machine, and only if they can use the Kafka
+    port without a login. So an update of RedBroker never shows messages to others. It then allows changes only with
+    `dev`, which means that the user has started the worker to try something.
     """
     if settings.console is not None:
         return settings.console
-    local = settings.http_port is None or is_loopback(settings.http_host)
-    if not (local and needs_no_login(settings)):
+    is_local = settings.http_port is None or is_loopback(settings.http_host)
+    if not (is_local and needs_no_login(settings)):
         return "off"
     return "write" if dev else "read"
 
 
-def http_listener(settings: Settings, first: Listener) -> Listener:
-    """Return the HTTP port as a listener, so that it uses the same certificate. Clients know it by the same host."""
+def make_http_listener(settings: Settings, first_listener: Listener) -> Listener:
+    """Return the HTTP port as a listener, so that it can use the same certificate as the Kafka port.
+
+    Clients know it by the same host as the first Kafka listener.
+    """
+    advertised_host, _ = first_listener.address(bound_port=0)
     return Listener(
         name="http",
         protocol="ssl" if settings.http_tls and settings.http_port is not None else "plaintext",
         host=settings.http_host,
         port=settings.http_port or 0,
-        advertised=(first.address(0)[0], 0),
+        advertised=(advertised_host, 0),
         client_auth="requested" if settings.http_client_subjects else "none",
     )
 
 
-def parse_listener(text: str) -> Listener:
-    """Parse NAME=PROTOCOL://HOST:PORT[,advertise=HOST:PORT][,client_auth=…]."""
-    parts = FORM.fullmatch(text)
-    if parts is None:
-        raise SettingsError(f"listeners: {text!r} is no listener; fix: write NAME=PROTOCOL://HOST:PORT.")
-    protocol = parts["protocol"].lower()
+def parse_listener(string: str) -> Listener:
+    """Parse NAME=PROTOCOL://HOST:PORT[,advertise=HOST:PORT][,client_auth=…]. Raises `SettingsError`."""
+    match = LISTENER_PATTERN.fullmatch(string)
+    if match is None:
+        raise SettingsError(f"listeners: {string!r} is no listener; fix: write NAME=PROTOCOL://HOST:PORT.")
+    protocol = match["protocol"].lower()
     if protocol not in PROTOCOLS:
         raise SettingsError(f"listeners: {protocol} is no protocol; fix: use one of {', '.join(PROTOCOLS)}.")
-    options = dict(option.partition("=")[::2] for option in (parts["options"] or "").split(",") if option)
+    options = _parse_options(match["options"] or "")
     advertise = options.pop("advertise", None)
     client_auth = options.pop("client_auth", "none")
     if options:
@@ -166,22 +193,32 @@ def parse_listener(text: str) -> Listener:
     if client_auth not in CLIENT_AUTH:
         raise SettingsError(f"listeners: client_auth is {client_auth!r}; fix: use one of {', '.join(CLIENT_AUTH)}.")
     if client_auth != "none" and not protocol.endswith("ssl"):
-        raise SettingsError(f"listeners: {parts['name']} has client_auth, but no TLS; fix: use ssl or sasl_ssl.")
-    host, port = address_of(parts["address"])
-    advertised = address_of(advertise) if advertise is not None else None
+        raise SettingsError(f"listeners: {match['name']} has client_auth, but no TLS; fix: use ssl or sasl_ssl.")
+    host, port = parse_address(match["address"])
+    advertised = parse_address(advertise) if advertise is not None else None
     return Listener(
-        name=parts["name"], protocol=protocol, host=host, port=port, advertised=advertised, client_auth=client_auth
+        name=match["name"], protocol=protocol, host=host, port=port, advertised=advertised, client_auth=client_auth
     )
 
 
-def joined(host: str, port: int) -> str:
+def _parse_options(string: str) -> dict[str, str]:
+    """Parse `name=value,name=value`."""
+    options = {}
+    for option in string.split(","):
+        if option:
+            name, _, value = option.partition("=")
+            options[name] = value
+    return options
+
+
+def format_address(host: str, port: int) -> str:
     """Return HOST:PORT. An IPv6 address is in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def address_of(text: str) -> tuple[str, int]:
-    """Parse HOST:PORT. An IPv6 address is in brackets."""
-    parts = ADDRESS.fullmatch(text)
-    if parts is None or int(parts["port"]) > 65_535:
-        raise SettingsError(f"{text!r} is no address; fix: write HOST:PORT, for example kafka.example.com:9092.")
-    return parts["ipv6"] or parts["host"], int(parts["port"])
+def parse_address(string: str) -> tuple[str, int]:
+    """Parse HOST:PORT. An IPv6 address is in brackets. Raises `SettingsError`."""
+    match = ADDRESS_PATTERN.fullmatch(string)
+    if match is None or int(match["port"]) > 65_535:
+        raise SettingsError(f"{string!r} is no address; fix: write HOST:PORT, for example kafka.example.com:9092.")
+    return match["ipv6"] or match["host"], int(match["port"])

@@ -14,8 +14,8 @@ RECENT_SHARE = 16
 RECENT_BYTES_MAX = 1 << 30
 
 
-def memory_limit() -> int:
-    """The memory of the machine, or the limit of the container if that is smaller, in bytes."""
+def read_memory_limit() -> int:
+    """Return the memory of the machine, or the limit of the container if that is smaller, in bytes."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     for file in CGROUP_FILES:
         try:
@@ -25,8 +25,12 @@ def memory_limit() -> int:
     return min(limits)
 
 
-def recent_bytes_max(settings: Settings) -> int:
-    """The memory for the newest records. By default, the workers of one command share it."""
+def compute_recent_bytes_max(settings: Settings) -> int:
+    """Return how much memory a worker may use to keep the newest records.
+
+    By default, the workers of one command share a sixteenth of the available memory, and at most 1 GiB.
+    """
     if settings.recent_bytes_max is not None:
         return settings.recent_bytes_max
-    return min(memory_limit() // RECENT_SHARE, RECENT_BYTES_MAX) // settings.workers
+    shared_bytes = min(read_memory_limit() // RECENT_SHARE, RECENT_BYTES_MAX)
+    return shared_bytes // settings.workers

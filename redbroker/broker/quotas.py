@@ -30,7 +30,7 @@ from redbroker.broker.logins.login import Login
 from redbroker.broker.session import Session
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.demands import exchange_demands
-from redbroker.metrics import Text, labelled
+from redbroker.metrics import Text, format_labels
 from redbroker.security.quota_rates import PAUSE_S_MAX, Allowance, fair_part
 from redbroker.security.quotas import (
     CLIENT_ID_MAX,
@@ -55,19 +55,21 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 EXCHANGE_S = 0.25
-"""How often the workers exchange their demands. Stretched, it must stay well below the time after which they expire."""
+"""How often the workers exchange their demands. Times the interval multiplier of a large cluster, it must stay well
+below the time after which they expire."""
 BURST_S = {MUTATIONS: 11.0, CONNECTIONS: 11.0}
-"""After a break, clients may use the quota of this time at once: as in Kafka for these two, else `USUAL_BURST_S`."""
-USUAL_BURST_S = 1.0
+"""After a break, clients may use the quota of this time at once: as in Kafka for these two, else `DEFAULT_BURST_S`."""
+DEFAULT_BURST_S = 1.0
 SHORTER_PAUSE_S_MAX = {REQUEST_TIME: 1.0}
 """The longest pause for request time is Kafka's, so that groups keep their members."""
 PAUSE_S_MIN = 0.05
 """Clients need not pause for less, because some log each pause. What they have used more is part of the next pause."""
 BALANCES_MAX = 10_000
 """Users and client ids with their own balance. Any others share one, so that new client ids cannot evade a quota."""
-SHARED_MAX = 1_000
+REPORTED_DEMANDS_MAX = 1_000
+"""A worker stores the demands of at most so many quotas."""
 SMALL_SHARE = 0.03
-"""A worker stores the demands of at most so many quotas, and none below this share of a quota."""
+"""A worker stores no demand below this share of a quota."""
 UNREPORTED_SHARE = 0.3
 """All demands that are too small to be stored are together at most this share of a quota."""
 
@@ -85,7 +87,11 @@ Handler = Callable[[Any, Any], Awaitable[Any]]
 
 
 class Quotas:
-    """The quotas of a worker's clients. If `active` is False, callers need not call anything else."""
+    """The quotas of a worker's clients. If `active` is False, callers need not call anything else.
+
+    A `key` is a type of quota, such as `producer_byte_rate`. A balance is what the clients that share a quota may
+    still use on this worker (`Allowance`).
+    """
 
     def __init__(self, engine: Engine, settings: Settings) -> None:
         self.active = False
@@ -96,71 +102,88 @@ class Quotas:
         self._keys = MetaKeys(settings.key_prefix)
         self._table = QuotaTable({})
         self._balances: dict[str, Allowance] = {}  # by type of quota, and user or client id
-        self._found: dict[tuple[str, str, str], Allowance | None] = {}  # by type, principal and client id
-        self._demands: dict[str, list[float]] = {}  # of the other workers
+        self._balances_by_client: dict[tuple[str, str, str], Allowance | None] = {}  # by type, principal and client id
+        self._other_demands: dict[str, list[float]] = {}  # of the other workers
         self._closed_log = FoldedLog(log)
-        self._reported = False  # whether the other workers know a demand of this one
-        self._changed = anyio.Event()
+        self._has_reported_demands = False  # whether the other workers know a demand of this one
+        self._activated = anyio.Event()
         engine.security.on_change.append(self.reload)
         self.reload()
 
     def reload(self) -> None:
-        """Use the quotas that are set now."""
-        stored = self._engine.security.quotas
-        quotas = unpack_quotas(stored)
-        known = CLIENT_KEYS | IP_KEYS
-        if sum(key in known for values in quotas.values() for key in values) < len(stored):
+        """Use the quotas that are stored now, and set `active`. Log an error if some of them are unknown."""
+        stored_fields = self._engine.security.quotas
+        quotas = unpack_quotas(stored_fields)
+        supported_keys = CLIENT_KEYS | IP_KEYS
+        supported_count = sum(len(rates.keys() & supported_keys) for rates in quotas.values())
+        if supported_count < len(stored_fields):
             log.error("Some quotas in Redis are unknown and have no effect. Were they added by a newer version?")
         self._table = QuotaTable(quotas)
-        self._found.clear()
+        self._balances_by_client.clear()
         self.active = bool(self._table.keys)
         if self.active:
-            self._changed.set()
+            self._activated.set()
         else:
             self._balances.clear()
 
     # --- requests ---------------------------------------------------------------------------------------------
 
     async def respond(self, handler: Handler, request: Any, ctx: Client, *, produces: bool) -> Any:
-        """Call the handler of a request, and return its response with the throttle time."""
+        """Call the handler of a request, count what it has used, and return its response with the throttle time.
+
+        `produces` is True for a Produce request. That is rejected with a retriable error if the longest pause cannot
+        pay back what its clients have used already.
+        """
         if ctx.login is not None and not ctx.login.complete:
             return await handler(request, ctx)  # a part of a login
-        balance = self._balance_of(PRODUCER_BYTES, ctx) if produces else None
-        if balance is not None and balance.pause_s(monotonic()) > PAUSE_S_MAX:
-            self.exceeded(PRODUCER_BYTES, ctx)
+        produce_balance = self._find_client_balance(PRODUCER_BYTES, ctx) if produces else None
+        if produce_balance is not None and produce_balance.compute_pause_s(monotonic()) > PAUSE_S_MAX:
+            self.exceeded(PRODUCER_BYTES, ctx)  # sets the throttle time
             raise overdrawn()
-        timed = Timed(handler(request, ctx)) if REQUEST_TIME in self._table.keys else None
+        timed_call = Timed(handler(request, ctx)) if REQUEST_TIME in self._table.keys else None
         try:
-            response = await (timed or handler(request, ctx))
+            if timed_call is None:
+                response = await handler(request, ctx)
+            else:
+                response = await timed_call
         finally:  # failed requests count, too
-            if timed is not None:
-                self.use(REQUEST_TIME, timed.seconds * 100, ctx)
-            if balance is not None:  # it may have been replaced since
-                self.use(PRODUCER_BYTES, batch_bytes(request), ctx)
+            if timed_call is not None:
+                self.use(REQUEST_TIME, timed_call.seconds * 100, ctx)  # this quota is in percent
+            if produce_balance is not None:  # `use` looks it up again: it may have been replaced since
+                self.use(PRODUCER_BYTES, sum_batch_bytes(request), ctx)
         if ctx.throttle_ms and hasattr(response, "throttle_time_ms"):
             response.throttle_time_ms = max(response.throttle_time_ms, ctx.throttle_ms)
         return response
 
     def use(self, key: str, amount: float, ctx: Client) -> None:
-        """Count an amount. If the quota is then exceeded, the client must pause."""
-        if balance := self._balance_of(key, ctx):
-            self._pause(key, balance.use(amount, monotonic()), ctx)
+        """Count an amount against the client's quota of this type. If that is then exceeded, set `ctx.throttle_ms`."""
+        if balance := self._find_client_balance(key, ctx):
+            pause_s = balance.use(amount, monotonic())
+            self._throttle(key, pause_s, ctx)
 
     def exceeded(self, key: str, ctx: Client) -> bool:
-        """Return True if the quota is exceeded. The client must then pause, and its request is not served."""
-        balance = self._balance_of(key, ctx)
-        return balance is not None and self._pause(key, balance.pause_s(monotonic()), ctx)
+        """If the client has exceeded its quota of this type, set `ctx.throttle_ms` and return True.
 
-    def fetch_bytes(self, wanted: int, ctx: Client) -> int:
-        """Return how many bytes one response may contain, so that the client need not pause for long."""
-        balance = self._balance_of(CONSUMER_BYTES, ctx)
-        return wanted if balance is None else min(wanted, int(balance.part * balance.burst_s) + 1)
+        The client must then pause, and the caller does not serve its request.
+        """
+        balance = self._find_client_balance(key, ctx)
+        if balance is None:
+            return False
+        return self._throttle(key, balance.compute_pause_s(monotonic()), ctx)
+
+    def fetch_bytes(self, requested_bytes: int, ctx: Client) -> int:
+        """Return how many of the requested bytes one response may contain, so that the client need not pause long."""
+        balance = self._find_client_balance(CONSUMER_BYTES, ctx)
+        if balance is None:
+            return requested_bytes
+        burst_bytes = int(balance.part * balance.burst_s)
+        return min(requested_bytes, burst_bytes + 1)
 
     def change_partitions(self, count: int, ctx: Client, *, rejects: bool) -> None:
-        """Count partitions before they are created or deleted.
+        """Count partitions against the client's quota, before they are created or deleted.
 
-        With `rejects`, raise THROTTLING_QUOTA_EXCEEDED if the quota is exceeded. Older clients do not know this error.
-        They only receive a throttle time.
+        With `rejects`, raise THROTTLING_QUOTA_EXCEEDED if the quota was exceeded before this call. Older clients do not
+        know this error. They only receive a throttle time.
         """
         if not self.active:
             return
@@ -172,17 +195,17 @@ class Quotas:
                 ErrorCode.THROTTLING_QUOTA_EXCEEDED,
                 f"The quota {MUTATIONS} is exceeded. Retry after {ctx.throttle_ms} ms, or increase the quota.",
             )
-        elif balance := self._balance_of(MUTATIONS, ctx):
+        elif balance := self._find_client_balance(MUTATIONS, ctx):
             balance.use(count, monotonic())
 
-    def admits(self, ip: str) -> bool:
-        """Count a new connection, or return False if the address has too many per second."""
-        limit = self._table.connections(ip) if CONNECTIONS in self._table.keys else None
+    def admit_connection(self, ip: str) -> bool:
+        """Count a new connection and return True, or log a warning and return False if the address opens too many."""
+        limit = self._table.find_connection_limit(ip) if CONNECTIONS in self._table.keys else None
         if limit is None:
             return True
-        balance = self._balance(CONNECTIONS, limit)
+        balance = self._ensure_balance(CONNECTIONS, limit)
         now_s = monotonic()
-        if balance.pause_s(now_s):
+        if balance.compute_pause_s(now_s):
             message = "A connection from %s is closed, because its quota is %g new ones per second. fix: %s."
             fix = f"redbroker quota set --ip {ip} --connections NUMBER"
             self._closed_log.add(ip, logging.WARNING, message, ip, limit.rate, fix)
@@ -191,11 +214,11 @@ class Quotas:
         return True
 
     def write(self, text: Text) -> None:
-        """Append the metrics."""
+        """Append the throttle times that clients have received to the metrics in `text`."""
         text.counter(
             "redbroker_throttle_seconds_total",
             "Throttle times that clients received, by type of quota.",
-            [(labelled(quota=key), seconds) for key, seconds in list(self.paused_s.items())],
+            [(format_labels(quota=key), seconds) for key, seconds in list(self.paused_s.items())],
         )
 
     # --- other workers ----------------------------------------------------------------------------------------
@@ -204,86 +227,102 @@ class Quotas:
         """While quotas are set, share them with the other workers. Never returns."""
         while True:
             if not self.active:
-                self._changed = anyio.Event()
-                await self._changed.wait()
-            await anyio.sleep(self._pause_s)
+                self._activated = anyio.Event()
+                await self._activated.wait()
+            await anyio.sleep(self._exchange_interval_s)
             try:
-                await self._share()
+                await self._share_quotas()
             except KafkaError as error:
                 log.debug("The quotas are not shared anew. The workers keep their parts: %s", error)
 
-    async def _share(self) -> None:
-        """Exchange the demands with the other workers, and take a fair part of each quota."""
+    async def _share_quotas(self) -> None:
+        """Drop idle balances, exchange the demands with the other workers, and take a fair part of each quota."""
         now_s = monotonic()
-        if idle := [name for name, balance in self._balances.items() if balance.idle(now_s)]:
-            for name in idle:
+        if idle_names := [name for name, balance in self._balances.items() if balance.is_idle(now_s)]:
+            for name in idle_names:
                 del self._balances[name]
-            self._found.clear()
-        demands = {name: balance.demand(now_s) for name, balance in self._balances.items()}
-        workers = self._workers
-        self._demands = await self._exchange(demands) if workers > 1 else {}
+            self._balances_by_client.clear()
+        demands = {name: balance.take_demand(now_s) for name, balance in self._balances.items()}
+        worker_count = self._worker_count
+        self._other_demands = await self._exchange_demands(demands) if worker_count > 1 else {}
         for name, demand in demands.items():
             if balance := self._balances.get(name):
-                part = fair_part(balance.rate, demand, self._demands.get(name, ()), workers)
-                balance.share(part, workers, monotonic())
+                part = fair_part(balance.rate, demand, self._other_demands.get(name, ()), worker_count)
+                balance.set_part(part, worker_count, monotonic())
 
-    async def _exchange(self, demands: dict[str, float]) -> dict[str, list[float]]:
-        """Store the demands of this worker, and return those of the others. If all are small, do not ask Redis."""
-        small = min(SMALL_SHARE, UNREPORTED_SHARE / self._workers)
-        used = {name: demand for name, demand in demands.items() if demand > small * self._balances[name].rate}
-        if not used and not self._reported:
+    async def _exchange_demands(self, demands: dict[str, float]) -> dict[str, list[float]]:
+        """Store the large demands of this worker in Redis, and return the demands of the others, by balance.
+
+        If there is no large one, and none was stored last time, return nothing without a call to Redis.
+        """
+        share_min = min(SMALL_SHARE, UNREPORTED_SHARE / self._worker_count)
+        large_demands = {
+            name: demand for name, demand in demands.items() if demand > share_min * self._balances[name].rate
+        }
+        if not large_demands and not self._has_reported_demands:
             return {}
-        if len(used) > SHARED_MAX:
-            most = heapq.nlargest(SHARED_MAX, used, key=lambda name: used[name] / self._balances[name].rate)
-            used = {name: used[name] for name in most}
+        if len(large_demands) > REPORTED_DEMANDS_MAX:
+            largest_names = heapq.nlargest(
+                REPORTED_DEMANDS_MAX, large_demands, key=lambda name: demands[name] / self._balances[name].rate
+            )
+            large_demands = {name: demands[name] for name in largest_names}
         engine = self._engine
-        others = await exchange_demands(engine.storage, self._keys, engine.workers.node_id, used, self._pause_s)
-        self._reported = bool(used)
-        return others
+        other_demands = await exchange_demands(
+            engine.storage, self._keys, engine.workers.node_id, large_demands, self._exchange_interval_s
+        )
+        self._has_reported_demands = bool(large_demands)
+        return other_demands
 
     @property
-    def _pause_s(self) -> float:
+    def _exchange_interval_s(self) -> float:
+        """The time between two exchanges of demands. It is longer in a cluster with many workers."""
         return EXCHANGE_S * self._engine.workers.stretch()
 
     @property
-    def _workers(self) -> int:
+    def _worker_count(self) -> int:
         return max(1, len(self._engine.workers.live()))
 
     # --- balances ---------------------------------------------------------------------------------------------
 
-    def _balance_of(self, key: str, ctx: Client) -> Allowance | None:
+    def _find_client_balance(self, key: str, ctx: Client) -> Allowance | None:
         """Return the balance of the quota that applies to the client, or None if it has no quota of this type."""
         client_id = (ctx.client_id or "")[:CLIENT_ID_MAX]
-        client = key, ctx.session.principal, client_id
+        cache_key = key, ctx.session.principal, client_id
         try:
-            return self._found[client]
+            return self._balances_by_client[cache_key]
         except KeyError:
-            if len(self._found) >= BALANCES_MAX:
-                self._found.clear()
+            if len(self._balances_by_client) >= BALANCES_MAX:
+                self._balances_by_client.clear()
             user = ctx.session.principal.partition(":")[2]
             limit = self._table.limit(key, user, client_id) if key in self._table.keys else None
-            balance = self._found[client] = None if limit is None else self._balance(key, limit)
+            balance = None if limit is None else self._ensure_balance(key, limit)
+            self._balances_by_client[cache_key] = balance
             return balance
 
-    def _balance(self, key: str, limit: Limit) -> Allowance:
+    def _ensure_balance(self, key: str, limit: Limit) -> Allowance:
+        """Return the balance for a quota. Create it if there is none, or if the rate of the quota has changed."""
         name = f"{key}:{limit.entity.pack()}"
         if name not in self._balances and len(self._balances) >= BALANCES_MAX:
-            name = f"{key}:{limit.rate}"
+            name = f"{key}:{limit.rate}"  # all further clients with this rate share one balance
         balance = self._balances.get(name)
         if balance is None or balance.rate != limit.rate:
-            workers = self._workers
-            part = fair_part(limit.rate, 0.0, self._demands.get(name, ()), workers)
-            burst_s = BURST_S.get(key, USUAL_BURST_S)
-            balance = self._balances[name] = Allowance(limit.rate, part, workers, burst_s, monotonic())
+            worker_count = self._worker_count
+            other_demands = self._other_demands.get(name, ())
+            part = fair_part(limit.rate, own_demand=0.0, other_demands=other_demands, workers=worker_count)
+            burst_s = BURST_S.get(key, DEFAULT_BURST_S)
+            balance = Allowance(limit.rate, part, worker_count, burst_s, monotonic())
+            self._balances[name] = balance
         return balance
 
-    def _pause(self, key: str, pause_s: float, ctx: Client) -> bool:
-        """Set the throttle time of the response. Return False if the client need not pause."""
+    def _throttle(self, key: str, pause_s: float, ctx: Client) -> bool:
+        """Raise `ctx.throttle_ms` to this pause, within its limit, and return True. Return False if it is too short."""
         if pause_s < PAUSE_S_MIN:
             return False
-        pause_ms = math.ceil(min(pause_s, SHORTER_PAUSE_S_MAX.get(key, PAUSE_S_MAX)) * 1_000)
+        pause_s_max = SHORTER_PAUSE_S_MAX.get(key, PAUSE_S_MAX)
+        pause_ms = math.ceil(min(pause_s, pause_s_max) * 1_000)
         if pause_ms > ctx.throttle_ms:
-            self.paused_s[key] = self.paused_s.get(key, 0.0) + (pause_ms - ctx.throttle_ms) / 1_000
+            added_s = (pause_ms - ctx.throttle_ms) / 1_000
+            self.paused_s[key] = self.paused_s.get(key, 0.0) + added_s
             ctx.throttle_ms = pause_ms
         return True
 
@@ -291,45 +330,47 @@ class Quotas:
 class Timed(Awaitable[T]):
     """Awaits a handler, and measures how long it occupies the event loop. Its waiting does not count."""
 
-    __slots__ = ("_handling", "seconds")
+    __slots__ = ("_awaitable", "seconds")
 
-    def __init__(self, handling: Awaitable[T]) -> None:
-        self._handling = handling
+    def __init__(self, awaitable: Awaitable[T]) -> None:
+        self._awaitable = awaitable
         self.seconds = 0.0
 
     def __await__(self) -> Generator[Any, Any, T]:
-        steps = self._handling.__await__()
-        step = steps.send
-        value = None
+        """Run the awaitable step by step, as `await` does, and add the duration of each step to `seconds`."""
+        generator = self._awaitable.__await__()
+        resume = generator.send
+        value_or_error = None
         while True:
             began_s = perf_counter()
             try:
-                waiting = step(value)
+                awaited_future = resume(value_or_error)
             except StopIteration as end:
                 return cast("T", end.value)
             finally:
                 self.seconds += perf_counter() - began_s
             try:
-                value = yield waiting
-                step = steps.send
-            except BaseException as error:
-                value = error
-                step = steps.throw
+                value_or_error = yield awaited_future  # the event loop runs other tasks meanwhile
+                resume = generator.send
+            except BaseException as error:  # for example a cancellation, which the awaitable must receive
+                value_or_error = error
+                resume = generator.throw
 
 
-def batch_bytes(produced: Any) -> int:
+def sum_batch_bytes(request: Any) -> int:
     """Return the size of all batches in a Produce request."""
     nbytes = 0
-    for topic in produced.topic_data:
-        for part in topic.partition_data:
-            nbytes += len(part.records or b"")
+    for topic in request.topic_data:
+        for partition in topic.partition_data:
+            nbytes += len(partition.records or b"")
     return nbytes
 
 
 def overdrawn(key: str = PRODUCER_BYTES) -> KafkaError:
-    """Return the error for batches if the longest pause cannot pay back the balance. All clients retry after it.
+    """Return the error for a request whose clients have used more of a quota than the longest pause can pay back.
 
-    Otherwise, clients could evade the quota with many connections, because each may send one request.
+    All clients retry after it. Without it, they could evade the quota with many connections, because each may send one
+    request.
     """
     return KafkaError(
         ErrorCode.KAFKA_STORAGE_ERROR,

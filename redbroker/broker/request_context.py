@@ -57,7 +57,7 @@ class Broker:
     """
 
     __slots__ = (
-        "_delayed",
+        "_delay_scopes",
         "audit",
         "authorizer",
         "budget",
@@ -69,7 +69,7 @@ class Broker:
         "engine",
         "failed_log",
         "fetch_sessions",
-        "following",
+        "followers",
         "leader_epochs",
         "leaving",
         "logins",
@@ -92,8 +92,8 @@ class Broker:
         self.audit = Audit(engine.stored_audit, allowed=settings.audit_allowed_requests)
         self.client_certificates: ClientCertificates | None = None  # set if a listener asks for them
         self.metrics = Metrics(settings.metrics_topics_max)
-        self.metrics.exists = engine.topics.get
-        engine.topics.watch(self.metrics.topics_changed)
+        self.metrics.topic_exists = engine.topics.get
+        engine.topics.watch(self.metrics.note_topics_changed)
         self.leader_epochs = LeaderEpochs(engine)
         self.copies = Copies(engine)
         self.encoded_topics = EncodedTopics()
@@ -101,14 +101,14 @@ class Broker:
         self.quotas = Quotas(engine, settings)
         self.closed_log = FoldedLog(logging.getLogger("redbroker.broker.connection"))
         self.failed_log = FoldedLog(logging.getLogger("redbroker.broker.dispatch"))
-        self.budget = FrameBudget(settings.frame_bytes_in_flight_max, ())  # the server sets its own
+        self.budget = FrameBudget(settings.frame_bytes_in_flight_max, receivers=())  # the server sets its own
         self.reading = 0  # Fetch requests that read from Redis now
         self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `queue_quotas.turn`
         self.leaving = False
         self.draining = asyncio.Event()
-        self.following: set[Follower] = set()
+        self.followers: set[Follower] = set()
         """Fetch requests that wait without a task."""
-        self._delayed: set[asyncio.Timeout] = set()
+        self._delay_scopes: set[asyncio.Timeout] = set()
 
     @property
     def node_id(self) -> int:
@@ -118,21 +118,22 @@ class Broker:
     async def delay(self, wait: Awaitable[T]) -> T:
         """Return the result of `wait`. As soon as the worker drains, cancel it and raise `Draining`.
 
-        Handlers use `RequestContext.delay`, which also asks for the client's right again.
+        Handlers use `RequestContext.delay`, which also asks for the client's permission again.
         """
+        # The scope has no deadline. To cancel the wait, it gets one that is in the past.
         scope = timeout(None)
         try:
             async with scope:
                 if self.draining.is_set():
                     scope.reschedule(0)
-                self._delayed.add(scope)
+                self._delay_scopes.add(scope)
                 return await wait
         except TimeoutError:
             if scope.expired():
                 raise Draining from None
             raise
         finally:
-            self._delayed.discard(scope)
+            self._delay_scopes.discard(scope)
 
     def drain(self) -> None:
         """Set `draining`, and end the wait of every delayed request."""
@@ -140,10 +141,10 @@ class Broker:
         self.end_waits()
 
     def end_waits(self) -> None:
-        """End the wait of every delayed request."""
-        for scope in self._delayed:
+        """End the wait of every delayed request now, also of the Fetch requests that wait without a task."""
+        for scope in self._delay_scopes:
             scope.reschedule(0)
-        for follower in self.following:
+        for follower in self.followers:
             follower.wake(False)
 
 
@@ -151,18 +152,20 @@ class RequestContext(Caller):
     """The context of one request.
 
     `version` is that of the `api`. `session` is the client's when the request began. `connection` is what its
-    connection keeps between requests. `login` is None if its listener requires no login. `opened` is the
-    fetch session, if the request has already advanced it.
+    connection keeps between requests. `login` is None if its listener requires no login. `opened` is the context of
+    the fetch session, if the request has already advanced that on the fast path.
 
-    The metrics count a request under `error_code`. If it is None, dispatch looks for the first error in the response.
-    If it returns a throttle time, it also sets `throttle_ms`: the worker then stops reading from the client (KIP-219).
-    If it sets `closes`, the connection ends after the response.
+    The handler may set these:
+
+    * `error_code`: the metrics count the request under it. If it is None, the first error in the response counts.
+    * `throttle_ms`: after the response, the worker stops reading from the client for so long (KIP-219).
+    * `closes`: the connection ends after the response.
     """
 
     __slots__ = (
-        "_acls",
-        "_explained",
-        "_required",
+        "_acl_version",
+        "_denial_count",
+        "_request_permission",
         "api",
         "broker",
         "client_id",
@@ -201,16 +204,17 @@ class RequestContext(Caller):
         self.error_code: int | None = None
         self.throttle_ms = 0
         self.closes = False
-        self._explained = 0
-        self._acls = broker.authorizer.version
-        self._required: tuple[Permission, str] | None = None
+        self._denial_count = 0
+        self._acl_version = broker.authorizer.version
+        self._request_permission: tuple[Permission, str] | None = None
 
     def require_for_request(self, permission: Permission, name: str) -> None:
-        """Like `require`, for the whole request: `delay` asks for this right again.
+        """Raise the authorization error if the client lacks the permission that the whole request needs.
 
-        If the client may not read its group any more, others get the records that it has acquired for a share group.
+        The permission is remembered, so that `delay` can check it again. If the client may not read its group any more,
+        its share sessions end, and others get the records that it has acquired.
         """
-        self._required = permission, name
+        self._request_permission = permission, name
         try:
             self.require(permission, name)
         except KafkaError:
@@ -220,74 +224,80 @@ class RequestContext(Caller):
 
     @property
     def permissions_changed(self) -> bool:
-        """True if an ACL has changed since the request began. After a wait, the handler must ask for permissions again."""
-        return self.broker.authorizer.version != self._acls
+        """True if an ACL has changed since the request began. After a wait, the handler must then check again."""
+        return self.broker.authorizer.version != self._acl_version
 
     async def delay(self, wait: Awaitable[T]) -> T:
         """Return the result of `wait`. As soon as the worker drains, cancel it and raise `Draining`.
 
         Handlers must use this for every wait for an event, for example for more records or for other members. If the
-        client has lost the right for the request meanwhile, this raises its error.
+        client has lost the permission for the request meanwhile, this raises its error.
         """
         result = await self.broker.delay(wait)
-        if self._required is not None and self.permissions_changed:
-            self.require_for_request(*self._required)
+        if self._request_permission is not None and self.permissions_changed:
+            self.require_for_request(*self._request_permission)
         return result
 
     def slow_down(self) -> None:
-        """After the response, read nothing from this client for a moment: it lacks a right, and may repeat itself."""
+        """Read nothing from this client for a moment after the response: it lacks a permission, and may retry."""
         self.throttle_ms = max(self.throttle_ms, DENIED_PAUSE_MS)
 
     def allows(self, permission: Permission, name: str = CLUSTER_NAME, *, quiet: bool = False) -> bool:
-        """Return True if the client has the right on the resource of this name.
+        """Return True if the client has the permission on the resource of this name.
 
-        The audit log records it, except if the question is `quiet`: it only decides what a response contains, or the
-        client can have another right instead.
+        The audit log records the decision, except with `quiet`. Use that if the check only decides what a response
+        contains, or if the client can have another permission instead.
         """
         broker = self.broker
         if broker.authorizer.allows(self.session, permission, name):
             if broker.audit.allowed and not quiet:
-                self._record(Event.ALLOWED, permission, name)
+                self._record_decision(Event.ALLOWED, permission, name)
             return True
         if not quiet and not broker.audit.omits(Event.DENIED, self.session):
             rule = broker.authorizer.reason(self.session, permission, name)
-            self._record(Event.DENIED, permission, name, rule=rule)
+            self._record_decision(Event.DENIED, permission, name, rule=rule)
         return False
 
     def allows_any(self, permission: Permission) -> bool:
-        """Return True if there can be a resource on which the client has the right. The audit log does not have it."""
+        """Return True if there can be a resource on which the client has the permission. This is not audited."""
         return self.broker.authorizer.allows_any(self.session, permission)
 
-    def _record(self, event: Event, permission: Permission, name: str, **details: str) -> None:
-        operation, kind = str(permission).split()
+    def _record_decision(self, event: Event, permission: Permission, name: str, **details: str) -> None:
+        """Write to the audit log that the permission on the resource `name` was allowed or denied."""
+        operation, resource_type = str(permission).split()
         self.broker.audit.record(
-            event, self.session, api=self.api, operation=operation, resource=f"{kind}:{name}", **details
+            event, self.session, api=self.api, operation=operation, resource=f"{resource_type}:{name}", **details
         )
 
     @property
     def cluster(self) -> OverRedis:
-        """Makes the changes that administration has, too, with their audit lines. It checks no permissions."""
+        """The operations of administration. They write audit lines for this client, but check no permissions."""
         return OverRedis(self.engine, self)
 
     async def write_line(self, change: str, details: dict[str, str]) -> None:
+        """Write a change that this client has made to the audit log."""
         self.broker.audit.record(Event.CHANGED, self.session, api=self.api, change=change, **details)
 
     def require(self, permission: Permission, name: str = CLUSTER_NAME, *, then: Permission | None = None) -> None:
-        """Raise the authorization error of the resource's type if the client does not have the right.
+        """Raise the authorization error of the resource's type if the client does not have the permission.
 
-        The error names `then` instead: a right that includes this one, and that the next request of the client needs.
+        If `then` is set, the message names it instead: a permission that includes this one, and that the next request
+        of the client needs. Only the first `EXPLAINED_MAX` errors of a request have a message.
         """
-        if not self.allows(permission, name):
-            self._explained += 1
-            explain = self._explained <= EXPLAINED_MAX
-            raise KafkaError(
-                permission.error_code, (then or permission).missing(self.session.principal, name) if explain else ""
-            )
+        if self.allows(permission, name):
+            return
+        self._denial_count += 1
+        message = ""
+        if self._denial_count <= EXPLAINED_MAX:
+            named_permission = then or permission
+            message = named_permission.missing(self.session.principal, name)
+        raise KafkaError(permission.error_code, message)
 
     def authorized_operations(self, resource_type: ResourceType, name: str = CLUSTER_NAME) -> int:
         """Return the operations that the client may do, as bits (KIP-430): 0 if it may not describe the resource."""
-        permissions = {permission for permission in Permission if permission.resource_type is resource_type} - {
-            Permission.DELETE_CLUSTER
-        }  # as Kafka
+        permissions = {permission for permission in Permission if permission.resource_type is resource_type}
+        permissions.discard(Permission.DELETE_CLUSTER)  # Kafka does not report it either
         operations = {permission.operation for permission in permissions if self.allows(permission, name, quiet=True)}
-        return sum(1 << operation for operation in operations) if Operation.DESCRIBE in operations else 0
+        if Operation.DESCRIBE not in operations:
+            return 0
+        return sum(1 << operation for operation in operations)

@@ -26,14 +26,14 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.ports import is_everywhere, open_port
 from redbroker.broker.authorizer import authorizer_for
 from redbroker.broker.connections.connection import ClientConnection
+from redbroker.broker.connections.connection_slots import ConnectionSlots
 from redbroker.broker.connections.frames import SCRATCH_BYTES
 from redbroker.broker.connections.handshakes import Handshakes
-from redbroker.broker.connections.open_files import clients_possible
-from redbroker.broker.connections.places import Places
+from redbroker.broker.connections.open_files import raise_open_files_limit
 from redbroker.broker.connections.tls import Certificates
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
-from redbroker.broker.listeners import Listener, http_listener, listeners_of
-from redbroker.broker.memory_limit import recent_bytes_max
+from redbroker.broker.listeners import Listener, listeners_of, make_http_listener
+from redbroker.broker.memory_limit import compute_recent_bytes_max
 from redbroker.broker.metrics.exporter import Exporter
 from redbroker.broker.request_context import Broker
 from redbroker.broker.shared_settings import shared_settings
@@ -57,7 +57,7 @@ CHECK_INTERVAL_S = 0.25
 BACKLOG = 1_024
 LEAVE_S = 1.0
 """How long a worker that stops still answers its clients. Most of them send a request at least once per second."""
-TOGETHER_S = 0.1
+DEREGISTER_WAIT_S = 0.1
 """Workers that are stopped together have deregistered after this time."""
 
 
@@ -73,47 +73,56 @@ class Server:
         self._console = console
         self.settings = settings
         self.listeners = listeners_of(settings)
-        sessions = FetchSessions(settings.fetch_sessions_max)
-        self.broker = Broker(engine, settings, sessions, authorizer_for(engine, settings))
+        fetch_sessions = FetchSessions(settings.fetch_sessions_max)
+        self.broker = Broker(engine, settings, fetch_sessions, authorizer_for(engine, settings))
         self.metrics = self.broker.metrics
         self.exporter = Exporter(self.broker)
         self.connections: set[ClientConnection] = set()
-        self.places = Places(settings, engine.topics.configs, self.metrics, clients_possible())
-        self.budget = self.broker.budget = FrameBudget(settings.frame_bytes_in_flight_max, self.connections)
+        connections_possible = raise_open_files_limit()
+        self.connection_slots = ConnectionSlots(settings, engine.topics.configs, self.metrics, connections_possible)
+        self.budget = FrameBudget(settings.frame_bytes_in_flight_max, self.connections)
+        self.broker.budget = self.budget
         self.ready = anyio.Event()
         self.certificates: Certificates | None = None
-        self._http_listener = http_listener(settings, self.listeners[0])
-        encrypted = [listener for listener in (*self.listeners, self._http_listener) if listener.tls]
-        if encrypted:
-            self.certificates = certificates = Certificates(settings, encrypted)
-            engine.workers.certificate_ends_s = lambda: certificates.ends_s
-            self.metrics.gauges["redbroker_tls_certificate_expiry_timestamp_seconds"] = (
-                "When the TLS certificate expires, in Unix time.",
-                lambda: certificates.ends_s,
-            )
-        if any(listener.client_auth != "none" for listener in self.listeners):
-            from redbroker.broker.logins.client_certificates import (
-                ClientCertificates,  # a slow import, which few workers need
-            )
-
-            self.broker.client_certificates = ClientCertificates(settings, self.broker.audit)
-        self.handshakes = Handshakes(self.metrics, self.broker.audit, self.places.room)
-        self._encrypted = memoryview(bytearray(CHUNK_BYTES))
+        self._http_listener = make_http_listener(settings, self.listeners[0])
+        self._set_up_tls()
+        self.handshakes = Handshakes(self.metrics, self.broker.audit, self.connection_slots.make_room)
+        self._tls_buffer = memoryview(bytearray(CHUNK_BYTES))  # all TLS connections receive into it
         self.port = self.listeners[0].port
         self.addresses: dict[str, tuple[str, int]] = {}
         self.http: HttpServer | None = None
-        self._sockets: list[asyncio.Server] = []
+        self._socket_servers: list[asyncio.Server] = []
         self._drained = anyio.Event()
         self._stopping = False
-        self._disconnected: anyio.Event | None = None  # set when the last client has disconnected during the drain
+        self._all_disconnected: anyio.Event | None = None  # set when the last client has disconnected during the drain
         engine.security.on_change.append(self._close_revoked)
-        recent = engine.log.keep_recent(recent_bytes_max(settings))
+        recent = engine.log.keep_recent(compute_recent_bytes_max(settings))
         gauges = self.metrics.gauges
         gauges["redbroker_worker_ready"] = ("1 if the worker accepts clients.", lambda: int(self.accepting))
         gauges["redbroker_connections"] = ("Open client connections.", lambda: len(self.connections))
         gauges["redbroker_frame_bytes"] = ("Bytes of unanswered requests.", lambda: self.budget.held_bytes)
         gauges["redbroker_recent_bytes"] = ("Memory for the newest records.", lambda: recent.nbytes)
         gauges["redbroker_fetch_sessions"] = ("Cached fetch sessions.", lambda: len(self.broker.fetch_sessions))
+
+    def _set_up_tls(self) -> None:
+        """Load the worker's certificate, and the rules for client certificates, if a listener needs them.
+
+        Raises `SettingsError` if they cannot be used.
+        """
+        tls_listeners = [listener for listener in (*self.listeners, self._http_listener) if listener.tls]
+        if tls_listeners:
+            certificates = Certificates(self.settings, tls_listeners)
+            self.certificates = certificates
+            self.engine.workers.certificate_ends_s = lambda: certificates.ends_s
+            self.metrics.gauges["redbroker_tls_certificate_expiry_timestamp_seconds"] = (
+                "When the TLS certificate expires, in Unix time.",
+                lambda: certificates.ends_s,
+            )
+        if any(listener.client_auth != "none" for listener in self.listeners):
+            # A slow import, which few workers need.
+            from redbroker.broker.logins.client_certificates import ClientCertificates
+
+            self.broker.client_certificates = ClientCertificates(self.settings, self.broker.audit)
 
     # --- start and stop ---------------------------------------------------------------------------------------
 
@@ -123,8 +132,8 @@ class Server:
             self._open_http_port()
             await wait_for_storage(self.settings, self.engine.security.load)
             await wait_for_storage(self.settings, self.engine.tier.open)
-            logins = any(listener.requires_login for listener in self.listeners)
-            if logins:
+            has_logins = any(listener.requires_login for listener in self.listeners)
+            if has_logins:
                 await self.broker.logins.start()
             await self._listen()
             async with anyio.create_task_group() as tasks:
@@ -132,14 +141,14 @@ class Server:
                 tasks.start_soon(self.engine.security.run)
                 tasks.start_soon(self.engine.tier.run)
                 tasks.start_soon(self.broker.audit.store)
-                tasks.start_soon(self.broker.audit.log_commands, self.engine)
+                tasks.start_soon(self.broker.audit.log_command_changes, self.engine)
                 tasks.start_soon(self.broker.quotas.run)
-                if logins:
+                if has_logins:
                     tasks.start_soon(self.broker.logins.run)
                 if self.certificates is not None:
                     tasks.start_soon(self.certificates.run)
                 if self.http is not None:
-                    tasks.start_soon(self.http.run_here)
+                    tasks.start_soon(self.http.serve_on_port)
                     await self.http.listening.wait()
                 self.ready.set()
                 await self._drained.wait()
@@ -156,22 +165,22 @@ class Server:
             return
         timeout_s = self.settings.drain_ms / 1_000
         self._stopping = True
-        others = False
+        clients_can_move = False
         with anyio.move_on_after(timeout_s):
-            others = await self._deregister()
-        for accepting in self._sockets:
-            accepting.close()
+            clients_can_move = await self._deregister()
+        for socket_server in self._socket_servers:
+            socket_server.close()
         self.handshakes.close()
-        ends_s = anyio.current_time() + timeout_s
-        if others:
-            await self._send_away(min(LEAVE_S, timeout_s / 2))
+        deadline_s = anyio.current_time() + timeout_s
+        if clients_can_move:
+            await self._send_clients_away(min(LEAVE_S, timeout_s / 2))
         self.broker.drain()
         for connection in list(self.connections):
             connection.drain()
-        await self._until_disconnected(ends_s - anyio.current_time())
+        await self._wait_until_disconnected(deadline_s - anyio.current_time())
         self._drained.set()
 
-    async def _send_away(self, timeout_s: float) -> None:
+    async def _send_clients_away(self, timeout_s: float) -> None:
         """Let clients connect to the other workers before this one closes their connections.
 
         They would otherwise pause for up to two seconds. If librdkafka loses its last connection, it forgets all
@@ -179,72 +188,93 @@ class Server:
         """
         self.broker.leaving = True
         self.broker.end_waits()
-        await self._until_disconnected(timeout_s)
+        await self._wait_until_disconnected(timeout_s)
 
-    async def _until_disconnected(self, timeout_s: float) -> None:
+    async def _wait_until_disconnected(self, timeout_s: float) -> None:
+        """Wait until no client is connected, but at most `timeout_s`."""
         if self.connections:
-            self._disconnected = anyio.Event()
+            self._all_disconnected = anyio.Event()
             with anyio.move_on_after(timeout_s):
-                await self._disconnected.wait()
+                await self._all_disconnected.wait()
 
     async def _listen(self) -> None:
+        """Open the ports of all listeners, register the worker in Redis, and only then accept clients."""
         scratch = memoryview(bytearray(SCRATCH_BYTES))
         for listener in self.listeners:
-            await self._open(listener, scratch)
-        self.port = int(self._sockets[0].sockets[0].getsockname()[1])
+            await self._open_listener(listener, scratch)
+        self.port = _get_bound_port(self._socket_servers[0])
         await self._register()
-        for accepting in self._sockets:
-            await accepting.start_serving()
+        for socket_server in self._socket_servers:
+            await socket_server.start_serving()
 
-    async def _open(self, listener: Listener, scratch: memoryview) -> None:
-        """Listen on one address. Clients wait in the backlog until the worker has registered."""
+    async def _open_listener(self, listener: Listener, scratch: memoryview) -> None:
+        """Listen on the address of a listener, and add it to `addresses`. `scratch` is the shared receive buffer.
 
-        def connection() -> ClientConnection:
+        No client is accepted yet: clients wait in the backlog until the worker has registered.
+        """
+
+        def create_connection() -> ClientConnection:
             return ClientConnection(
-                self.broker, listener, scratch, self.budget, self.admit, self.places.seat, self.forget
+                broker=self.broker,
+                listener=listener,
+                scratch=scratch,
+                budget=self.budget,
+                admit=self.admit,
+                assign_slot=self.connection_slots.assign_slot,
+                forget=self.forget,
             )
 
-        def tls_transport() -> TlsTransport:
+        def create_tls_transport() -> TlsTransport:
             assert self.certificates is not None
             context = self.certificates.context(listener)
-            return TlsTransport(listener.name, context, self._encrypted, self.handshakes, connection)
+            return TlsTransport(listener.name, context, self._tls_buffer, self.handshakes, create_connection)
 
         loop = asyncio.get_running_loop()
-        accept = tls_transport if listener.tls else connection
-        create = functools.partial(loop.create_server, accept, backlog=BACKLOG, start_serving=False)
-        if is_everywhere(listener.host) and not listener.shares_port(self.listeners):  # else it is only for IPv6
-            accepting = await create(sock=open_port(listener.host, listener.port))
+        protocol_factory = create_tls_transport if listener.tls else create_connection
+        create_server = functools.partial(loop.create_server, protocol_factory, backlog=BACKLOG, start_serving=False)
+        if is_everywhere(listener.host) and not listener.shares_port(self.listeners):
+            # One socket for IPv4 and IPv6. That of asyncio would be only for IPv6.
+            socket_server = await create_server(sock=open_port(listener.host, listener.port))
         else:
-            accepting = await create(listener.host, listener.port)
-        self._sockets.append(accepting)
-        for listening in accepting.sockets:  # accepted sockets inherit this, so half-open connections are closed
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            with listening.dup() as same:  # a port that is only bound could be bound by another worker, too
-                same.listen(BACKLOG)
-        self.addresses[listener.name] = listener.address(int(accepting.sockets[0].getsockname()[1]))
+            socket_server = await create_server(listener.host, listener.port)
+        self._socket_servers.append(socket_server)
+        for bound_socket in socket_server.sockets:
+            # Accepted sockets inherit this, so half-open connections are closed.
+            bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            # Listen already now: a port that is only bound could be bound by another worker, too.
+            with bound_socket.dup() as duplicate:
+                duplicate.listen(BACKLOG)
+        self.addresses[listener.name] = listener.address(_get_bound_port(socket_server))
 
     async def _register(self) -> None:
-        """Register the worker. If Redis rejects writes, for example because its disk is full, wait."""
+        """Register the worker in Redis, and publish its own rules for the cluster.
+
+        If Redis rejects writes, for example because its disk is full, wait.
+        """
         host, port = self.advertised
         listeners = [(name, *address) for name, address in self.addresses.items()]
-        shared = {**shared_settings(self.settings, self.listeners), CLUSTER_ID: self.engine.cluster_id}.items()
+        shared_values = {**shared_settings(self.settings, self.listeners), CLUSTER_ID: self.engine.cluster_id}
         await wait_for_storage(
-            self.settings, lambda: self.engine.workers.register(host, port, self.settings.rack, listeners, shared)
+            self.settings,
+            lambda: self.engine.workers.register(host, port, self.settings.rack, listeners, shared_values.items()),
         )
         self.engine.own_rules.announce(f"worker {host}:{port}")
 
     def _open_http_port(self) -> None:
-        """Open the HTTP port before the worker registers, because the worker stops if this port is in use."""
-        if self.settings.http_port is not None:
-            from redbroker.broker.http.server import (
-                HttpServer,  # a slow import, which a worker without HTTP port does not need
-            )
+        """Open the HTTP port, if there is one. Raises OSError if it is in use.
 
-            listener = self._http_listener
-            tls = None
-            if listener.tls and self.certificates is not None:
-                tls = functools.partial(self.certificates.context, listener)
-            self.http = HttpServer(self.broker, self.health, self.exporter.text, tls, self._console)
+        The worker stops then, so this must happen before it registers.
+        """
+        if self.settings.http_port is None:
+            return
+        # A slow import, which a worker without an HTTP port does not need.
+        from redbroker.broker.http.server import HttpServer
+
+        listener = self._http_listener
+        get_tls_context = None
+        if listener.tls and self.certificates is not None:
+            get_tls_context = functools.partial(self.certificates.context, listener)
+        self.http = HttpServer(self.broker, self.report_health, self.exporter.text, get_tls_context, self._console)
 
     async def _deregister(self) -> bool:
         """Deregister the worker, and return whether its clients can continue at others.
@@ -253,12 +283,12 @@ class Server:
         would ask for a coordinator again and again, and aiokafka fails if the connection is closed meanwhile.
         """
         workers = self.engine.workers
-        alone = len(workers.live()) < 2
+        is_only_worker = len(workers.live()) < 2
         try:
             await workers.deregister()
-            if alone or not self.connections:
+            if is_only_worker or not self.connections:
                 return False
-            await anyio.sleep(TOGETHER_S)
+            await anyio.sleep(DEREGISTER_WAIT_S)
             await workers.refresh()
         except KafkaError as error:
             log.warning("The worker could not deregister, so its registration will time out: %s", error)
@@ -266,13 +296,14 @@ class Server:
         return bool(workers.live())
 
     def _close(self) -> None:
+        """Close all ports and connections at once, and flush the audit log."""
         self._drained.set()
         self.broker.audit.flush()
         self.exporter.close()
         if self.http is not None:
             self.http.close()
-        for accepting in self._sockets:
-            accepting.close()
+        for socket_server in self._socket_servers:
+            socket_server.close()
         self.handshakes.close()
         for connection in list(self.connections):
             connection.close("stopped")
@@ -289,7 +320,7 @@ class Server:
         """True from `ready` until `drain`."""
         return self.ready.is_set() and not (self.broker.leaving or self.broker.draining.is_set())
 
-    def health(self) -> dict[str, Any]:
+    def report_health(self) -> dict[str, Any]:
         """Return the details for /healthz."""
         return {
             "accepting": self.accepting,
@@ -302,57 +333,64 @@ class Server:
     # --- connections ------------------------------------------------------------------------------------------
 
     def admit(self, connection: ClientConnection) -> bool:
-        """Add a new connection, or return False if there are too many or the worker drains."""
-        if self.broker.draining.is_set() or self.places.room(connection.session.host) <= 0:
+        """Add a new connection and return True. Return False if there are too many, or if the worker drains."""
+        if self.broker.draining.is_set() or self.connection_slots.make_room(connection.session.host) <= 0:
             return False
-        if self.broker.quotas.active and not self.broker.quotas.admits(connection.session.host):
-            self.metrics.closed("quota")
+        if self.broker.quotas.active and not self.broker.quotas.admit_connection(connection.session.host):
+            self.metrics.count_closed("quota")
             return False
         self.metrics.connections_accepted += 1
         self.connections.add(connection)
-        self.places.enter(connection)
+        self.connection_slots.add(connection)
         return True
 
     def forget(self, connection: ClientConnection) -> None:
         """Remove a closed connection."""
         if connection in self.connections:
             self.connections.remove(connection)
-            self.places.leave(connection)
-        if self._disconnected is not None and not self.connections:
-            self._disconnected.set()
+            self.connection_slots.remove(connection)
+        if self._all_disconnected is not None and not self.connections:
+            self._all_disconnected.set()
 
     async def _check_connections(self) -> None:
-        """Measure the lag of the event loop, and close the connections that time out."""
+        """Regularly measure the lag of the event loop, and close the connections that time out. Never returns."""
         loop = asyncio.get_running_loop()
         while True:
-            due_s = loop.time() + CHECK_INTERVAL_S
+            expected_wake_s = loop.time() + CHECK_INTERVAL_S
             await anyio.sleep(CHECK_INTERVAL_S)
             now_s = loop.time()
-            self.metrics.loop_delayed(max(0.0, now_s - due_s))
+            self.metrics.observe_loop_lag(max(0.0, now_s - expected_wake_s))
             self._close_silent(now_s)
-            self.handshakes.end_slow(now_s)
+            self.handshakes.close_timed_out(now_s)
 
     def _close_silent(self, now_s: float) -> None:
-        """Close idle connections, and earlier those that stopped inside a frame or do not read their responses.
+        """Close the connections that are stalled, idle, or have not logged in in time.
 
-        If memory is short, a frame must be complete within this time. It is not enough that bytes arrive.
+        A client is stalled if it has stopped inside a frame, or does not read its responses. If memory is short, it is
+        not enough that bytes arrive: a frame must be complete within `stalled_connection_ms`.
         """
-        idle_s = self.settings.idle_connection_ms / 1_000
-        stalled_s = self.settings.stalled_connection_ms / 1_000
-        short = self.budget.crowded or self.budget.full
+        idle_s_max = self.settings.idle_connection_ms / 1_000
+        stalled_s_max = self.settings.stalled_connection_ms / 1_000
+        memory_is_short = self.budget.crowded or self.budget.full
         for connection in list(self.connections):
-            if connection.stalled_s(now_s) > stalled_s or (short and connection.unfinished_s(now_s) > stalled_s):
+            is_stalled = connection.measure_stall_s(now_s) > stalled_s_max
+            is_too_slow = memory_is_short and connection.measure_frame_age_s(now_s) > stalled_s_max
+            if is_stalled or is_too_slow:
                 connection.close("stalled")
-            elif connection.idle_s(now_s) > idle_s:
+            elif connection.measure_idle_s(now_s) > idle_s_max:
                 connection.close("idle")
-            elif connection.login is not None and connection.login.overdue:
+            elif connection.login is not None and connection.login.is_overdue:
                 connection.close("no_login")
 
     def _close_revoked(self) -> None:
         """Close the connections of deleted users, and of users with another password."""
         for connection in list(self.connections):
-            if connection.login is not None and connection.login.revoked:
+            if connection.login is not None and connection.login.is_revoked:
                 connection.close("user_changed")
+
+
+def _get_bound_port(socket_server: asyncio.Server) -> int:
+    return int(socket_server.sockets[0].getsockname()[1])
 
 
 @contextlib.asynccontextmanager
@@ -365,7 +403,7 @@ async def serving(engine: Engine, settings: Settings, console: ASGIApp | None = 
     try:
         await asyncio.wait((running, ready), return_when=asyncio.FIRST_COMPLETED)
         if running.done():
-            running.result()
+            running.result()  # raises why the server could not start
         yield server
     finally:
         ready.cancel()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.security.addresses import machine_of, normal_address
+from redbroker.security.addresses import identify_machine, normal_address
 
 ANONYMOUS = "User:ANONYMOUS"
 """The principal of a client without a login, as in Kafka."""
@@ -23,8 +23,8 @@ class Session:
 
     @property
     def holder(self) -> str:
-        """Whose share of a common limit the client uses: that of its user, or without a login of its machine."""
-        return machine_of(self.host) if self.principal == ANONYMOUS else self.principal
+        """The principal, or without a login the client's machine. Limits that all clients share are divided by this."""
+        return identify_machine(self.host) if self.principal == ANONYMOUS else self.principal
 
 
 class CloseConnection(Exception):

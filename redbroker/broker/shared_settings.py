@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from redbroker.broker.listeners import Listener
     from redbroker.settings.config import Settings
 
-SHARED = (
+SHARED_NAMES = (
     "super_users",
     "allow_everyone_if_no_acl_found",
     "tls_principal_mapping_rules",
@@ -27,9 +27,10 @@ SHARED = (
 
 
 def shared_settings(settings: Settings, listeners: Iterable[Listener]) -> dict[str, str]:
-    """Return a hash by the name of each setting, and one for how clients log in to each listener."""
+    """Return a short hash of each setting that all workers must share, and of how clients log in to each listener."""
     listeners = list(listeners)
-    values = {name: repr(getattr(settings, name)) for name in SHARED}
+    values = {name: repr(getattr(settings, name)) for name in SHARED_NAMES}
     values["acls"] = repr(checks_acls(settings, listeners))  # not the setting, which can be unset
-    values |= {f"listener {each.name}": f"{each.protocol} {each.client_auth}" for each in listeners}
+    for listener in listeners:
+        values[f"listener {listener.name}"] = f"{listener.protocol} {listener.client_auth}"
     return {name: hashlib.blake2b(value.encode(), digest_size=4).hexdigest() for name, value in values.items()}

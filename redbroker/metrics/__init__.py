@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from redbroker.metrics.stats import LATENCY_BOUNDS_S, Histogram, Metrics, RedisStats, RequestStats, TopicStats
-from redbroker.metrics.text import Text, labelled
+from redbroker.metrics.text import Text, format_labels
 
 __all__ = [
     "LATENCY_BOUNDS_S",
@@ -13,5 +13,5 @@ __all__ = [
     "RequestStats",
     "Text",
     "TopicStats",
-    "labelled",
+    "format_labels",
 ]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from redbroker.base.errors import ErrorCode
-from redbroker.metrics.text import Text, labelled
+from redbroker.metrics.text import Text, format_labels
 
 LATENCY_BOUNDS_S = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
@@ -34,9 +34,9 @@ class Histogram:
         self.buckets[bisect_left(LATENCY_BOUNDS_S, seconds)] += 1
         self.seconds += seconds
 
-    def sample(self) -> tuple[Iterator[tuple[str, float]], float]:
-        """The sample for `Text.histogram`."""
-        return cumulative(self.buckets), self.seconds
+    def to_sample(self) -> tuple[Iterator[tuple[str, float]], float]:
+        """Return the cumulative buckets and the sum of all durations, for `Text.histogram`."""
+        return accumulate_buckets(self.buckets), self.seconds
 
 
 class RequestStats(Histogram):
@@ -48,7 +48,7 @@ class RequestStats(Histogram):
         super().__init__()
         self.by_error: dict[int, int] = {}
 
-    def done(self, error_code: int, seconds: float, requests: int = 1) -> None:
+    def count_requests(self, error_code: int, seconds: float, requests: int = 1) -> None:
         """Count answered requests that took `seconds` each."""
         self.by_error[error_code] = self.by_error.get(error_code, 0) + requests
         self.buckets[bisect_left(LATENCY_BOUNDS_S, seconds)] += requests
@@ -68,7 +68,7 @@ class TopicStats:
         self.bytes_out = 0
 
     def appended(self, records: int, nbytes: int, batches: int = 1) -> None:
-        """Count batches, with all their records and bytes."""
+        """Count appended batches. `records` and `nbytes` are the totals of all of them."""
         self.batches_in += batches
         self.records_in += records
         self.bytes_in += nbytes
@@ -83,22 +83,19 @@ class RedisStats:
         self.refusals: dict[str, int] = {}  # by the first word: MOVED, ASK, NOSCRIPT, TRYAGAIN, …
         self.connected = 0
         self.lost = 0
-        self.waits_short = 0
+        self.waits_short = 0  # waits that ended before enough replicas confirmed
         self.waits = Histogram()
 
     def write(self, text: Text) -> None:
-        """Append the metrics."""
-        text.counter(
-            "redbroker_redis_refusals_total",
-            "Calls that Redis redirected or rejected, by error.",
-            [(labelled(error=word), count) for word, count in list(self.refusals.items())],
-        )
+        """Append the metrics of the connections to Redis, and of the waits for replicas, to `text`."""
+        refusals = [(format_labels(error=error), count) for error, count in list(self.refusals.items())]
+        text.counter("redbroker_redis_refusals_total", "Calls that Redis redirected or rejected, by error.", refusals)
         text.counter("redbroker_redis_connections_opened_total", "Opened connections to Redis.", self.connected)
         text.counter("redbroker_redis_connections_lost_total", "Lost connections to Redis.", self.lost)
         text.histogram(
             "redbroker_replication_wait_seconds",
             "Duration of waits for replicas (acks=all).",
-            {"": self.waits.sample()},
+            {"": self.waits.to_sample()},
         )
         text.counter(
             "redbroker_replication_waits_short_total",
@@ -114,8 +111,8 @@ class Metrics:
         self.requests: dict[str, RequestStats] = {}
         self.topics: dict[str, TopicStats] = {}
         self.topics_max = topics_max
-        self.exists: Callable[[str], object] = lambda topic: True
-        self._changed = False
+        self.topic_exists: Callable[[str], object] = lambda topic: True
+        self._topics_may_be_deleted = False
         self.bytes_received = 0
         self.bytes_sent = 0
         self.connections_accepted = 0
@@ -137,89 +134,96 @@ class Metrics:
             ),
         }
 
-    def api(self, name: str) -> RequestStats:
-        """The stats of an API."""
-        stats = self.requests.get(name)
+    def get_request_stats(self, api_name: str) -> RequestStats:
+        """Return the stats of an API, which are created at their first use."""
+        stats = self.requests.get(api_name)
         if stats is None:
-            stats = self.requests[name] = RequestStats()
+            stats = RequestStats()
+            self.requests[api_name] = stats
         return stats
 
     def topic(self, name: str) -> TopicStats:
-        """The stats of a topic. All topics that exceed `topics_max` share one."""
+        """Return the stats of a topic, which are created at their first use.
+
+        At most `topics_max` topics have their own. All further ones share those with the label `OTHER_TOPICS`.
+        """
         stats = self.topics.get(name)
-        if stats is None:
-            if self._changed and len(self.topics) >= self.topics_max:
-                self._forget_deleted()
-            if len(self.topics) - (OTHER_TOPICS in self.topics) >= self.topics_max:
-                return self.topics.setdefault(OTHER_TOPICS, TopicStats())
-            stats = self.topics[name] = TopicStats()
+        if stats is not None:
+            return stats
+        if self._topics_may_be_deleted and len(self.topics) >= self.topics_max:
+            self._forget_deleted_topics()
+        topic_count = len(self.topics)
+        if OTHER_TOPICS in self.topics:
+            topic_count -= 1
+        if topic_count >= self.topics_max:
+            return self.topics.setdefault(OTHER_TOPICS, TopicStats())
+        stats = TopicStats()
+        self.topics[name] = stats
         return stats
 
-    def topics_changed(self) -> None:
-        """A topic may have been deleted, so that another one can have its place."""
-        self._changed = True
+    def note_topics_changed(self) -> None:
+        """Remember that a topic may have been deleted, so that its stats can make room for those of a new one."""
+        self._topics_may_be_deleted = True
 
-    def _forget_deleted(self) -> None:
-        self._changed = False
-        for name in [each for each in self.topics if each != OTHER_TOPICS and not self.exists(each)]:
+    def _forget_deleted_topics(self) -> None:
+        """Drop the stats of the topics that no longer exist."""
+        self._topics_may_be_deleted = False
+        deleted_names = [name for name in self.topics if name != OTHER_TOPICS and not self.topic_exists(name)]
+        for name in deleted_names:
             del self.topics[name]
 
-    def loop_delayed(self, seconds: float) -> None:
+    def observe_loop_lag(self, seconds: float) -> None:
         """Count a measured delay of the event loop."""
         self.loop_lag_s = seconds
         self.loop_lag.observe(seconds)
 
-    def closed(self, reason: str) -> None:
-        """Count a connection that this worker has closed. There are only a few reasons."""
+    def count_closed(self, reason: str) -> None:
+        """Count a connection that this worker has closed. `reason` becomes a label, so there must be only a few."""
         self.connections_closed[reason] = self.connections_closed.get(reason, 0) + 1
 
     def write(self, text: Text) -> None:
-        """Append all metrics."""
-        requests = list(self.requests.items())
-        text.counter(
-            "redbroker_requests_total",
-            "Answered requests.",
-            [
-                (labelled(api=name, error=error_name(code)), count)
-                for name, stats in requests
-                for code, count in list(stats.by_error.items())
-            ],
-        )
+        """Append all metrics of this object to `text`, and drop the stats of deleted topics."""
+        self._write_requests(text)
+        self._forget_deleted_topics()
+        self._write_topics(text)
+        closed = [(format_labels(reason=reason), count) for reason, count in list(self.connections_closed.items())]
+        text.counter("redbroker_connections_closed_total", "Client connections closed by the worker.", closed)
+        handshakes = [(format_labels(result=result), count) for result, count in list(self.tls_handshakes.items())]
+        text.counter("redbroker_tls_handshakes_total", "TLS handshakes of clients, by result.", handshakes)
         text.histogram(
-            "redbroker_request_seconds",
-            "Duration of requests.",
-            {labelled(api=name): stats.sample() for name, stats in requests},
+            "redbroker_event_loop_delay_seconds", "Delays of the event loop.", {"": self.loop_lag.to_sample()}
         )
-        self._forget_deleted()
-        topics = [(labelled(topic=name), stats) for name, stats in list(self.topics.items())]
-        for field, help_ in TOPIC_FAMILIES.items():
-            text.counter(
-                f"redbroker_topic_{field}_total", help_, [(labels, getattr(stats, field)) for labels, stats in topics]
-            )
-        text.counter(
-            "redbroker_connections_closed_total",
-            "Client connections closed by the worker.",
-            [(labelled(reason=reason), count) for reason, count in list(self.connections_closed.items())],
-        )
-        text.counter(
-            "redbroker_tls_handshakes_total",
-            "TLS handshakes of clients, by result.",
-            [(labelled(result=result), count) for result, count in list(self.tls_handshakes.items())],
-        )
-        text.histogram("redbroker_event_loop_delay_seconds", "Delays of the event loop.", {"": self.loop_lag.sample()})
-        for name, (help_, read) in self.counters.items():
-            text.counter(name, help_, read())
-        for name, (help_, read) in self.gauges.items():
-            text.gauge(name, help_, read())
+        for name, (help_text, read_value) in self.counters.items():
+            text.counter(name, help_text, read_value())
+        for name, (help_text, read_value) in self.gauges.items():
+            text.gauge(name, help_text, read_value())
+
+    def _write_requests(self, text: Text) -> None:
+        """Append the number of requests by API and error, and their durations by API."""
+        counts = []
+        durations = {}
+        for api_name, stats in list(self.requests.items()):
+            for error_code, count in list(stats.by_error.items()):
+                counts.append((format_labels(api=api_name, error=format_error_code(error_code)), count))
+            durations[format_labels(api=api_name)] = stats.to_sample()
+        text.counter("redbroker_requests_total", "Answered requests.", counts)
+        text.histogram("redbroker_request_seconds", "Duration of requests.", durations)
+
+    def _write_topics(self, text: Text) -> None:
+        """Append what was appended to and read from each topic."""
+        topics = [(format_labels(topic=name), stats) for name, stats in list(self.topics.items())]
+        for field, help_text in TOPIC_COUNTERS.items():
+            samples = [(labels, getattr(stats, field)) for labels, stats in topics]
+            text.counter(f"redbroker_topic_{field}_total", help_text, samples)
 
     def text(self) -> bytes:
-        """The metrics of this worker and its process, in Prometheus' text format."""
+        """Return the metrics of this worker and its process, in Prometheus' text format."""
         text = Text()
         self.write(text)
-        return text.encode() + process_text()
+        return text.encode() + render_process_metrics()
 
 
-TOPIC_FAMILIES = {
+TOPIC_COUNTERS = {
     "batches_in": "Appended record batches.",
     "records_in": "Appended records.",
     "bytes_in": "Bytes of appended record batches.",
@@ -228,8 +232,8 @@ TOPIC_FAMILIES = {
 }
 
 
-def process_text() -> bytes:
-    """CPU time, memory and open files of this process."""
+def render_process_metrics() -> bytes:
+    """Return the CPU time, memory and open files of this process, in Prometheus' text format."""
     from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 
     registry: Any = CollectorRegistry(auto_describe=False)
@@ -237,16 +241,17 @@ def process_text() -> bytes:
     return bytes(generate_latest(registry))
 
 
-def cumulative(buckets: list[int]) -> Iterator[tuple[str, float]]:
-    """The buckets as Prometheus has them: (upper bound, number of values up to it)."""
+def accumulate_buckets(buckets: list[int]) -> Iterator[tuple[str, float]]:
+    """Yield the buckets as Prometheus has them: (upper bound, number of values up to it)."""
+    bounds = (*map(str, LATENCY_BOUNDS_S), "+Inf")
     total = 0
-    for bound, count in zip((*map(str, LATENCY_BOUNDS_S), "+Inf"), buckets, strict=True):
+    for bound, count in zip(bounds, buckets, strict=True):
         total += count
         yield bound, total
 
 
-def error_name(code: int) -> str:
-    """The name of an error code, or the number if it is unknown."""
+def format_error_code(code: int) -> str:
+    """Return the name of an error code, or its number if it is unknown."""
     try:
         return ErrorCode(code).name
     except ValueError:

@@ -15,12 +15,14 @@ from collections.abc import Iterable, Mapping
 ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n"})
 Samples = Iterable[tuple[str, float]] | float
 """(formatted labels, value) for each series, or a single value without labels. Without any, nothing is written."""
+HistogramSample = tuple[Iterable[tuple[str, float]], float]
+"""The buckets of a histogram as (upper bound, cumulative count), and the sum of all values."""
 
 
-def labelled(**labels: object) -> str:
+def format_labels(**labels: object) -> str:
     """Format labels: `{topic="orders",partition="0"}`. Special characters are escaped."""
-    inner = [f'{name}="{str(value).translate(ESCAPES)}"' for name, value in labels.items()]
-    return "{" + ",".join(inner) + "}"
+    pairs = [f'{name}="{str(value).translate(ESCAPES)}"' for name, value in labels.items()]
+    return "{" + ",".join(pairs) + "}"
 
 
 class Text:
@@ -29,32 +31,34 @@ class Text:
     def __init__(self) -> None:
         self.lines: list[str] = []
 
-    def counter(self, name: str, text: str, samples: Samples) -> None:
+    def counter(self, name: str, help_text: str, samples: Samples) -> None:
         """Append a counter."""
-        self._family(name, "counter", text, samples)
+        self._append_family(name, "counter", help_text, samples)
 
-    def gauge(self, name: str, text: str, samples: Samples) -> None:
+    def gauge(self, name: str, help_text: str, samples: Samples) -> None:
         """Append a gauge."""
-        self._family(name, "gauge", text, samples)
+        self._append_family(name, "gauge", help_text, samples)
 
-    def _family(self, name: str, kind: str, text: str, samples: Samples) -> None:
-        pairs = samples if isinstance(samples, Iterable) else [("", samples)]
-        lines = [f"{name}{labels} {value}" for labels, value in pairs]
+    def _append_family(self, name: str, metric_type: str, help_text: str, samples: Samples) -> None:
+        """Append the header of a metric, and a line for each sample. Without samples, append nothing."""
+        series = samples if isinstance(samples, Iterable) else [("", samples)]
+        lines = [f"{name}{labels} {value}" for labels, value in series]
         if lines:
-            self.lines += (f"# HELP {name} {text}", f"# TYPE {name} {kind}", *lines)
+            self.lines += (f"# HELP {name} {help_text}", f"# TYPE {name} {metric_type}", *lines)
 
-    def histogram(self, name: str, text: str, samples: Mapping[str, tuple[Iterable[tuple[str, float]], float]]) -> None:
-        """Append a histogram: for each formatted labels, the cumulative counts by upper bound, and the sum."""
+    def histogram(self, name: str, help_text: str, samples: Mapping[str, HistogramSample]) -> None:
+        """Append a histogram. The keys of `samples` are formatted labels, or an empty string for no labels."""
         if not samples:
             return
-        self.lines += (f"# HELP {name} {text}", f"# TYPE {name} histogram")
+        self.lines += (f"# HELP {name} {help_text}", f"# TYPE {name} histogram")
         for labels, (buckets, total) in samples.items():
-            inner = f"{labels[1:-1]}," if labels else ""
+            other_labels = f"{labels[1:-1]}," if labels else ""  # without the braces
             count = 0.0
             for bound, count in buckets:
-                self.lines.append(f'{name}_bucket{{{inner}le="{bound}"}} {count}')
+                self.lines.append(f'{name}_bucket{{{other_labels}le="{bound}"}} {count}')
+            # The counts are cumulative, so that of the last bucket is the number of all values.
             self.lines += (f"{name}_sum{labels} {total}", f"{name}_count{labels} {count}")
 
     def encode(self) -> bytes:
-        """The text as bytes."""
+        """Return all lines as bytes, each with a newline."""
         return ("\n".join(self.lines) + "\n").encode() if self.lines else b""

@@ -15,7 +15,7 @@ import contextlib
 import enum
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import orjson
@@ -79,7 +79,7 @@ class PermissionType(enum.IntEnum):
 
 
 class AclBinding(NamedTuple):
-    """One ACL."""
+    """One ACL: it allows or denies a principal, from a host, an operation on the resources that `name` matches."""
 
     resource_type: ResourceType
     pattern_type: PatternType
@@ -91,18 +91,17 @@ class AclBinding(NamedTuple):
 
     def __str__(self) -> str:
         """Return for example "ALLOW User:alice READ on TOPIC orders* from *"."""
-        name = f"{self.name}*" if self.pattern_type is PatternType.PREFIXED else self.name
-        who = f"{self.permission.name} {self.principal}"
-        what = f"{self.operation.name} on {self.resource_type.name}"
-        return f"{who} {what} {name} from {self.host}"
+        pattern = f"{self.name}*" if self.pattern_type is PatternType.PREFIXED else self.name
+        resource = f"{self.resource_type.name} {pattern}"
+        return f"{self.permission.name} {self.principal} {self.operation.name} on {resource} from {self.host}"
 
     def pack(self) -> str:
-        """Return the ACL as text for Redis. Equal ACLs have equal texts."""
+        """Return the ACL as a string for Redis. Equal ACLs have equal strings."""
         return orjson.dumps(tuple(self)).decode()
 
     @classmethod
     def unpack(cls, packed: str | bytes) -> AclBinding:
-        """Return the ACL of this text. Raise ValueError if it is malformed."""
+        """Parse a string from `pack`. Raise ValueError if it is malformed."""
         fields = orjson.loads(packed)
         if not isinstance(fields, list):
             raise ValueError("an ACL is a list of its fields")
@@ -118,7 +117,10 @@ class AclBinding(NamedTuple):
         )
 
     def mistake(self) -> str | None:
-        """Return a sentence if the ACL is invalid. Kafka also stores ACLs for host names, which never match."""
+        """Return a sentence that says why the ACL is invalid, or None if it is valid.
+
+        Unlike Kafka, this rejects host names. Kafka stores such ACLs, but they never match.
+        """
         if self.resource_type is ResourceType.ANY:
             return "The resource type must not be ANY."
         if self.pattern_type not in (PatternType.LITERAL, PatternType.PREFIXED):
@@ -131,20 +133,20 @@ class AclBinding(NamedTuple):
             return "The resource name must not be empty. Use * for all resources."
         if self.resource_type is ResourceType.CLUSTER and self.name != CLUSTER_NAME:
             return f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}."
-        kind, colon, user = self.principal.partition(":")
-        if not (kind and colon and user):
+        principal_type, colon, user = self.principal.partition(":")
+        if not (principal_type and colon and user):
             return "The principal must have a type and a name, for example User:alice."
         if self.host != ANY_HOST and not is_address(self.host):
             return "The host must be an IP address, or * for all. Networks and host names are not supported."
         return None
 
 
-def unpack_acls(texts: Iterable[str]) -> dict[str, AclBinding | None]:
-    """Return the stored ACLs by their texts. None is a malformed one, perhaps of a newer version."""
-    acls: dict[str, AclBinding | None] = dict.fromkeys(texts)
-    for text in acls:
+def unpack_acls(packed_acls: Iterable[str]) -> dict[str, AclBinding | None]:
+    """Parse stored ACLs, and return them by their strings. A malformed one, perhaps of a newer version, is None."""
+    acls: dict[str, AclBinding | None] = dict.fromkeys(packed_acls)
+    for packed in acls:
         with contextlib.suppress(ValueError):
-            acls[text] = AclBinding.unpack(text)
+            acls[packed] = AclBinding.unpack(packed)
     return acls
 
 
@@ -184,73 +186,88 @@ class AclFilter(NamedTuple):
         return acl.name in (self.name, ANY_NAME)
 
 
-COUNT_BITS = 16
-"""The number of bits that count equal ACLs, which exist only if one address was written in several ways."""
+# The index keeps all ACLs of a pattern in one integer, their "sum". A sum is a row of counters: one for each operation
+# that is allowed, then one for each that is denied. An ACL is added or removed with + or -, and checked with &.
+
+COUNTER_BITS = 16
+"""The width of a counter. It counts equal ACLs, which exist only if one address was written in several ways."""
+FIRST_DENY_COUNTER = 16
+"""The counters of ACLs that deny follow those of ACLs that allow. All values of `Operation` are smaller."""
 
 
-def unit(operation: Operation, permission: PermissionType) -> int:
-    """Return the number of one ACL. Each operation and permission has its own bits in a sum of ACLs."""
-    return 1 << COUNT_BITS * (operation if permission is PermissionType.ALLOW else operation + 16)
+def encode_acl(operation: Operation, permission: PermissionType) -> int:
+    """Return what one ACL adds to a sum of ACLs: 1 in the counter for its operation and permission type."""
+    counter_index = operation if permission is PermissionType.ALLOW else FIRST_DENY_COUNTER + operation
+    return 1 << (COUNTER_BITS * counter_index)
 
 
-def mask(permission: PermissionType, *operations: Operation) -> int:
-    """Return the bits of the ACLs for these operations, or for all operations."""
-    return sum(unit(each, permission) for each in (Operation.ALL, *operations)) * ((1 << COUNT_BITS) - 1)
+def build_mask(permission: PermissionType, *operations: Operation) -> int:
+    """Return the bits that select, in a sum of ACLs, the counters for these operations and for `Operation.ALL`."""
+    lowest_bits = sum(encode_acl(operation, permission) for operation in (Operation.ALL, *operations))
+    full_counter = (1 << COUNTER_BITS) - 1
+    return lowest_bits * full_counter
 
 
-DENYING = {each: mask(PermissionType.DENY, each) for each in Operation}
+DENYING_BITS = {operation: build_mask(PermissionType.DENY, operation) for operation in Operation}
 """The bits of the ACLs that deny an operation."""
-ALLOWING = {each: mask(PermissionType.ALLOW, each) for each in Operation} | {
-    Operation.DESCRIBE: mask(
+ALLOWING_BITS = {operation: build_mask(PermissionType.ALLOW, operation) for operation in Operation} | {
+    Operation.DESCRIBE: build_mask(
         PermissionType.ALLOW, Operation.DESCRIBE, Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER
     ),
-    Operation.DESCRIBE_CONFIGS: mask(PermissionType.ALLOW, Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS),
+    Operation.DESCRIBE_CONFIGS: build_mask(PermissionType.ALLOW, Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS),
 }
 """The bits of the ACLs that allow an operation."""
 
-NEW_NAME = "\0"
+UNUSED_NAME = "\0"
 """No resource has a name with this character. It stands for any name without an ACL of its own."""
 
 
-class Patterns:
-    """The sum of the ACLs of each literal name and prefix.
+class PatternSums:
+    """An integer for each literal name and each prefix: the sum of its ACLs (`encode_acl`), or their number.
 
     A search costs one look into a dict, and another one for each length of a prefix.
     """
 
-    __slots__ = ("literals", "prefixes")
+    __slots__ = ("literals", "prefixes_by_length")
 
     def __init__(self) -> None:
         self.literals: dict[str, int] = {}
-        self.prefixes: dict[int, dict[str, int]] = {}
+        self.prefixes_by_length: dict[int, dict[str, int]] = {}
 
-    def add(self, pattern_type: PatternType, name: str, number: int) -> None:
-        """Add to the sum of a pattern. A pattern with the sum 0 is removed."""
-        literal = pattern_type is PatternType.LITERAL
-        sums = self.literals if literal else self.prefixes.setdefault(len(name), {})
-        sums[name] = sums.get(name, 0) + number
+    def add(self, pattern_type: PatternType, name: str, amount: int) -> None:
+        """Add an amount, which may be negative, to the sum of a pattern. Remove the pattern if its sum becomes 0."""
+        is_literal = pattern_type is PatternType.LITERAL
+        sums = self.literals if is_literal else self.prefixes_by_length.setdefault(len(name), {})
+        sums[name] = sums.get(name, 0) + amount
         if not sums[name]:
             del sums[name]
-            if not literal and not sums:
-                del self.prefixes[len(name)]
+            if not is_literal and not sums:
+                del self.prefixes_by_length[len(name)]
 
-    def matching(self, name: str) -> Iterator[tuple[str, int]]:
-        """Yield each pattern that matches a name, and its sum. A prefix ends with `*`."""
+    def find_matching(self, name: str) -> Iterator[tuple[str, int]]:
+        """Yield each pattern that matches the name of a resource, with its sum. A prefix is yielded as `prefix*`."""
         for literal in (name, ANY_NAME):
-            if number := self.literals.get(literal):
-                yield literal, number
-        for length, sums in self.prefixes.items():
-            if number := sums.get(name[:length]):
-                yield f"{name[:length]}*", number
+            if acl_sum := self.literals.get(literal):
+                yield literal, acl_sum
+        for length, sums in self.prefixes_by_length.items():
+            if acl_sum := sums.get(name[:length]):
+                yield f"{name[:length]}*", acl_sum
 
-    def examples(self, wanted: int) -> Iterator[str]:
-        """Yield a name for each pattern whose sum has one of the wanted bits. Only this pattern is about the name."""
-        yield from (NEW_NAME if name == ANY_NAME else name for name, number in self.literals.items() if number & wanted)
-        for sums in self.prefixes.values():
-            yield from (prefix + NEW_NAME for prefix, number in sums.items() if number & wanted)
+    def generate_example_names(self, mask: int) -> Iterator[str]:
+        """Yield a resource name for each pattern whose sum has a bit of `mask`.
+
+        The pattern matches its example, but no narrower pattern does.
+        """
+        for name, acl_sum in self.literals.items():
+            if acl_sum & mask:
+                yield UNUSED_NAME if name == ANY_NAME else name
+        for sums in self.prefixes_by_length.values():
+            for prefix, acl_sum in sums.items():
+                if acl_sum & mask:
+                    yield prefix + UNUSED_NAME
 
 
-CLIENTS_MAX = 10_000
+CACHED_CLIENTS_MAX = 10_000
 
 OPEN_BY_DEFAULT = frozenset({ResourceType.TOPIC, ResourceType.GROUP, ResourceType.TRANSACTIONAL_ID})
 """What `open_by_default` applies to. Apache Kafka also opens the cluster, and with it users, ACLs and quotas: each user
@@ -260,94 +277,108 @@ Transactional ids are open, because a producer with transactions needs one. Who 
 its transaction, but could delete its topics, too.
 """
 
-Key = tuple[ResourceType, str, str]
+RuleKey = tuple[ResourceType, str, str]
 """Type of resource, principal and host."""
+ClientRules = list[tuple[RuleKey, PatternSums]]
+"""The ACLs that apply to one client and type of resource: for its principal or all users, and its host or all hosts."""
 
 
 class AclRules:
-    """The index of all ACLs, which decides. Many ACLs cost no more than a few.
+    """An index of all ACLs, which decides whether a request is allowed. Many ACLs cost no more than a few.
 
     `open_by_default` is Kafka's `allow.everyone.if.no.acl.found`: a topic, group or transactional id is open to all
     until an ACL applies to it. The cluster never is.
     """
 
     def __init__(self, acls: Iterable[AclBinding] = (), *, open_by_default: bool = False) -> None:
-        self._acls: Counter[AclBinding] = Counter()  # two texts in Redis can mean the same ACL
+        self._copy_counts: Counter[AclBinding] = Counter()  # two strings in Redis can mean the same ACL
         self._snapshot: frozenset[AclBinding] | None = None
         self.open_by_default = open_by_default
-        self._rules: dict[Key, Patterns] = {}
-        self._clients: dict[Key, list[tuple[Key, Patterns]]] = {}
-        self._counts = {each: Patterns() for each in ResourceType}
-        self.change((), acls)
+        self._index: dict[RuleKey, PatternSums] = {}
+        self._client_rules_cache: dict[RuleKey, ClientRules] = {}
+        # How many ACLs each pattern has, of all principals. Only a resource without any is open by default.
+        self._acl_counts = {resource_type: PatternSums() for resource_type in ResourceType}
+        self.change(removed=(), added=acls)
 
     @property
     def acls(self) -> frozenset[AclBinding]:
         """All ACLs. Later changes do not affect the result."""
         if self._snapshot is None:
-            self._snapshot = frozenset(self._acls)
+            self._snapshot = frozenset(self._copy_counts)
         return self._snapshot
 
     def change(self, removed: Iterable[AclBinding], added: Iterable[AclBinding]) -> None:
-        """Remove ACLs that were added before, and add others."""
-        self._clients.clear()
+        """Remove ACLs that were added before, and add others. One that was added twice must be removed twice."""
+        self._client_rules_cache.clear()
         self._snapshot = None
-        for changed, sign in ((removed, -1), (added, 1)):
-            for acl in changed:
-                self._acls[acl] += sign
-                if not self._acls[acl]:
-                    del self._acls[acl]
-                elif sign < 0 or self._acls[acl] > 1:
-                    continue
-                kind, pattern_type, name, principal, host, operation, permission = acl
-                key = kind, principal, normal_address(host)
-                rules = self._rules.setdefault(key, Patterns())
-                rules.add(pattern_type, name, sign * unit(operation, permission))
-                if not (rules.literals or rules.prefixes):
-                    del self._rules[key]
-                self._counts[kind].add(pattern_type, name, sign)
+        for acl in removed:
+            self._copy_counts[acl] -= 1
+            if self._copy_counts[acl] == 0:
+                del self._copy_counts[acl]
+                self._update_index(acl, sign=-1)
+        for acl in added:
+            self._copy_counts[acl] += 1
+            if self._copy_counts[acl] == 1:
+                self._update_index(acl, sign=1)
 
-    def allows(self, principal: str, host: str, operation: Operation, kind: ResourceType, name: str) -> bool:
+    def _update_index(self, acl: AclBinding, sign: int) -> None:
+        """Add an ACL to the index if `sign` is 1, or remove it if `sign` is -1."""
+        key = acl.resource_type, acl.principal, normal_address(acl.host)
+        patterns = self._index.setdefault(key, PatternSums())
+        patterns.add(acl.pattern_type, acl.name, sign * encode_acl(acl.operation, acl.permission))
+        if not (patterns.literals or patterns.prefixes_by_length):
+            del self._index[key]
+        self._acl_counts[acl.resource_type].add(acl.pattern_type, acl.name, sign)
+
+    def allows(self, principal: str, host: str, operation: Operation, resource_type: ResourceType, name: str) -> bool:
         """Return True if the principal may do this with the resource, when it connects from this address."""
-        return self._allow(self._rules_of(principal, host, kind), operation, kind, name)
+        rules = self._find_client_rules(principal, host, resource_type)
+        return self._is_allowed(rules, operation, resource_type, name)
 
-    def allows_any(self, principal: str, host: str, operation: Operation, kind: ResourceType) -> bool:
+    def allows_any(self, principal: str, host: str, operation: Operation, resource_type: ResourceType) -> bool:
         """Return True if there can be a resource of this type with which the principal may do this.
 
-        One name for each pattern is enough: what denies this name also denies all others that the pattern matches.
+        It tries one example name for each pattern that allows the operation. That is enough: what denies this name
+        also denies all others that the pattern matches.
         """
-        rules = self._rules_of(principal, host, kind)
-        names = itertools.chain([NEW_NAME], *(patterns.examples(ALLOWING[operation]) for _, patterns in rules))
-        return any(self._allow(rules, operation, kind, name) for name in names)
+        rules = self._find_client_rules(principal, host, resource_type)
+        examples = [patterns.generate_example_names(ALLOWING_BITS[operation]) for _, patterns in rules]
+        names = itertools.chain([UNUSED_NAME], *examples)
+        return any(self._is_allowed(rules, operation, resource_type, name) for name in names)
 
-    def reason(self, principal: str, host: str, operation: Operation, kind: ResourceType, name: str) -> str:
+    def explain_denial(
+        self, principal: str, host: str, operation: Operation, resource_type: ResourceType, name: str
+    ) -> str:
         """Return why `allows` returns False, for the audit log."""
-        for (_, who, where), patterns in self._rules_of(principal, host, kind):
-            for pattern, number in patterns.matching(name):
-                if number & DENYING[operation]:
-                    return f"an ACL for {who} from {where} denies it on {pattern}"
+        for (_, acl_principal, acl_host), patterns in self._find_client_rules(principal, host, resource_type):
+            for pattern, acl_sum in patterns.find_matching(name):
+                if acl_sum & DENYING_BITS[operation]:
+                    return f"an ACL for {acl_principal} from {acl_host} denies it on {pattern}"
         return "no ACL allows it"
 
-    def _rules_of(self, principal: str, host: str, kind: ResourceType) -> list[tuple[Key, Patterns]]:
-        """Return the rules for this client. They are remembered, because a request may contain 100,000 names."""
-        client = kind, principal, host
-        found = self._clients.get(client)
-        if found is None:
-            keys = [(kind, who, where) for who in (principal, ANY_USER) for where in (normal_address(host), ANY_HOST)]
-            found = [(key, self._rules[key]) for key in keys if key in self._rules]
-            if len(self._clients) >= CLIENTS_MAX:
-                self._clients.clear()
-            self._clients[client] = found
-        return found
+    def _find_client_rules(self, principal: str, host: str, resource_type: ResourceType) -> ClientRules:
+        """Return the ACLs that apply to this client. They are cached, because a request may contain 100,000 names."""
+        cache_key = resource_type, principal, host
+        rules = self._client_rules_cache.get(cache_key)
+        if rules is None:
+            keys = itertools.product([resource_type], (principal, ANY_USER), (normal_address(host), ANY_HOST))
+            rules = [(key, self._index[key]) for key in keys if key in self._index]
+            if len(self._client_rules_cache) >= CACHED_CLIENTS_MAX:
+                self._client_rules_cache.clear()
+            self._client_rules_cache[cache_key] = rules
+        return rules
 
-    def _allow(
-        self, rules: Sequence[tuple[Key, Patterns]], operation: Operation, kind: ResourceType, name: str
-    ) -> bool:
-        found = 0
+    def _is_allowed(self, rules: ClientRules, operation: Operation, resource_type: ResourceType, name: str) -> bool:
+        """Return True if none of the rules denies the operation, and one allows it or the resource is open to all."""
+        matching_bits = 0
         for _, patterns in rules:
-            for _, number in patterns.matching(name):
-                found |= number
-        if found & DENYING[operation]:
+            for _, acl_sum in patterns.find_matching(name):
+                matching_bits |= acl_sum
+        if matching_bits & DENYING_BITS[operation]:
             return False
-        return bool(found & ALLOWING[operation]) or (
-            self.open_by_default and kind in OPEN_BY_DEFAULT and not any(self._counts[kind].matching(name))
-        )
+        if matching_bits & ALLOWING_BITS[operation]:
+            return True
+        if not self.open_by_default or resource_type not in OPEN_BY_DEFAULT:
+            return False
+        has_acls = any(self._acl_counts[resource_type].find_matching(name))
+        return not has_acls

@@ -8,16 +8,22 @@ from redbroker.security.scram import Mechanism
 
 
 def described(table: str, field: str, value: str | None) -> dict[str, str]:
-    """Return the details of one change of a stored field. `value` is None if the field was removed."""
-    removed = value is None
-    kind, _, rest = field.partition(":")
+    """Return the details for the audit log of one changed field in the table `users`, `acls` or `quotas`.
+
+    `value` is None if the field was removed.
+    """
     try:
         if table == "users":
-            change = "remove password" if removed else "set password"
-            return {"change": change, "user": rest, "mechanism": Mechanism(int(kind)).sasl_name}
+            mechanism_number, _, user = field.partition(":")
+            mechanism = Mechanism(int(mechanism_number))
+            change = "remove password" if value is None else "set password"
+            return {"change": change, "user": user, "mechanism": mechanism.sasl_name}
         if table == "acls":
-            return {"change": "remove ACL" if removed else "add ACL", "acl": str(AclBinding.unpack(field))}
+            change = "remove ACL" if value is None else "add ACL"
+            return {"change": change, "acl": str(AclBinding.unpack(field))}
+        quota_key, _, packed_entity = field.partition(":")
         change = "remove quota" if value is None else f"set quota to {float(value):.15g}"
-        return {"change": change, "quota": kind, "entity": str(QuotaEntity.unpack(rest))}
+        return {"change": change, "quota": quota_key, "entity": str(QuotaEntity.unpack(packed_entity))}
     except (ValueError, TypeError, LookupError):  # a newer version has stored it
-        return {"change": f"{'remove from' if removed else 'change'} {table}", "field": field}
+        change = f"remove from {table}" if value is None else f"change {table}"
+        return {"change": change, "field": field}

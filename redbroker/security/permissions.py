@@ -14,7 +14,7 @@ ERRORS = {
     ResourceType.CLUSTER: ErrorCode.CLUSTER_AUTHORIZATION_FAILED,
     ResourceType.TRANSACTIONAL_ID: ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 }
-"""The error for a client without a right, by the type of the resource."""
+"""The error for a client without a permission, by the type of the resource."""
 NAME_CHARACTERS_MAX = 249
 
 
@@ -56,15 +56,18 @@ class Permission(enum.Enum):
     __hash__ = object.__hash__  # that of enum.Enum is slow, and each request needs it
 
     def __str__(self) -> str:
-        """For example "DescribeConfigs Topic"."""
+        """Return for example "DescribeConfigs Topic"."""
         return " ".join(part.name.title().replace("_", "") for part in self.value)
 
     def missing(self, principal: str, name: str) -> str:
-        """Return the error message for a client without this right, with the command that adds it."""
+        """Return the error message for a principal without this permission on the resource `name`.
+
+        If possible, the message ends with the command that adds the permission.
+        """
         message = f"{principal} does not have the right {self}."
         if len(name) > NAME_CHARACTERS_MAX or "*" in name:  # the command reads it as a prefix, or rejects it
             return message
-        allowed, kind = (part.name.lower().replace("_", "-") for part in self.value)
-        resource = "--cluster" if kind == "cluster" else f"--{kind} {shlex.quote(name)}"
+        operation_name, type_name = (part.name.lower().replace("_", "-") for part in self.value)
+        resource_option = "--cluster" if type_name == "cluster" else f"--{type_name} {shlex.quote(name)}"
         user = shlex.quote(principal.removeprefix("User:"))
-        return f"{message} An administrator can add it: redbroker acl add {user} -o {allowed} {resource}"
+        return f"{message} An administrator can add it: redbroker acl add {user} -o {operation_name} {resource_option}"

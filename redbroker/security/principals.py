@@ -30,90 +30,112 @@ ENCODINGS = {0x0C: "utf-8", 0x13: "latin-1", 0x14: "latin-1", 0x16: "latin-1", 0
 """How Java decodes UTF8String, PrintableString, T61String, IA5String, GeneralString and BMPString."""
 
 RULE = re.compile(r"\s*(?:(DEFAULT)|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,|\Z)", re.DOTALL)
-REPLACEMENT = re.compile(r"\\(.)|\$(\d+)|([^\\$]+)", re.DOTALL)
+REPLACEMENT_PART = re.compile(r"\\(?P<escaped>.)|\$(?P<group>\d+)|(?P<literal>[^\\$]+)", re.DOTALL)
+"""An escaped character, the number of a group, or other characters."""
 PATTERN_BYTES_MAX = 1_048_576
+VERSION_TAG = 0xA0
+"""The DER tag of the optional first field of a certificate."""
+SPECIAL_CHARACTERS = ',=+<>#;"\\'
+"""Java escapes these everywhere in a name."""
 
 
 class NoPrincipalError(ValueError):
     """A certificate has no principal; the message has the reason."""
 
 
-def subject(certificate: bytes) -> str:
+def read_subject(certificate: bytes) -> str:
     """Return the subject of a certificate (DER) as Java writes it. Raises `NoPrincipalError` if that is impossible."""
     try:
-        parts = _values(x509.load_der_x509_certificate(certificate).tbs_certificate_bytes)
-    except ValueError as wrong:
-        raise NoPrincipalError(f"the client certificate cannot be decoded: {wrong}") from None
+        fields = _split_sequence(x509.load_der_x509_certificate(certificate).tbs_certificate_bytes)
+    except ValueError as error:
+        raise NoPrincipalError(f"the client certificate cannot be decoded: {error}") from None
     # RFC 5280, 4.1: [0] version (optional), serial number, signature, issuer, validity, subject, …
-    return distinguished_name(parts[5 if parts[0][0] == 0xA0 else 4])
+    has_version = fields[0][0] == VERSION_TAG
+    subject = fields[5] if has_version else fields[4]
+    return format_distinguished_name(subject)
 
 
-def distinguished_name(name: bytes) -> str:
-    """Return an X.501 name (DER) as Java writes it. Raises `NoPrincipalError` if a text is not valid in its encoding.
+def format_distinguished_name(name: bytes) -> str:
+    """Return an X.501 name (DER) as Java writes it, for example `CN=svc,O=Acme,C=DE`.
 
-    Java replaces invalid bytes, so that different names become equal.
+    Raises `NoPrincipalError` if a string is not valid in its encoding. Java replaces invalid bytes instead, so that
+    different names become equal.
     """
-    relative_names = [_values(each) for each in _values(name)]
-    return ",".join("+".join(map(_attribute, each)) for each in reversed(relative_names))
+    parts = []
+    for relative_name in reversed(_split_sequence(name)):
+        attributes = [_format_attribute(attribute) for attribute in _split_sequence(relative_name)]
+        parts.append("+".join(attributes))
+    return ",".join(parts)
 
 
-def _attribute(attribute: bytes) -> str:
-    _, identifier, value = _split(_split(attribute)[1])
-    number = _dotted(identifier)
-    keyword = KEYWORDS.get(number)
-    if keyword is None or value[0] not in ENCODINGS:
-        return f"{keyword or number}=#{value.hex()}"
+def _format_attribute(attribute: bytes) -> str:
+    """Return one attribute of a name (DER) as `CN=svc`. The value of an unknown type or encoding is `#` and hex."""
+    content, _ = _read_value(attribute)
+    encoded_identifier, value = _read_value(content)
+    identifier = _format_identifier(encoded_identifier)
+    keyword = KEYWORDS.get(identifier)
+    encoding = ENCODINGS.get(value[0])  # by the tag
+    if keyword is None or encoding is None:
+        return f"{keyword or identifier}=#{value.hex()}"
+    encoded_string, _ = _read_value(value)
     try:
-        return f"{keyword}={_escaped(_split(value)[1].decode(ENCODINGS[value[0]]))}"
+        string = encoded_string.decode(encoding)
     except UnicodeDecodeError:
         raise NoPrincipalError(f"{keyword} in the subject of the client certificate is not valid text") from None
+    return f"{keyword}={_escape(string)}"
 
 
-def _escaped(text: str) -> str:
+def _escape(string: str) -> str:
     """Escape as Java does: special characters everywhere, and spaces (and CR) at both ends."""
-    text = "".join("\\" + each if each in ',=+<>#;"\\' else each for each in text).replace("\0", "\\00")
-    start = text.lstrip(" \r")
-    middle = start.rstrip(" \r")
-    ends = text[: len(text) - len(start)], start[len(middle) :]
-    before, after = ("".join("\\" + each for each in end) for end in ends)
-    return before + middle + after
+    string = "".join("\\" + char if char in SPECIAL_CHARACTERS else char for char in string)
+    string = string.replace("\0", "\\00")
+    middle = string.strip(" \r")
+    start = len(string) - len(string.lstrip(" \r"))
+    end = start + len(middle)
+    leading = "".join("\\" + char for char in string[:start])
+    trailing = "".join("\\" + char for char in string[end:])
+    return leading + middle + trailing
 
 
 # --- DER: `x509` has already checked the structure of the certificate -----------------------------------------
 
 
-def _split(der: bytes) -> tuple[int, bytes, bytes]:
-    """Return the tag and the content of the first value, and the bytes behind it."""
+def _read_value(der: bytes) -> tuple[bytes, bytes]:
+    """Return the content of the first DER value, without its tag and length, and the bytes behind this value."""
     length = der[1]
-    begin = 2
-    if length & 0x80:
-        begin += length & 0x7F
-        length = int.from_bytes(der[2:begin])
-    return der[0], der[begin : begin + length], der[begin + length :]
+    start = 2
+    if length & 0x80:  # the long form: the other bits say how many bytes the length has
+        start += length & 0x7F
+        length = int.from_bytes(der[2:start])
+    end = start + length
+    return der[start:end], der[end:]
 
 
-def _values(der: bytes) -> list[bytes]:
-    """Return the values inside a SEQUENCE or SET, each with its tag and length."""
+def _split_sequence(der: bytes) -> list[bytes]:
+    """Return the values inside a DER SEQUENCE or SET, each with its tag and length."""
     values = []
-    rest = _split(der)[1]
-    while rest:
-        after = _split(rest)[2]
-        values.append(rest[: len(rest) - len(after)])
-        rest = after
+    unread, _ = _read_value(der)
+    while unread:
+        _, following = _read_value(unread)
+        values.append(unread[: len(unread) - len(following)])
+        unread = following
     return values
 
 
-def _dotted(identifier: bytes) -> str:
-    """Return an object identifier as numbers with dots (X.690, 8.19)."""
+def _format_identifier(identifier: bytes) -> str:
+    """Return an object identifier as numbers with dots, for example `2.5.4.3` (X.690, 8.19)."""
     numbers = []
     number = 0
     for byte in identifier:
-        number = number << 7 | byte & 0x7F
-        if not byte & 0x80:
+        number = (number << 7) | (byte & 0x7F)
+        is_last_byte = not byte & 0x80
+        if is_last_byte:
             numbers.append(number)
             number = 0
+    # The first two numbers are encoded as one: 40 * first + second.
     first = min(numbers[0] // 40, 2)
-    return ".".join(map(str, [first, numbers[0] - 40 * first, *numbers[1:]]))
+    second = numbers[0] - 40 * first
+    return ".".join(map(str, [first, second, *numbers[1:]]))
 
 
 # --- mapping rules --------------------------------------------------------------------------------------------
@@ -131,32 +153,36 @@ class PrincipalRules:
     """
 
     def __init__(self, rules: str) -> None:
-        self._rules: list[_Rule | None] = []
+        self._rules: list[_Rule | None] = []  # None is DEFAULT
         position = 0
         while position < len(rules) or not self._rules:
-            found = RULE.match(rules, position)
-            if not found:
+            match = RULE.match(rules, position)
+            if not match:
                 raise SettingsError(
                     f"tls_principal_mapping_rules: {rules[position:][:100].strip()!r} is not a rule; write"
                     " RULE:pattern/replacement/, RULE:pattern/replacement/L (or U), or DEFAULT."
                 )
-            default, pattern, replacement, case = found.groups()
+            default, pattern, replacement, case = match.groups()
             self._rules.append(None if default else _Rule(pattern, replacement, case))
-            position = found.end()
+            position = match.end()
 
-    def principal(self, name: str) -> str:
-        """Return the principal `User:…` of a certificate with this subject. Raises `NoPrincipalError` if none."""
+    def map_to_principal(self, subject: str) -> str:
+        """Return the principal `User:…` for the subject of a certificate, by the first rule that matches.
+
+        Raises `NoPrincipalError` if no rule matches, or if the result is empty.
+        """
         for rule in self._rules:
-            mapped = rule.apply(name) if rule else name
-            if mapped:
-                return f"User:{mapped}"
-            if mapped is not None:
+            name = subject if rule is None else rule.apply(subject)
+            if name is None:
+                continue
+            if not name:
                 raise NoPrincipalError("the client certificate has no subject, or a rule maps it to an empty name")
-        raise NoPrincipalError(f"no rule in tls_principal_mapping_rules matches the whole subject {name[:200]!r}")
+            return f"User:{name}"
+        raise NoPrincipalError(f"no rule in tls_principal_mapping_rules matches the whole subject {subject[:200]!r}")
 
 
 class _Rule:
-    """One `RULE:…`. The replacement is a list of texts and group numbers."""
+    """One `RULE:pattern/replacement/case`. The constructor raises `SettingsError` if it is invalid."""
 
     def __init__(self, pattern: str, replacement: str, case: str) -> None:
         options = re2.Options()
@@ -164,27 +190,45 @@ class _Rule:
         options.max_mem = PATTERN_BYTES_MAX
         try:
             self._pattern = re2.compile(pattern, options)
-        except re2.error as wrong:
-            why = wrong.args[0].decode(errors="replace") if wrong.args else "?"
+        except re2.error as error:
+            reason = error.args[0].decode(errors="replace") if error.args else "?"
             raise SettingsError(
-                f"tls_principal_mapping_rules: {pattern!r} is not a valid RE2 pattern: {why}."
+                f"tls_principal_mapping_rules: {pattern!r} is not a valid RE2 pattern: {reason}."
             ) from None
-        self._parts: list[str | int] = []
-        position = 0
-        while position < len(replacement):
-            found = REPLACEMENT.match(replacement, position)
-            if not found or int(found[2] or 0) > self._pattern.groups:
-                raise SettingsError(
-                    f"tls_principal_mapping_rules: in {replacement!r}, each $ needs the number of a group of"
-                    rf" {pattern!r}; write \$ for the character."
-                )
-            self._parts.append(int(found[2]) if found[2] else found[1] or found[3])
-            position = found.end()
-        self._case = {"L": str.lower, "U": str.upper}.get(case, str)
+        self._replacement_parts = _parse_replacement(replacement, pattern, self._pattern.groups)
+        self._change_case = {"L": str.lower, "U": str.upper}.get(case, str)
 
     def apply(self, name: str) -> str | None:
         """Return the new name, or None if the pattern does not match the whole name."""
-        found = self._pattern.fullmatch(name)
-        if not found:
+        match = self._pattern.fullmatch(name)
+        if not match:
             return None
-        return self._case("".join(part if isinstance(part, str) else found[part] or "" for part in self._parts))
+        new_name = ""
+        for part in self._replacement_parts:
+            if isinstance(part, str):
+                new_name += part
+            else:
+                new_name += match[part] or ""
+        return self._change_case(new_name)
+
+
+def _parse_replacement(replacement: str, pattern: str, group_count: int) -> list[str | int]:
+    """Split the replacement of a rule into literal strings and the numbers of groups: `$1-x` is `[1, "-x"]`.
+
+    Raises `SettingsError` if it is malformed, or refers to a group that `pattern` does not have.
+    """
+    parts: list[str | int] = []
+    position = 0
+    while position < len(replacement):
+        match = REPLACEMENT_PART.match(replacement, position)
+        if not match or int(match["group"] or 0) > group_count:
+            raise SettingsError(
+                f"tls_principal_mapping_rules: in {replacement!r}, each $ needs the number of a group of"
+                rf" {pattern!r}; write \$ for the character."
+            )
+        if match["group"]:
+            parts.append(int(match["group"]))
+        else:
+            parts.append(match["escaped"] or match["literal"])
+        position = match.end()
+    return parts

@@ -6,7 +6,7 @@ with one request, and then pause until it is paid back.
 Apache Kafka computes the pause from the rate of the last 11 seconds. With 20 connections, that allows 123 % of the
 quota, in bursts of 10 seconds. So Kafka itself uses a balance for new quotas (KIP-599), and RedBroker for all.
 
-The workers exchange their `demand`, and each takes its `fair_part` of the quota. The parts add up to the quota.
+The workers exchange their demands, and each takes a part of the quota (`fair_part`). The parts add up to the quota.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ PAUSE_S_MAX = 30.0
 class Allowance:
     """What the clients that share a quota may use on one worker. Amounts are bytes, partitions, or the like.
 
-    `rate` is the quota per second, and `part` what this worker may use of it. With `workers`, a waiting client can
-    count on an even part, because the next exchange provides it.
+    `rate` is the quota per second, and `part` what this worker may use of it. `even_part` is the rate divided among all
+    `workers`. A client that pauses can count on that much, because the next exchange of demands provides it.
     """
 
     __slots__ = (
         "_balance",
         "_exchanged_s",
-        "_updated_s",
+        "_paused_until_s",
+        "_refilled_s",
         "_used",
-        "_waited",
-        "_waits_until_s",
+        "_was_pausing",
         "burst_s",
-        "even",
+        "even_part",
         "part",
         "rate",
     )
@@ -47,73 +47,83 @@ class Allowance:
     def __init__(self, rate: float, part: float, workers: int, burst_s: float, now_s: float) -> None:
         self.rate = rate
         self.part = part
-        self.even = rate / workers
+        self.even_part = rate / workers
         self.burst_s = burst_s
         self._balance = part * burst_s
         self._used = 0.0
-        self._updated_s = now_s
+        self._refilled_s = now_s
         self._exchanged_s = now_s
-        self._waits_until_s = -math.inf  # a client keeps its pause, also if the part grows meanwhile
-        self._waited = False  # at the last exchange
+        self._paused_until_s = -math.inf  # a client keeps its pause, also if the part grows meanwhile
+        self._was_pausing = False  # whether clients had to pause at the last exchange of demands
 
     def use(self, amount: float, now_s: float) -> float:
-        """Subtract an amount. Return for how many seconds the client must then pause, or 0."""
+        """Subtract an amount from the balance. Return for how many seconds the client must then pause, or 0."""
         self._used += amount
-        self._update(now_s)
+        self._refill(now_s)
         self._balance -= amount
-        return 0.0 if self._balance >= 0 else self._wait_s(now_s)
+        return 0.0 if self._balance >= 0 else self._begin_pause(now_s)
 
-    def pause_s(self, now_s: float) -> float:
+    def compute_pause_s(self, now_s: float) -> float:
         """Return the seconds until the balance is paid back, or 0 if clients may continue."""
-        self._update(now_s)
-        return 0.0 if self._balance >= 0 else self._wait_s(now_s)
+        self._refill(now_s)
+        return 0.0 if self._balance >= 0 else self._begin_pause(now_s)
 
-    def demand(self, now_s: float) -> float:
-        """Return the use per second since the last call, or infinity if clients have to pause."""
-        self._update(now_s)
-        self._waited = self._balance < 0 or self._waits_until_s > now_s - RETURN_S
-        demand = math.inf if self._waited else self._used / max(now_s - self._exchanged_s, 0.001)
+    def take_demand(self, now_s: float) -> float:
+        """Return the use per second since the last call, or infinity if clients have to pause. Begin to count anew."""
+        self._refill(now_s)
+        self._was_pausing = self._balance < 0 or self._paused_until_s > now_s - RETURN_S
+        elapsed_s = max(now_s - self._exchanged_s, 0.001)
+        demand = math.inf if self._was_pausing else self._used / elapsed_s
         self._used = 0.0
         self._exchanged_s = now_s
         return demand
 
-    def share(self, part: float, workers: int, now_s: float) -> None:
-        """Use another part of the quota from now on."""
-        self._update(now_s)
+    def set_part(self, part: float, workers: int, now_s: float) -> None:
+        """Use another part of the quota from now on. `workers` is the number of workers that share the quota."""
+        self._refill(now_s)
         self.part = part
-        self.even = self.rate / workers
+        self.even_part = self.rate / workers
 
-    def idle(self, now_s: float) -> bool:
-        """Return True if it was not used since the last exchange, and a new one would allow the same."""
-        self._update(now_s)
-        return not self._used and self._balance >= self.part * self.burst_s and self._waits_until_s < now_s
+    def is_idle(self, now_s: float) -> bool:
+        """Return True if nothing was used since the last exchange, the balance is full, and no client pauses.
 
-    def _wait_s(self, now_s: float) -> float:
-        pause_s = -self._balance / max(self.part, self.even)
-        if not self._waited:
-            pause_s = min(pause_s, max(-self._balance / self.rate, FIRST_PAUSE_S))
-        self._waits_until_s = max(self._waits_until_s, now_s + min(pause_s, PAUSE_S_MAX))
+        A new `Allowance` would then allow the same, so this one can be dropped.
+        """
+        self._refill(now_s)
+        return not self._used and self._balance >= self.part * self.burst_s and self._paused_until_s < now_s
+
+    def _begin_pause(self, now_s: float) -> float:
+        """Return the seconds until the negative balance is paid back, and remember that a client pauses so long."""
+        debt = -self._balance
+        pause_s = debt / max(self.part, self.even_part)
+        if not self._was_pausing:
+            # The other workers do not know this demand yet. After the next exchange, this one may have the whole rate.
+            first_pause_s_max = max(debt / self.rate, FIRST_PAUSE_S)
+            pause_s = min(pause_s, first_pause_s_max)
+        self._paused_until_s = max(self._paused_until_s, now_s + min(pause_s, PAUSE_S_MAX))
         return pause_s
 
-    def _update(self, now_s: float) -> None:
-        part = self.part
-        balance = self._balance + self.part * (now_s - self._updated_s)
-        self._balance = min(balance, part * self.burst_s)
-        self._updated_s = now_s
+    def _refill(self, now_s: float) -> None:
+        """Add what has accrued since the last refill to the balance, up to the amount for `burst_s`."""
+        accrued = self.part * (now_s - self._refilled_s)
+        self._balance = min(self._balance + accrued, self.part * self.burst_s)
+        self._refilled_s = now_s
 
 
-def fair_part(rate: float, own: float, others: Iterable[float], workers: int) -> float:
-    """Return the part of a quota for a worker with the demand `own`. `others` are the demands of other workers.
+def fair_part(rate: float, own_demand: float, other_demands: Iterable[float], workers: int) -> float:
+    """Return the part of the quota `rate` that a worker with `own_demand` may use per second.
 
     A worker with a low demand gets it. The others share the rest evenly. What is not needed is spread over all
     `workers`, also those without demand.
     """
-    demands = sorted((own, *others))
-    rest = rate
-    part = 0.0
+    demands = sorted((own_demand, *other_demands))
+    unassigned = rate
     for index, demand in enumerate(demands):
-        part = min(demand, rest / (len(demands) - index))
-        rest -= part
-        if demand == own:
+        workers_left = len(demands) - index
+        part = min(demand, unassigned / workers_left)
+        unassigned -= part
+        if demand == own_demand:
             own_part = part
-    return max(own_part + max(0.0, rest) / workers, UNUSED_SHARE * rate / workers)
+    spare_part = max(0.0, unassigned) / workers
+    part_min = UNUSED_SHARE * rate / workers
+    return max(own_part + spare_part, part_min)

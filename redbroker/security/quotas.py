@@ -16,6 +16,7 @@ import contextlib
 import json
 import math
 from collections.abc import Mapping
+from itertools import chain
 from typing import Final, NamedTuple, TypeVar
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -34,7 +35,7 @@ CONNECTIONS: Final = "connection_creation_rate"
 
 CLIENT_KEYS = frozenset({PRODUCER_BYTES, CONSUMER_BYTES, REQUEST_TIME, MUTATIONS})
 IP_KEYS = frozenset({CONNECTIONS})
-WHOLE_NUMBERS = frozenset({PRODUCER_BYTES, CONSUMER_BYTES, CONNECTIONS})
+INTEGER_KEYS = frozenset({PRODUCER_BYTES, CONSUMER_BYTES, CONNECTIONS})
 CLIENT_ID_MAX = 255
 """Only these characters of a client id count. Clients choose it, and workers keep it."""
 DEFAULT: Final = ""
@@ -49,38 +50,41 @@ class QuotaEntity(NamedTuple):
     ip: str | None = None
 
     def __str__(self) -> str:
-        """For example `user=alice client-id=*`."""
-        return " ".join(f"{kind}={name or '*'}" for kind, name in names_of(self).items())
+        """Return for example `user=alice client-id=*`."""
+        return " ".join(f"{entity_type}={name or '*'}" for entity_type, name in names_of(self).items())
 
     def pack(self) -> str:
-        """Return the entity as text for storage."""
+        """Return the entity as a string for Redis."""
         return json.dumps(self, ensure_ascii=False, separators=(",", ":"))
 
     @classmethod
     def unpack(cls, stored: str) -> QuotaEntity:
-        """Return the entity of this text."""
+        """Parse a string from `pack`. Raise ValueError or TypeError if it is malformed."""
         return cls(*json.loads(stored))
 
 
 Quotas = Mapping[QuotaEntity, Mapping[str, float]]
 Changes = dict[tuple[QuotaEntity, str], float | None]
-"""New values of quotas; None removes one."""
+"""New values of quotas, by entity and type of quota. None removes one."""
 
 
 def pack_quotas(changes: Changes) -> dict[str, str | None]:
-    """Return changes as fields and values for storage."""
-    return {
-        f"{key}:{entity.pack()}": None if value is None else repr(value) for (entity, key), value in changes.items()
-    }
+    """Return changes of quotas as fields and values for Redis. The value None removes a field."""
+    fields: dict[str, str | None] = {}
+    for (entity, key), value in changes.items():
+        fields[f"{key}:{entity.pack()}"] = None if value is None else repr(value)
+    return fields
 
 
 def unpack_quotas(fields: Mapping[str, bytes]) -> Quotas:
-    """Return the stored quotas, without malformed ones, which a newer version may have stored."""
+    """Parse the quotas in Redis. Skip malformed ones, which a newer version may have stored."""
     quotas: dict[QuotaEntity, dict[str, float]] = {}
     for field, value in fields.items():
-        key, _, entity = field.partition(":")
+        key, _, packed_entity = field.partition(":")
         with contextlib.suppress(TypeError, ValueError):
-            quotas.setdefault(QuotaEntity.unpack(entity), {})[key] = float(value)
+            rate = float(value)
+            entity = QuotaEntity.unpack(packed_entity)
+            quotas.setdefault(entity, {})[key] = rate
     return quotas
 
 
@@ -96,29 +100,35 @@ class QuotaTable:
 
     def __init__(self, quotas: Quotas) -> None:
         self._quotas = quotas
-        self.keys = frozenset(key for values in quotas.values() for key in values)
-        """The types with at least one quota."""
+        self.keys = frozenset(chain.from_iterable(quotas.values()))
+        """The types of quota, such as `producer_byte_rate`, that are set for at least one entity."""
 
     def limit(self, key: str, user: str, client_id: str) -> Limit | None:
-        """Return the quota of a type that applies to a client, or None. `user` is a principal without "User:"."""
-        both = QuotaEntity(user, client_id)
-        user_only = QuotaEntity(user)
-        for entity, shared_by in (
-            (both, both),
-            (QuotaEntity(user, DEFAULT), both),
+        """Return the most specific quota of the type `key` that applies to a client, or None.
+
+        `user` is a principal without "User:".
+        """
+        user_and_client = QuotaEntity(user=user, client_id=client_id)
+        user_only = QuotaEntity(user=user)
+        client_only = QuotaEntity(client_id=client_id)
+        # In Kafka's order of precedence: for whom the quota is set, and who then shares it.
+        candidates = (
+            (user_and_client, user_and_client),
+            (QuotaEntity(user=user, client_id=DEFAULT), user_and_client),
             (user_only, user_only),
-            (QuotaEntity(DEFAULT, client_id), both),
-            (QuotaEntity(DEFAULT, DEFAULT), both),
-            (QuotaEntity(DEFAULT), user_only),
-            (QuotaEntity(None, client_id), QuotaEntity(None, client_id)),
-            (QuotaEntity(None, DEFAULT), QuotaEntity(None, client_id)),
-        ):
+            (QuotaEntity(user=DEFAULT, client_id=client_id), user_and_client),
+            (QuotaEntity(user=DEFAULT, client_id=DEFAULT), user_and_client),
+            (QuotaEntity(user=DEFAULT), user_only),
+            (client_only, client_only),
+            (QuotaEntity(client_id=DEFAULT), client_only),
+        )
+        for entity, shared_by in candidates:
             rate = self._quotas.get(entity, {}).get(key)
             if rate is not None:
                 return Limit(shared_by, rate)
         return None
 
-    def connections(self, ip: str) -> Limit | None:
+    def find_connection_limit(self, ip: str) -> Limit | None:
         """Return the quota for new connections from an address, or None."""
         address = QuotaEntity(ip=normal_address(ip))
         for entity in (address, QuotaEntity(ip=DEFAULT)):
@@ -130,17 +140,18 @@ class QuotaTable:
 
 def check_quota(entity: QuotaEntity, key: str, value: float) -> None:
     """Raise INVALID_REQUEST if the entity cannot have this quota. The rules are those of Apache Kafka 4.4."""
-    if key not in (CLIENT_KEYS if entity.ip is None else IP_KEYS):
-        raise _invalid(f"Invalid configuration key {key[:100]}")
+    valid_keys = CLIENT_KEYS if entity.ip is None else IP_KEYS
+    if key not in valid_keys:
+        raise _make_invalid_request(f"Invalid configuration key {key[:100]}")
     if not math.isfinite(value):
-        raise _invalid(f"Quota {key} must be a finite number")
+        raise _make_invalid_request(f"Quota {key} must be a finite number")
     if value <= 0:
-        raise _invalid(f"Quota {key} must be greater than 0")
-    if key in WHOLE_NUMBERS:
+        raise _make_invalid_request(f"Quota {key} must be greater than 0")
+    if key in INTEGER_KEYS:
         if value != int(value):
-            raise _invalid(f"{key} cannot be a fractional value.")
+            raise _make_invalid_request(f"{key} cannot be a fractional value.")
         if value >= 2**63:
-            raise _invalid(f"Proposed value for {key} is too large for a LONG.")
+            raise _make_invalid_request(f"Proposed value for {key} is too large for a LONG.")
 
 
 def entity_of(names: Mapping[str, str | None]) -> QuotaEntity:
@@ -149,20 +160,22 @@ def entity_of(names: Mapping[str, str | None]) -> QuotaEntity:
     Raises INVALID_REQUEST if it is not valid. Unlike Kafka, an IP entity must be an address, not a host name.
     """
     if not names:
-        raise _invalid("Invalid empty client quota entity")
-    for kind, name in names.items():
-        if kind not in KINDS:
-            raise _invalid(f"Unhandled client quota entity type: {kind[:100]}")
+        raise _make_invalid_request("Invalid empty client quota entity")
+    for entity_type, name in names.items():
+        if entity_type not in KINDS:
+            raise _make_invalid_request(f"Unhandled client quota entity type: {entity_type[:100]}")
         if name == "":
-            raise _invalid(f"Empty {kind} not supported")
-        if kind == "client-id" and name is not None and len(name) > CLIENT_ID_MAX:
-            raise _invalid(f"A client-id with a quota can have at most {CLIENT_ID_MAX} characters.")
+            raise _make_invalid_request(f"Empty {entity_type} not supported")
+        if entity_type == "client-id" and name is not None and len(name) > CLIENT_ID_MAX:
+            raise _make_invalid_request(f"A client-id with a quota can have at most {CLIENT_ID_MAX} characters.")
     if "ip" in names and len(names) > 1:
-        raise _invalid("Invalid quota entity combination, IP entity should not be combined with User or ClientId")
-    fields = {KINDS[kind]: DEFAULT if name is None else name for kind, name in names.items()}
+        raise _make_invalid_request(
+            "Invalid quota entity combination, IP entity should not be combined with User or ClientId"
+        )
+    fields = {KINDS[entity_type]: DEFAULT if name is None else name for entity_type, name in names.items()}
     if ip := fields.get("ip"):
         if not is_address(ip):
-            raise _invalid(f"{ip[:100]} is not a valid IP address.")
+            raise _make_invalid_request(f"{ip[:100]} is not a valid IP address.")
         fields["ip"] = normal_address(ip)
     return QuotaEntity(**fields)
 
@@ -172,9 +185,16 @@ KINDS = {"user": "user", "client-id": "client_id", "ip": "ip"}
 
 
 def names_of(entity: QuotaEntity) -> dict[str, str | None]:
-    """Return Kafka's types and names of an entity. The opposite of `entity_of`."""
-    fields = {kind: getattr(entity, field) for kind, field in KINDS.items()}
-    return {kind: name or None for kind, name in fields.items() if name is not None}
+    """Return the names of an entity by Kafka's types, as in `{"user": "alice", "client-id": None}`.
+
+    None is a default. Types that the entity does not have are left out. `entity_of` does the opposite.
+    """
+    names: dict[str, str | None] = {}
+    for entity_type, field in KINDS.items():
+        name = getattr(entity, field)
+        if name is not None:
+            names[entity_type] = name or None
+    return names
 
 
 KAFKA_ORDER = ("client-id", "user", "ip", PRODUCER_BYTES, CONSUMER_BYTES, MUTATIONS, REQUEST_TIME)
@@ -184,9 +204,11 @@ KAFKA_ORDER_OF_FEW = ("client-id", "user", "ip", CONSUMER_BYTES, MUTATIONS, REQU
 
 def in_kafka_order(values: Mapping[str, T]) -> list[tuple[str, T]]:
     """Return the names of an entity, or its quotas, in the order of Kafka's responses. Clients compare these lists."""
-    known = [(key, values[key]) for key in (KAFKA_ORDER if len(values) > 3 else KAFKA_ORDER_OF_FEW) if key in values]
-    return known + [each for each in values.items() if each[0] not in KAFKA_ORDER]
+    order = KAFKA_ORDER if len(values) > 3 else KAFKA_ORDER_OF_FEW
+    ordered_items = [(key, values[key]) for key in order if key in values]
+    unknown_items = [(key, value) for key, value in values.items() if key not in KAFKA_ORDER]
+    return ordered_items + unknown_items
 
 
-def _invalid(message: str) -> KafkaError:
+def _make_invalid_request(message: str) -> KafkaError:
     return KafkaError(ErrorCode.INVALID_REQUEST, message)

@@ -30,7 +30,7 @@ ITERATIONS_NEW = ITERATIONS_MAX
 """For new passwords. Compared with the least, a login takes clients 10 to 50 ms longer, and guesses at stolen hashes
 cost four times as much."""
 SALT_BYTES = 32
-ALPHABET = b"0123456789abcdefghijklmnopqrstuvwxyz"
+SALT_ALPHABET = b"0123456789abcdefghijklmnopqrstuvwxyz"
 MESSAGE_BYTES_MAX = 8_192
 
 NONCE = r"[!-+\--~]+"
@@ -54,7 +54,7 @@ class Mechanism(enum.IntEnum):
 
     @property
     def sasl_name(self) -> str:
-        """For example "SCRAM-SHA-256"."""
+        """The name in SASL, for example "SCRAM-SHA-256"."""
         return self.name.replace("_", "-")
 
     @property
@@ -77,15 +77,15 @@ class ScramCredential(NamedTuple):
     server_key: bytes
 
     def pack(self) -> str:
-        """Return the credential as text, for Redis."""
-        keys = (self.salt, self.stored_key, self.server_key)
-        return ",".join([str(self.iterations), *(b64encode(key).decode() for key in keys)])
+        """Return the credential as a string for Redis: the iterations, then the salt and both keys in base64."""
+        encoded = [b64encode(value).decode() for value in (self.salt, self.stored_key, self.server_key)]
+        return ",".join([str(self.iterations), *encoded])
 
     @classmethod
     def unpack(cls, packed: bytes) -> ScramCredential:
         """Return the credential that `pack` has packed. Raise ValueError for anything else.
 
-        A later version may have appended a condition, so a longer text must not be accepted.
+        A later version may have appended a condition, so a longer string must not be accepted.
         """
         iterations, *keys = packed.split(b",")
         salt, stored_key, server_key = (b64decode(key, validate=True) for key in keys)
@@ -103,17 +103,19 @@ def derive(
     mechanism: Mechanism, password: str, iterations: int = ITERATIONS_MIN, salt: bytes | None = None
 ) -> ScramCredential:
     """Return the credential of a password. This takes some ms. Without `salt`, a random one is used."""
-    salt = secrets.token_bytes(SALT_BYTES) if salt is None else salt
-    salted = hashlib.pbkdf2_hmac(mechanism.hash_name, password.encode(), salt, iterations)
-    return from_salted_password(mechanism, salted, iterations, salt)
+    if salt is None:
+        salt = secrets.token_bytes(SALT_BYTES)
+    salted_password = hashlib.pbkdf2_hmac(mechanism.hash_name, password.encode(), salt, iterations)
+    return from_salted_password(mechanism, salted_password, iterations, salt)
 
 
-def from_salted_password(mechanism: Mechanism, salted: bytes, iterations: int, salt: bytes) -> ScramCredential:
+def from_salted_password(mechanism: Mechanism, salted_password: bytes, iterations: int, salt: bytes) -> ScramCredential:
     """Return the credential of a password that a client has salted and hashed (KIP-554)."""
     hash_name = mechanism.hash_name
-    client_key = hmac.digest(salted, b"Client Key", hash_name)
+    client_key = hmac.digest(salted_password, b"Client Key", hash_name)
     stored_key = hashlib.new(hash_name, client_key).digest()
-    return ScramCredential(salt, iterations, stored_key, hmac.digest(salted, b"Server Key", hash_name))
+    server_key = hmac.digest(salted_password, b"Server Key", hash_name)
+    return ScramCredential(salt, iterations, stored_key, server_key)
 
 
 def matches(mechanism: Mechanism, credential: ScramCredential, password: str) -> bool:
@@ -122,142 +124,160 @@ def matches(mechanism: Mechanism, credential: ScramCredential, password: str) ->
     return hmac.compare_digest(derived.stored_key, credential.stored_key)
 
 
-class Form(NamedTuple):
+class CredentialForm(NamedTuple):
     """What clients can find out about a credential without its password: how long a check takes, and the salt's kind.
 
-    Apache Kafka's tools create salts that are `text`: 24 to 26 letters and digits.
+    A user that does not exist gets a decoy credential of the same form as existing users, so that clients cannot
+    find out which users exist.
     """
 
     mechanism: Mechanism
     iterations: int = ITERATIONS_MIN
     salt_bytes: int = SALT_BYTES
-    text: bool = False
+    has_alphanumeric_salt: bool = False
+    """Apache Kafka's tools create salts of 24 to 26 letters and digits."""
 
     @classmethod
-    def of(cls, mechanism: Mechanism, credential: ScramCredential) -> Form:
+    def from_credential(cls, mechanism: Mechanism, credential: ScramCredential) -> CredentialForm:
         """Return the form of a credential."""
         return cls(mechanism, credential.iterations, len(credential.salt), credential.salt.isalnum())
 
 
-def likely_form(forms: Mapping[Form, int], secret: bytes, name: str) -> Form:
-    """Return the form that a user has who does not exist. `forms` contains how many users have each form.
+def choose_decoy_form(user_counts: Mapping[CredentialForm, int], secret: bytes, name: str) -> CredentialForm:
+    """Return the form for the decoy credential of the unknown user `name`. `user_counts` has the users of each form.
 
-    So an unknown user looks like any other. It keeps its form for as long as possible when the numbers change
-    (rendezvous hashing).
+    The more users have a form, the more names get it, so an unknown user looks like any other. A name keeps its form
+    for as long as possible when the counts change (weighted rendezvous hashing).
     """
 
-    def rank(form: Form) -> float:
+    def compute_score(form: CredentialForm) -> float:
         digest = hmac.digest(secret, f"form:{tuple(form)}:{name}".encode(), "sha256")
-        return math.log((int.from_bytes(digest[:6], "big") + 1) / (1 << 48)) / forms[form]
+        random_fraction = (int.from_bytes(digest[:6], "big") + 1) / (1 << 48)  # above 0, up to 1
+        return math.log(random_fraction) / user_counts[form]
 
-    return max(forms, key=rank)
+    return max(user_counts, key=compute_score)
 
 
-def decoy(form: Form, secret: bytes, name: str) -> ScramCredential:
-    """Return the credential of a user that does not exist. No password matches it.
+def make_decoy(form: CredentialForm, secret: bytes, name: str) -> ScramCredential:
+    """Return a credential for a user that does not exist. No password matches it.
 
     It depends only on its arguments. So an unknown user has the same salt at each login and at each worker, like a
     known one.
     """
     user = f"{form.mechanism.value}:{name}".encode()
-    salt, stored_key = (hmac.digest(secret, purpose + user, "sha512") for purpose in (b"salt:", b"key:"))
-    if form.text:
-        salt = bytes(ALPHABET[byte % len(ALPHABET)] for byte in salt)
-    key = stored_key[: form.mechanism.key_bytes]
-    return ScramCredential(salt[: form.salt_bytes], form.iterations, key, key)
+    salt = hmac.digest(secret, b"salt:" + user, "sha512")
+    if form.has_alphanumeric_salt:
+        salt = bytes(SALT_ALPHABET[byte % len(SALT_ALPHABET)] for byte in salt)
+    key = hmac.digest(secret, b"key:" + user, "sha512")[: form.mechanism.key_bytes]
+    return ScramCredential(salt[: form.salt_bytes], form.iterations, stored_key=key, server_key=key)
 
 
 class ScramServer:
-    """The server's side of one login: `first`, then `final`. Each may be called once.
+    """The server's side of one login: `respond_to_first`, then `respond_to_final`. Each may be called once.
 
-    `find` returns the credential of a user, or None. `secret` is the same in all workers. `forms` are those of the
-    existing users. `name` is the user's name as soon as `first` has returned; only after `final` has returned, the user
-    is logged in.
+    `find_credential` returns the credential of a user, or None. `secret` is the same in all workers. `forms` says how
+    many existing users have each form. `name` is the user's name after the first step, but the user is logged in only
+    after the second.
     """
 
     def __init__(
         self,
         mechanism: Mechanism,
-        find: Callable[[str], ScramCredential | None],
+        find_credential: Callable[[str], ScramCredential | None],
         secret: bytes,
         server_nonce: str | None = None,
-        forms: Mapping[Form, int] | None = None,
+        forms: Mapping[CredentialForm, int] | None = None,
     ) -> None:
         self.name = ""
         self._mechanism = mechanism
-        self._find = find
+        self._find_credential = find_credential
         self._secret = secret
-        self._forms = forms or {Form(mechanism): 1}
+        self._forms = forms or {CredentialForm(mechanism): 1}
         self._server_nonce = server_nonce or secrets.token_urlsafe(24)
         self._credential: ScramCredential | None = None
-        self._known = False
-        self._header = ""
-        self._signed = ""
-        self._nonces: tuple[str, ...] = ()
+        self._user_exists = False
+        self._expected_header = ""
+        self._auth_message_start = ""
+        self._valid_nonces: tuple[str, ...] = ()
 
-    def first(self, message: bytes) -> bytes:
-        """Return the response to the first message. Raise `ScramError` if it is malformed."""
-        found = _parse(CLIENT_FIRST, message, "first")
-        self.name = sasl_name(found["name"])
-        if found["authzid"] and sasl_name(found["authzid"]) != self.name:
+    def respond_to_first(self, message: bytes) -> bytes:
+        """Read the client's first message, set `name`, and return the response: nonce, salt and iterations.
+
+        An unknown user gets those of a decoy. Raise `ScramError` if the message is malformed, or asks for another
+        user's permissions or for a delegation token.
+        """
+        fields = _parse_message(CLIENT_FIRST, message, ordinal="first")
+        self.name = unescape_name(fields["name"])
+        if fields["authzid"] and unescape_name(fields["authzid"]) != self.name:
             raise ScramError("the client requests the permissions of another user")
-        if re.search(r"(?i),tokenauth=true(,|$)", found["extensions"]):
+        if re.search(r"(?i),tokenauth=true(,|$)", fields["extensions"]):
             raise ScramError("the client uses a delegation token, which RedBroker does not have")
-        form = likely_form(self._forms, self._secret, self.name)
-        known = self._find(self.name)
-        unknown = decoy(form, self._secret, self.name)
-        self._known = known is not None
-        self._credential = credential = known or unknown
-        nonce = found["nonce"] + self._server_nonce
-        self._nonces = nonce, found["nonce"] + nonce  # librdkafka before 2.6.1 repeats its part
-        self._header = b64encode(found["header"].encode()).decode()
+
+        # The decoy is made for every user, so that the time of the response does not show who exists.
+        form = choose_decoy_form(self._forms, self._secret, self.name)
+        real_credential = self._find_credential(self.name)
+        decoy = make_decoy(form, self._secret, self.name)
+        credential = real_credential or decoy
+        self._user_exists = real_credential is not None
+        self._credential = credential
+
+        client_nonce = fields["nonce"]
+        nonce = client_nonce + self._server_nonce
+        self._valid_nonces = nonce, client_nonce + nonce  # librdkafka before 2.6.1 repeats its part
+        self._expected_header = b64encode(fields["header"].encode()).decode()
         response = f"r={nonce},s={b64encode(credential.salt).decode()},i={credential.iterations}"
-        self._signed = f"{found['bare']},{response},"
+        self._auth_message_start = f"{fields['bare']},{response},"
         return response.encode()
 
-    def final(self, message: bytes) -> bytes:
-        """Return the response to the second message. Raise `ScramError` if the user has not proved the password."""
+    def respond_to_final(self, message: bytes) -> bytes:
+        """Check the proof in the client's second message, and return the server's signature.
+
+        Raise `ScramError` if the user has not proved the password.
+        """
         credential = self._credential
         self._credential = None
         if credential is None:
             raise ScramError("the second message came first, or twice")
-        found = _parse(CLIENT_FINAL, message, "second")
-        if found["header"] != self._header:
+        fields = _parse_message(CLIENT_FINAL, message, ordinal="second")
+        if fields["header"] != self._expected_header:
             raise ScramError("the client requires channel binding, or its messages do not belong together")
-        if found["nonce"] not in self._nonces:
+        if fields["nonce"] not in self._valid_nonces:
             raise ScramError("the nonce of the second message is wrong")
         hash_name = self._mechanism.hash_name
-        signed = (self._signed + found["unsigned"]).encode()
-        signature = hmac.digest(credential.stored_key, signed, hash_name)
+        auth_message = (self._auth_message_start + fields["unsigned"]).encode()
+        client_signature = hmac.digest(credential.stored_key, auth_message, hash_name)
         try:
-            proof = b64decode(found["proof"], validate=True)
+            proof = b64decode(fields["proof"], validate=True)
         except ValueError:
             proof = b""
-        if len(proof) != len(signature):
+        if len(proof) != len(client_signature):
             raise ScramError("the proof is malformed")
-        client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=True))
-        proved = hmac.compare_digest(hashlib.new(hash_name, client_key).digest(), credential.stored_key)
-        if not self._known:
+        client_key = bytes(a ^ b for a, b in zip(proof, client_signature, strict=True))
+        is_proved = hmac.compare_digest(hashlib.new(hash_name, client_key).digest(), credential.stored_key)
+        if not self._user_exists:
             raise ScramError("there is no such user, or it has no password for this mechanism in this version")
-        if not proved:
+        if not is_proved:
             raise ScramError("the password is wrong")
-        return b"v=" + b64encode(hmac.digest(credential.server_key, signed, hash_name))
+        return b"v=" + b64encode(hmac.digest(credential.server_key, auth_message, hash_name))
 
 
-def sasl_name(escaped: str) -> str:
-    """Return a name without its escapes: `=2C` is a comma, `=3D` an equals sign. Raise `ScramError` for others."""
+def unescape_name(escaped: str) -> str:
+    """Return a user name without its escapes: `=2C` is a comma, `=3D` an equals sign. Raise `ScramError` for others."""
     if re.search("=(?!2C|3D)", escaped):
         raise ScramError("the user name has a wrong escape")
     return escaped.replace("=2C", ",").replace("=3D", "=")
 
 
-def _parse(pattern: re.Pattern[str], message: bytes, which: str) -> re.Match[str]:
-    """Return the fields of a message. The text is checked as received: encoded again, it has the same bytes."""
+def _parse_message(pattern: re.Pattern[str], message: bytes, ordinal: str) -> re.Match[str]:
+    """Return the fields of a message, or raise `ScramError`. `ordinal` is "first" or "second", for the error.
+
+    The message is checked as received: encoded again, its fields have the same bytes.
+    """
     if len(message) <= MESSAGE_BYTES_MAX:
         try:
-            found = pattern.fullmatch(bytes(message).decode())
+            fields = pattern.fullmatch(bytes(message).decode())
         except UnicodeDecodeError:
-            found = None
-        if found:
-            return found
-    raise ScramError(f"the {which} message is malformed")
+            fields = None
+        if fields:
+            return fields
+    raise ScramError(f"the {ordinal} message is malformed")

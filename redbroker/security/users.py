@@ -6,35 +6,36 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from itertools import islice
 
-from redbroker.security.scram import Form, Mechanism, ScramCredential
+from redbroker.security.scram import CredentialForm, Mechanism, ScramCredential
 
 NAME_CHARACTERS_MAX = 255
 PASSWORD_CHARACTERS_MIN = 8
 """NIST SP 800-63B requires as many."""
-FORMS_OF_USERS_MAX = 1_000
-"""More would only cost time after each change."""
+COUNTED_CREDENTIALS_MAX = 1_000
+"""`FormCounter` looks at so many credentials. More would only cost time after each change."""
 RESERVED = {"*": "all users", "ANONYMOUS": "clients without a login"}
 ONLY_SUPER_USERS = "Only a super user may change a super user."
 
-NOTHING = ScramCredential(bytes(32), 4_096, bytes(32), bytes(32)).pack().encode()
+DUMMY_CREDENTIAL = ScramCredential(bytes(32), 4_096, bytes(32), bytes(32)).pack().encode()
+"""Is unpacked in place of the credential of an unknown user."""
 
 Users = Mapping[str, bytes]
 """The stored fields of all users."""
 
 
 def field_of(mechanism: Mechanism, name: str) -> str:
-    """Return the field of one credential."""
+    """Return the name of the field in Redis that has the credential of this user for this mechanism."""
     return f"{mechanism.value}:{name}"
 
 
 def find(users: Users, mechanism: Mechanism, name: str) -> ScramCredential | None:
-    """Return a credential, or None if there is none. One that a newer version has stored may be unreadable.
+    """Return the credential of a user, or None if there is none, or only an unreadable one of a newer version.
 
     An unknown user costs the same work, so that the time of a response does not show which users exist.
     """
     packed = users.get(field_of(mechanism, name))
     try:
-        credential = ScramCredential.unpack(NOTHING if packed is None else packed)
+        credential = ScramCredential.unpack(DUMMY_CREDENTIAL if packed is None else packed)
     except ValueError:
         return None
     return None if packed is None else credential
@@ -46,44 +47,68 @@ def fields_of(users: Users, name: str) -> list[str]:
 
 
 def users_of(users: Users) -> dict[str, dict[Mechanism, ScramCredential]]:
-    """Return the credentials of all users, sorted by name."""
-    found: dict[str, dict[Mechanism, ScramCredential]] = {}
-    for name in sorted({field.partition(":")[2] for field in users}):
-        credentials = {mechanism: find(users, mechanism, name) for mechanism in Mechanism}
-        found[name] = {mechanism: each for mechanism, each in credentials.items() if each is not None}
-    return found
+    """Return the readable credentials of all users, by user name and mechanism. The names are sorted."""
+    credentials_by_name: dict[str, dict[Mechanism, ScramCredential]] = {}
+    names = {field.partition(":")[2] for field in users}
+    for name in sorted(names):
+        credentials_by_name[name] = {}
+        for mechanism in Mechanism:
+            if credential := find(users, mechanism, name):
+                credentials_by_name[name][mechanism] = credential
+    return credentials_by_name
 
 
-class Forms:
-    """Counts the forms of the existing credentials, because those of unknown users must look like them."""
+class FormCounter:
+    """Counts the forms of the existing credentials, because the decoys for unknown users must look like them."""
 
     def __init__(self) -> None:
-        self._users: Users = {}
-        self._counts: dict[Mechanism | None, Counter[Form]] = {}
+        self._counted_users: Users = {}
+        self._counts: dict[Mechanism | None, Counter[CredentialForm]] = {}  # None: the first mechanism of each user
 
-    def of(self, users: Users, mechanism: Mechanism | None = None) -> Mapping[Form, int]:
-        """Return how many users have each form. Without `mechanism`, use the first one of each user, as PLAIN does."""
-        if users is not self._users:
-            self._users = users
-            self._counts = {each: Counter() for each in (None, *Mechanism)}
-            for field in islice(users, FORMS_OF_USERS_MAX):
-                number, _, name = field.partition(":")
-                kind = next((each for each in Mechanism if str(each.value) == number), None)
-                credential = find(users, kind, name) if kind else None
-                if kind and credential:
-                    form = Form.of(kind, credential)
-                    self._counts[kind][form] += 1
-                    self._counts[None][form] += first_mechanism(users, name) is kind
-        return +self._counts.get(mechanism, Counter()) or {Form(mechanism or Mechanism.SCRAM_SHA_256): 1}
+    def count(self, users: Users, mechanism: Mechanism | None = None) -> Mapping[CredentialForm, int]:
+        """Return how many users have each form of credential. Without any, return the default form with the count 1.
+
+        Without `mechanism`, count the first mechanism of each user, as PLAIN uses it. The counts are cached until
+        `users` is another object.
+        """
+        if users is not self._counted_users:
+            self._recount(users)
+        if counts := self._counts.get(mechanism):
+            return counts.copy()
+        return {CredentialForm(mechanism or Mechanism.SCRAM_SHA_256): 1}
+
+    def _recount(self, users: Users) -> None:
+        """Replace the counts with those of these users. Skip credentials that only a newer version can read."""
+        self._counted_users = users
+        self._counts = {mechanism: Counter() for mechanism in (None, *Mechanism)}
+        mechanisms_by_number = {str(mechanism.value): mechanism for mechanism in Mechanism}
+        for field in islice(users, COUNTED_CREDENTIALS_MAX):
+            mechanism_number, _, name = field.partition(":")
+            mechanism = mechanisms_by_number.get(mechanism_number)
+            if mechanism is None:
+                continue
+            credential = find(users, mechanism, name)
+            if credential is None:
+                continue
+            form = CredentialForm.from_credential(mechanism, credential)
+            self._counts[mechanism][form] += 1
+            if find_first_mechanism(users, name) is mechanism:
+                self._counts[None][form] += 1
 
 
-def first_mechanism(users: Users, name: str) -> Mechanism | None:
-    """Return the mechanism whose credential checks the password of a user, or None for an unknown user."""
-    return next((each for each in Mechanism if field_of(each, name) in users), None)
+def find_first_mechanism(users: Users, name: str) -> Mechanism | None:
+    """Return the first mechanism for which the user has a credential, or None for an unknown user.
+
+    That credential checks the password if the client sends the password itself, as with PLAIN.
+    """
+    for mechanism in Mechanism:
+        if field_of(mechanism, name) in users:
+            return mechanism
+    return None
 
 
 def is_protected(name: str, principal: str, super_users: Collection[str]) -> bool:
-    """Return True if the principal may not change this user, whatever its ACLs are."""
+    """Return True if the user `name` is a super user and `principal` is not. No ACL then lets it change that user."""
     return f"User:{name}" in super_users and principal not in super_users
 
 
@@ -95,7 +120,9 @@ def name_problem(name: str) -> str:
         return f"The user name has more than {NAME_CHARACTERS_MAX} characters."
     if name in RESERVED:
         return f"In ACLs, {name} means {RESERVED[name]}, so no user can have this name."
-    return "" if name.isprintable() else "The user name contains a control character."
+    if not name.isprintable():
+        return "The user name contains a control character."
+    return ""
 
 
 def password_problem(password: str) -> str:

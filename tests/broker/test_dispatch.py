@@ -11,7 +11,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, load
-from redbroker.broker.dispatch import JOIN_BYTES, encode, joined, read_request, respond
+from redbroker.broker.dispatch import JOIN_BYTES, encode_response, join_small_segments, read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection, Session
 from redbroker.settings.config import Settings
@@ -116,7 +116,7 @@ async def test_requests_are_counted_by_api_and_error(server: Server, stage: Stag
 
 async def test_a_large_field_is_not_copied(server: Server) -> None:
     data = bytes(JOIN_BYTES)
-    segments = encode(read_request(request(LARGE_KEY, 5)[4:]), APIS[LARGE_KEY].Response(data=data))
+    segments = encode_response(read_request(request(LARGE_KEY, 5)[4:]), APIS[LARGE_KEY].Response(data=data))
     assert segments is not None
     assert any(segment is data for segment in segments)
     assert b"".join(segments)[:4] == struct.pack(">i", len(b"".join(segments)) - 4)
@@ -124,5 +124,5 @@ async def test_a_large_field_is_not_copied(server: Server) -> None:
 
 def test_small_segments_are_joined() -> None:
     large = bytes(JOIN_BYTES)
-    assert joined([b"a", b"b", large, large, b"c"]) == [b"ab", large, large, b"c"]
-    assert joined([large]) == [large]
+    assert join_small_segments([b"a", b"b", large, large, b"c"]) == [b"ab", large, large, b"c"]
+    assert join_small_segments([large]) == [large]

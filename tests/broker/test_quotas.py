@@ -230,11 +230,11 @@ async def test_a_login_is_never_limited(worker: DirectWorker) -> None:
 
 
 async def test_connections_per_address(worker: DirectWorker, caplog: pytest.LogCaptureFixture) -> None:
-    assert worker.broker.quotas.admits("127.0.0.1")
+    assert worker.broker.quotas.admit_connection("127.0.0.1")
     await limit(worker, QuotaEntity(ip=""), connection_creation_rate=1)
-    admitted = [worker.broker.quotas.admits("127.0.0.1") for _ in range(20)]
+    admitted = [worker.broker.quotas.admit_connection("127.0.0.1") for _ in range(20)]
     assert "from 127.0.0.1 is closed, because its quota is 1 new ones per second" in caplog.text
-    assert admitted.count(True) == 12 and worker.broker.quotas.admits("127.0.0.2")
+    assert admitted.count(True) == 12 and worker.broker.quotas.admit_connection("127.0.0.2")
 
 
 async def test_new_client_ids_do_not_evade_a_quota(worker: DirectWorker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,6 +299,6 @@ async def test_a_small_demand_is_stored_if_many_workers_can_have_it(
     await limit(worker, producer_byte_rate=1_000_000)
     quotas = worker.broker.quotas
     quotas.use(PRODUCER_BYTES, 1, context(worker))
-    monkeypatch.setattr(module.Quotas, "_workers", count)
-    await quotas._exchange(dict.fromkeys(quotas._balances, 20_000.0))
+    monkeypatch.setattr(module.Quotas, "_worker_count", count)
+    await quotas._exchange_demands(dict.fromkeys(quotas._balances, 20_000.0))
     assert await worker.engine.storage.call(quotas._keys.demands, "HLEN", quotas._keys.demands) == stored

@@ -120,9 +120,9 @@ def test_match_finds_the_acls_that_apply_to_a_resource(acls: frozenset[AclBindin
 
 def test_the_reason_names_the_acl_that_denies() -> None:
     asked = "User:a", "::1", Operation.READ, TOPIC, "orders"
-    assert AclRules().reason(*asked) == "no ACL allows it"
+    assert AclRules().explain_denial(*asked) == "no ACL allows it"
     rules = AclRules([AclBinding(TOPIC, PREFIXED, "or", "User:*", "::1", Operation.ALL, DENY)])
-    assert rules.reason(*asked) == "an ACL for User:* from ::1 denies it on or*"
+    assert rules.explain_denial(*asked) == "an ACL for User:* from ::1 denies it on or*"
 
 
 def test_a_filter_compares_each_field() -> None:

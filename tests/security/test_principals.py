@@ -14,7 +14,7 @@ from cryptography.x509.oid import NameOID
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.security.principals import NoPrincipalError, PrincipalRules, distinguished_name, subject
+from redbroker.security.principals import NoPrincipalError, PrincipalRules, format_distinguished_name, read_subject
 from redbroker.settings.config import SettingsError
 
 JAVA = json.loads((Path(__file__).parent / "java_names.json").read_text())
@@ -34,7 +34,7 @@ def certificate(name: x509.Name) -> bytes:
 
 @pytest.mark.parametrize("der", JAVA)
 def test_names_are_written_as_java_writes_them(der: str) -> None:
-    assert distinguished_name(bytes.fromhex(der)) == JAVA[der]
+    assert format_distinguished_name(bytes.fromhex(der)) == JAVA[der]
 
 
 @pytest.mark.parametrize("value", ["0c02fffe", "0c02c080", "0c03eda080", "1e02d800", "1e0100"])
@@ -43,7 +43,7 @@ def test_text_that_java_would_replace_is_rejected(value: str) -> None:
     pair = bytes.fromhex("0603550403" + value)
     name = b"\x30%c\x31%c\x30%c%s" % (len(pair) + 4, len(pair) + 2, len(pair), pair)
     with pytest.raises(NoPrincipalError, match=r"CN .*not valid text"):
-        distinguished_name(name)
+        format_distinguished_name(name)
 
 
 TYPES = [NameOID.COMMON_NAME, NameOID.ORGANIZATION_NAME, NameOID.LOCALITY_NAME, NameOID.USER_ID]
@@ -53,17 +53,17 @@ ATTRIBUTES = st.builds(x509.NameAttribute, st.sampled_from(TYPES), st.text('a,+=
 @given(st.lists(ATTRIBUTES, min_size=1, max_size=4))
 def test_another_reader_of_rfc_2253_finds_the_same_subject(attributes: list[x509.NameAttribute]) -> None:
     name = x509.Name(attributes)
-    written = subject(certificate(name))
+    written = read_subject(certificate(name))
     values = [(each.oid, each.value) for each in name]
     assert [(each.oid, each.value) for each in x509.Name.from_rfc4514_string(written)] == values
 
 
 def test_bytes_that_are_no_certificate_have_no_subject() -> None:
     good = certificate(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "svc")]))
-    assert subject(good) == "CN=svc"
+    assert read_subject(good) == "CN=svc"
     for bad in (b"", b"\x30\x00", good[:-1], good[:60]):
         with pytest.raises(NoPrincipalError, match="cannot be decoded"):
-            subject(bad)
+            read_subject(bad)
 
 
 # --- mapping rules --------------------------------------------------------------------------------------------
@@ -92,19 +92,19 @@ DOCUMENTED = (
     ],
 )
 def test_the_first_matching_rule_makes_the_principal(rules: str, name: str, principal: str) -> None:
-    assert PrincipalRules(rules).principal(name) == principal
+    assert PrincipalRules(rules).map_to_principal(name) == principal
 
 
 @pytest.mark.parametrize("name", ["CN=admin,O=Other", "O=Other,CN=admin", "CN=adminx", "CN=admin\n"])
 def test_a_rule_must_match_the_whole_name(name: str) -> None:
     with pytest.raises(NoPrincipalError, match="no rule in tls_principal_mapping_rules"):
-        PrincipalRules("RULE:CN=admin/admin/").principal(name)
+        PrincipalRules("RULE:CN=admin/admin/").map_to_principal(name)
 
 
 @pytest.mark.parametrize(("rules", "name"), [("DEFAULT", ""), ("RULE:CN=(.*)/$1/,DEFAULT", "CN=")])
 def test_an_empty_name_is_no_principal(rules: str, name: str) -> None:
     with pytest.raises(NoPrincipalError, match="empty name"):
-        PrincipalRules(rules).principal(name)
+        PrincipalRules(rules).map_to_principal(name)
 
 
 @pytest.mark.parametrize(
@@ -128,4 +128,4 @@ def test_an_invalid_rule_names_the_setting(rules: str, message: str) -> None:
 
 def test_no_name_makes_a_rule_slow() -> None:
     with pytest.raises(NoPrincipalError):
-        PrincipalRules("RULE:CN=(a+)+b/x/").principal("CN=" + "a" * 50_000)
+        PrincipalRules("RULE:CN=(a+)+b/x/").map_to_principal("CN=" + "a" * 50_000)

@@ -53,8 +53,8 @@ class Simulation:
 
     def exchange(self, worker: int, now_s: float) -> float:
         if allowance := self.allowances[worker]:
-            self.demands[worker] = allowance.demand(now_s)
-            allowance.share(self.part(worker, self.demands[worker]), self.workers, now_s)
+            self.demands[worker] = allowance.take_demand(now_s)
+            allowance.set_part(self.part(worker, self.demands[worker]), self.workers, now_s)
         return EXCHANGE_S
 
     def send(self, worker: int, number: int, now_s: float) -> float:
@@ -121,7 +121,7 @@ def test_after_the_pause_the_average_is_at_most_the_quota(steps: list[tuple[floa
         used += amount
         now_s += allowance.use(amount, now_s)
         assert used <= RATE * (now_s + 1) * 1.000_001
-        assert allowance.pause_s(now_s) == pytest.approx(0, abs=1e-6)
+        assert allowance.compute_pause_s(now_s) == pytest.approx(0, abs=1e-6)
 
 
 demands = st.floats(0, 5 * RATE) | st.just(math.inf)

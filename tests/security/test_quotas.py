@@ -56,7 +56,7 @@ def test_a_default_applies_to_each_name_separately() -> None:
     table = QuotaTable({QuotaEntity(""): {PRODUCER_BYTES: 5.0}, QuotaEntity(ip=""): {CONNECTIONS: 7.0}})
     assert table.limit(PRODUCER_BYTES, "alice", "x") == Limit(QuotaEntity("alice"), 5.0)
     assert table.limit(PRODUCER_BYTES, "bob", "x") == Limit(QuotaEntity("bob"), 5.0)
-    assert table.connections("::1") == Limit(QuotaEntity(ip="::1"), 7.0)
+    assert table.find_connection_limit("::1") == Limit(QuotaEntity(ip="::1"), 7.0)
     assert table.keys == {PRODUCER_BYTES, CONNECTIONS}
 
 

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 
 from redbroker.security.scram import (
     CLIENT_FINAL,
-    Form,
+    CredentialForm,
     Mechanism,
     ScramCredential,
     ScramError,
     ScramServer,
-    decoy,
+    choose_decoy_form,
     derive,
-    likely_form,
+    make_decoy,
     matches,
 )
 from tests.support.logins import scram_final
@@ -40,8 +40,8 @@ def server(
 def login(one: ScramServer, mechanism: Mechanism, name: str, password: str) -> None:
     """Log in, and let the client check the server."""
     client = scramp.ScramClient([mechanism.sasl_name], name, password)
-    client.set_server_first(one.first(client.get_client_first().encode()).decode())
-    client.set_server_final(one.final(client.get_client_final().encode()).decode())
+    client.set_server_first(one.respond_to_first(client.get_client_first().encode()).decode())
+    client.set_server_final(one.respond_to_final(client.get_client_final().encode()).decode())
 
 
 @both
@@ -82,37 +82,39 @@ def test_a_stored_credential_is_the_same(password: str, salt: bytes, mechanism: 
 def test_the_example_of_rfc_7677() -> None:
     credential = derive(Mechanism.SCRAM_SHA_256, "pencil", 4096, base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ=="))
     one = ScramServer(Mechanism.SCRAM_SHA_256, {"user": credential}.get, SECRET, "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0")
-    assert one.first(b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO") == (
+    assert one.respond_to_first(b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO") == (
         b"r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096"
     )
     final = (
         b"c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="
     )
-    assert one.final(final) == b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="
+    assert one.respond_to_final(final) == b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="
 
 
 def test_old_librdkafka_repeats_its_nonce() -> None:
     one = server()
-    assert one.final(scram_final(one.first(b"n,,n=alice,r=abc"), "alice", PASSWORD, repeat="abc")).startswith(b"v=")
+    assert one.respond_to_final(
+        scram_final(one.respond_to_first(b"n,,n=alice,r=abc"), "alice", PASSWORD, repeat="abc")
+    ).startswith(b"v=")
 
 
 @pytest.mark.parametrize("changed", [{"header": "eSws"}, {"header": "cD10bHMtdW5pcXVlLCw="}, {"repeat": "x"}])
 def test_a_changed_header_or_nonce_fails_though_the_proof_is_right(changed: dict[str, str]) -> None:
     one = server()
     with pytest.raises(ScramError):
-        one.final(scram_final(one.first(b"n,,n=alice,r=abc"), "alice", PASSWORD, **changed))
+        one.respond_to_final(scram_final(one.respond_to_first(b"n,,n=alice,r=abc"), "alice", PASSWORD, **changed))
 
 
 def test_a_proof_is_valid_only_for_its_login() -> None:
     one = server()
     other = server()
-    final = scram_final(one.first(b"n,,n=alice,r=abc"), "alice", PASSWORD)
-    other.first(b"n,,n=alice,r=abc")
+    final = scram_final(one.respond_to_first(b"n,,n=alice,r=abc"), "alice", PASSWORD)
+    other.respond_to_first(b"n,,n=alice,r=abc")
     with pytest.raises(ScramError):
-        other.final(final)
-    one.final(final)
+        other.respond_to_final(final)
+    one.respond_to_final(final)
     with pytest.raises(ScramError):
-        one.final(final)
+        one.respond_to_final(final)
 
 
 @pytest.mark.parametrize(
@@ -138,35 +140,35 @@ def test_a_proof_is_valid_only_for_its_login() -> None:
 )
 def test_a_malformed_first_message(message: bytes) -> None:
     with pytest.raises(ScramError):
-        server().first(message)
+        server().respond_to_first(message)
 
 
 @pytest.mark.parametrize("message", [b"n,,n=alice,r=abc,future=1", b"n,a=alice,n=alice,r=abc", b"y,,n=alice,r=abc"])
 def test_unknown_extensions_and_the_own_name_are_accepted(message: bytes) -> None:
-    assert server(nonce="xyz").first(message).startswith(b"r=abcxyz,s=")
+    assert server(nonce="xyz").respond_to_first(message).startswith(b"r=abcxyz,s=")
 
 
 @settings(max_examples=40)
 @given(st.one_of(st.binary(), st.from_regex(CLIENT_FINAL, fullmatch=True).map(lambda text: text.encode())))
 def test_a_guessed_second_message_never_logs_in(message: bytes) -> None:
     one = server(nonce="xyz")
-    one.first(b"n,,n=alice,r=abc")
+    one.respond_to_first(b"n,,n=alice,r=abc")
     with pytest.raises(ScramError):
-        one.final(message)
+        one.respond_to_final(message)
 
 
 def test_the_second_message_cannot_come_first() -> None:
     with pytest.raises(ScramError):
-        server().final(b"c=biws,r=abc,p=AAAA")
+        server().respond_to_final(b"c=biws,r=abc,p=AAAA")
 
 
 @both
 def test_an_unknown_user_looks_like_a_known_one(mechanism: Mechanism) -> None:
-    form = Form(mechanism)
-    first, again, other = (decoy(form, SECRET, name) for name in ("bob", "bob", "bobby"))
+    form = CredentialForm(mechanism)
+    first, again, other = (make_decoy(form, SECRET, name) for name in ("bob", "bob", "bobby"))
     assert first == again
     assert first.salt != other.salt
-    assert decoy(form, b"other", "bob").salt != first.salt
+    assert make_decoy(form, b"other", "bob").salt != first.salt
     known = ALICE[mechanism]
     assert [len(part) for part in (first.salt, first.stored_key)] == [len(known.salt), len(known.stored_key)]
     assert first.iterations == known.iterations
@@ -174,13 +176,13 @@ def test_an_unknown_user_looks_like_a_known_one(mechanism: Mechanism) -> None:
 
 def test_unknown_users_have_the_forms_of_the_others() -> None:
     """Apache Kafka's tools create other salts, and an administrator can choose the iterations."""
-    tools = Form(Mechanism.SCRAM_SHA_512, 4096, 25, True)
-    strong = Form(Mechanism.SCRAM_SHA_256, 16_384)
-    found = Counter(likely_form({tools: 30, strong: 10}, SECRET, str(number)) for number in range(1_000))
+    tools = CredentialForm(Mechanism.SCRAM_SHA_512, 4096, 25, True)
+    strong = CredentialForm(Mechanism.SCRAM_SHA_256, 16_384)
+    found = Counter(choose_decoy_form({tools: 30, strong: 10}, SECRET, str(number)) for number in range(1_000))
     assert 700 < found[tools] < 800
-    unknown = decoy(tools, SECRET, "bob")
-    assert Form.of(Mechanism.SCRAM_SHA_512, unknown) == tools
-    again = Counter(likely_form({tools: 31, strong: 10}, SECRET, str(number)) for number in range(1_000))
+    unknown = make_decoy(tools, SECRET, "bob")
+    assert CredentialForm.from_credential(Mechanism.SCRAM_SHA_512, unknown) == tools
+    again = Counter(choose_decoy_form({tools: 31, strong: 10}, SECRET, str(number)) for number in range(1_000))
     assert 0 <= again[tools] - found[tools] < 30, "after a change, the others keep their form"
 
 

@@ -1,10 +1,12 @@
 """One client connection: receives requests, and sends the responses in the same order.
 
-    socket -> FrameReader -> _waiting -> _slots (at most requests_in_flight_max, in arrival order)
+    socket -> FrameReader -> _waiting_frames -> _slots (at most requests_in_flight_max, in arrival order)
     socket <- writelines  <- responses at the head of _slots, all complete ones in one call
 
 As in Kafka, a request begins when the responses to all earlier ones are sent, so that it sees their changes. Produce
-requests are an exception: several run at the same time, share a round trip to Redis, and append in order.
+requests are an exception ("pipelined"): several run at the same time, share a round trip to Redis, and append in order.
+
+Most requests run in a task of their own. The most frequent ones take a fast path without a task (`repeated/`).
 
 `update_reading` pauses the socket if there are too many open requests, if the client does not read its responses, or if
 the frames of all connections need too much memory (`FrameBudget`). So every client has a limit, whatever it sends.
@@ -24,7 +26,7 @@ from redbroker.broker.connections.frames import Frame, FrameReader
 from redbroker.broker.dispatch import Request, read_request, respond
 from redbroker.broker.listeners import Listener
 from redbroker.broker.logins.login import CLOSE_S, FRAME_BYTES_MAX, Login
-from redbroker.broker.repeated.fetch import FETCH, follow
+from redbroker.broker.repeated.fetch import FETCH, try_follow
 from redbroker.broker.repeated.learned_requests import LearnedRequests, Repetition
 from redbroker.broker.request_context import Broker
 from redbroker.broker.session import CloseConnection, Session
@@ -35,84 +37,87 @@ OBJECTS_FACTOR = 32
 """A large request without records counts as this many times its size, because its objects need more memory."""
 REPEATED_AT_ONCE = 64
 """How many repeated Produce requests share a script call and a response."""
-OPEN_BYTES = 3 << 20
+OPEN_BYTES_MAX = 3 << 20
 """With so many records in open requests, no more are received. On the way to Redis, all other clients wait for them."""
 WRITE_BUFFER_BYTES = 262_144
 """If more bytes wait to be sent, the client does not read its responses."""
 
 
-class Slot:
-    """One open request, or several that repeat an earlier one, in the order of the responses."""
+class RequestSlot:
+    """The position of a request in the order of the responses, from its decoding until its response is sent.
+
+    On the fast path, one slot has several Produce requests that repeat an earlier one. Its `request` is None then.
+    """
 
     __slots__ = (
-        "abandoned",
-        "begun",
         "closes",
-        "complete",
+        "has_begun",
         "held_bytes",
+        "is_abandoned",
+        "is_complete",
         "pipelined",
         "repetition",
         "request",
-        "requests",
+        "request_count",
         "segments",
         "task",
     )
 
-    def __init__(self, request: Request | None, held_bytes: int, requests: int = 1) -> None:
+    def __init__(self, request: Request | None, held_bytes: int, request_count: int = 1) -> None:
         self.request = request
-        self.requests = requests
+        self.request_count = request_count
         self.pipelined = request is not None and request.api.pipelined
-        self.held_bytes = held_bytes
-        self.segments: list[Any] | None = None
-        self.begun = False
-        self.abandoned = False
-        self.complete = False
-        self.closes = False
+        self.held_bytes = held_bytes  # what it counts in the `FrameBudget`
+        self.segments: list[Any] | None = None  # the response
+        self.has_begun = False
+        self.is_abandoned = False  # the connection ends, so the request must not wait for an event
+        self.is_complete = False
+        self.closes = False  # the connection ends after the response
         self.task: asyncio.Task[None] | None = None
-        self.repetition: Repetition | None = None  # instead of a task
+        self.repetition: Repetition | None = None  # instead of a task, on the fast path
 
 
 class ClientConnection(asyncio.BufferedProtocol):
     """The protocol object of one accepted socket. Only the event loop's thread uses it.
 
     `scratch` is the receive buffer that all connections share. `admit` returns False if the client may not connect.
-    `seat` returns False if there are too many clients: it is called when the `session` says who the client is. `forget`
-    is called when the client has disconnected. Each request uses the `session` of the time when it began.
+    `assign_slot` is called when the `session` says who the client is, and returns False if there are too many clients.
+    `forget` is called when the client has disconnected. Each request uses the `session` of the time when it began.
 
     On a listener that requires a login, requests begin one by one until the client has logged in.
     """
 
     __slots__ = (
         "_admit",
+        "_assign_slot",
         "_broker",
         "_budget",
-        "_delivered",
+        "_delivered_bytes",
         "_delivered_s",
-        "_due",
-        "_flush_due",
         "_forget",
         "_frame_began_s",
         "_in_flight_max",
+        "_is_flush_scheduled",
+        "_is_lost",
+        "_is_reading",
         "_learned",
         "_listener",
         "_loop",
-        "_lost",
-        "_muted",
-        "_open",
-        "_open_bytes",
+        "_mute_timer",
+        "_open_produce_bytes",
+        "_open_request_count",
         "_reader",
-        "_reading",
         "_received_s",
         "_released_bytes",
         "_scratch",
-        "_seat",
         "_settings",
         "_slots",
         "_state",
         "_transport",
-        "_waiting",
+        "_unstarted_slots",
+        "_waiting_frames",
         "_write_paused",
-        "_written",
+        "_written_bytes",
         "closing",
         "login",
         "session",
@@ -125,7 +130,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         scratch: memoryview,
         budget: FrameBudget,
         admit: Callable[[ClientConnection], bool],
-        seat: Callable[[ClientConnection], bool],
+        assign_slot: Callable[[ClientConnection], bool],
         forget: Callable[[ClientConnection], None],
     ) -> None:
         self._broker = broker
@@ -134,29 +139,30 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._scratch = scratch
         self._budget = budget
         self._admit = admit
-        self._seat = seat
+        self._assign_slot = assign_slot
         self._forget = forget
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(scratch, broker.settings.frame_bytes_max)
-        self._slots: deque[Slot] = deque()
-        # the requests in `_slots`, and the size of those with records
-        self._open = 0
-        self._open_bytes = 0
-        self._due: deque[Slot] = deque()  # the last of _slots: they wait for earlier responses
+        self._slots: deque[RequestSlot] = deque()
+        self._open_request_count = 0  # the requests in `_slots`
+        self._open_produce_bytes = 0  # the size of the Produce requests among them
+        self._unstarted_slots: deque[RequestSlot] = deque()  # the last of `_slots`: they wait for earlier responses
         self._state = ConnectionState()
-        self._waiting: deque[Frame | CloseConnection] = deque()
+        self._waiting_frames: deque[Frame | CloseConnection] = deque()
         self._learned = LearnedRequests(broker)
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
-        self._reading = True
+        self._is_reading = True
         self._write_paused = False
-        self._flush_due = False
+        self._is_flush_scheduled = False
         self._released_bytes = 0  # of complete requests, not yet subtracted from the budget
-        self._lost = False
-        self._muted: asyncio.TimerHandle | None = None  # until it fires, no request is received or begun (KIP-219)
-        # bytes given to the transport, and those that the client received
-        self._written = 0
-        self._delivered = 0
-        self._received_s = self._delivered_s = self._frame_began_s = self._loop.time()
+        self._is_lost = False
+        self._mute_timer: asyncio.TimerHandle | None = None  # until it fires, no request is received or begun (KIP-219)
+        self._written_bytes = 0  # given to the transport
+        self._delivered_bytes = 0  # received by the client
+        now_s = self._loop.time()
+        self._received_s = now_s
+        self._delivered_s = now_s
+        self._frame_began_s = now_s
         self.closing = False
         self.session = Session("local", listener=listener.name)
         self.login: Login | None = None
@@ -164,25 +170,35 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def __repr__(self) -> str:
         session = self.session
-        state = "lost" if self._lost else "closing" if self.closing else "reading" if self._reading else "paused"
+        if self._is_lost:
+            state = "lost"
+        elif self.closing:
+            state = "closing"
+        elif self._is_reading:
+            state = "reading"
+        else:
+            state = "paused"
         return (
             f"<ClientConnection of {session.principal} from {session.host} to {session.listener}: {state},"
-            f" {self._open} open requests, {len(self._waiting)} waiting>"
+            f" {self._open_request_count} open requests, {len(self._waiting_frames)} waiting>"
         )
 
     # --- calls of the transport -------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Accept the client, or close the connection if there are too many."""
+        """Accept the client, or close the connection if there are too many or its certificate has no principal."""
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         host = str(peer[0]) if isinstance(peer, tuple) else "local"
         if self._listener.requires_login:
-            self.login = Login(self._broker.logins, self._listener, host, self._logged_in)
+            self.login = Login(self._broker.logins, self._listener, host, self._use_logged_in_session)
             self._in_flight_max = 1
             self._reader.frame_bytes_max = FRAME_BYTES_MAX
         self.session = Session(host, listener=self._listener.name)
-        if not self._admit(self) or not self._identify() or not (self.login or self._seat(self)):
+        is_accepted = self._admit(self) and self._identify_by_certificate()
+        if is_accepted and self.login is None:  # with a login, it gets its slot afterwards
+            is_accepted = self._assign_slot(self)
+        if not is_accepted:
             self.closing = True
             self._transport.abort()
             return
@@ -191,27 +207,29 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next received bytes."""
-        return self._reader.buffer()
+        return self._reader.get_buffer()
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Process received bytes: begin the requests that are complete."""
+        """Process received bytes: begin the requests that are complete, and pause the socket if a limit is reached."""
         if self.closing:
             return
         self._received_s = self._loop.time()
         self._broker.metrics.bytes_received += nbytes
         reader = self._reader
-        before = reader.held_bytes
-        frames = reader.received(nbytes)
-        if before and reader.held_bytes == before and not frames:
+        held_before = reader.held_bytes
+        frames = reader.take_frames(nbytes)
+        if held_before and reader.held_bytes == held_before and not frames:
             return  # a part of a large frame
-        if frames or not before:
+        if frames or not held_before:  # if a frame is incomplete now, it has begun with these bytes
             self._frame_began_s = self._received_s
-        self._waiting += frames
-        self._budget.count(reader.held_bytes - before, sum(map(len, frames)) + FRAME_OVERHEAD_BYTES * len(frames))
-        if reader.broken:
-            self._waiting.append(CloseConnection("malformed", reader.broken))
-        self._start_waiting()
-        if self._open + len(self._waiting) >= self._in_flight_max or self._has_enough() or reader.broken:
+        self._waiting_frames += frames
+        complete_bytes = sum(map(len, frames)) + FRAME_OVERHEAD_BYTES * len(frames)
+        self._budget.add_frame_bytes(unfinished=reader.held_bytes - held_before, complete=complete_bytes)
+        if reader.broken_reason:
+            self._waiting_frames.append(CloseConnection("malformed", reader.broken_reason))
+        self._decode_waiting_frames()
+        request_count = self._open_request_count + len(self._waiting_frames)
+        if request_count >= self._in_flight_max or self._has_enough_records() or reader.broken_reason:
             self.update_reading()
 
     def pause_writing(self) -> None:
@@ -221,9 +239,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._budget.count_unread(self, self._transport.get_write_buffer_size(), self._loop.time())
 
     def resume_writing(self) -> None:
-        """Continue, because the client has read its responses."""
+        """Send the kept responses and read again, because the client has read the earlier ones."""
         self._write_paused = False
-        self._budget.count_unread(self, 0, self._loop.time())
+        self._budget.count_unread(self, nbytes=0, now_s=self._loop.time())
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -234,11 +252,11 @@ class ClientConnection(asyncio.BufferedProtocol):
         """
         self._forget(self)
         self._state.end()
-        self._budget.count_unread(self, 0, self._loop.time())
+        self._budget.count_unread(self, nbytes=0, now_s=self._loop.time())
         self.closing = True
-        self._lost = True
+        self._is_lost = True
         self._write_paused = False
-        self._drop_unfinished()
+        self._drop_unfinished_frame()
         self._cancel_delayed()
         self._flush()
 
@@ -251,166 +269,204 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     @property
     def held_bytes(self) -> int:
-        """The memory that all frames need."""
-        waiting = sum(len(frame) for frame in self._waiting if not isinstance(frame, CloseConnection))
-        return self._reader.held_bytes + waiting + sum(slot.held_bytes for slot in self._slots)
+        """The memory that all frames of this connection need: the incomplete one, waiting ones, and open requests."""
+        waiting_bytes = sum(len(frame) for frame in self._waiting_frames if not isinstance(frame, CloseConnection))
+        open_bytes = sum(slot.held_bytes for slot in self._slots)
+        return self._reader.held_bytes + waiting_bytes + open_bytes
 
     @property
-    def holder(self) -> str:
-        """See `Session.holder`."""
+    def user_or_machine(self) -> str:
+        """The principal of the client, or without a login its machine."""
         return self.session.holder
 
-    def stalled_s(self, now_s: float) -> float:
-        """Return for how long the client has stopped inside a frame, or has not read its responses."""
-        unread_bytes = self._transport.get_write_buffer_size()
-        if not unread_bytes or self._written - unread_bytes != self._delivered:
-            self._delivered = self._written - unread_bytes
-            self._delivered_s = now_s
-        within_frame_s = now_s - self._received_s if self._reading and self._reader.unfinished else 0.0
-        return max(within_frame_s, now_s - self._delivered_s)
+    def measure_stall_s(self, now_s: float) -> float:
+        """Return for how long the client has stopped inside a frame, or has not read its responses.
 
-    def unfinished_s(self, now_s: float) -> float:
-        """Return the age of an incomplete frame that needs memory."""
+        The transport does not report when the client reads. So this compares with the last call, and stores progress.
+        """
+        unread_bytes = self._transport.get_write_buffer_size()
+        delivered_bytes = self._written_bytes - unread_bytes
+        if not unread_bytes or delivered_bytes != self._delivered_bytes:
+            self._delivered_bytes = delivered_bytes
+            self._delivered_s = now_s
+        awaits_rest_of_frame = self._is_reading and self._reader.has_unfinished_frame
+        not_sending_s = now_s - self._received_s if awaits_rest_of_frame else 0.0
+        not_reading_s = now_s - self._delivered_s
+        return max(not_sending_s, not_reading_s)
+
+    def measure_frame_age_s(self, now_s: float) -> float:
+        """Return the age of the incomplete frame, or 0 if there is none that needs memory."""
         return now_s - self._frame_began_s if self._reader.held_bytes else 0.0
 
-    def idle_s(self, now_s: float) -> float:
+    def measure_idle_s(self, now_s: float) -> float:
         """Return for how long the client has sent nothing, or 0 if it waits for a response."""
-        return 0.0 if self._slots or self._waiting else now_s - self._received_s
+        return 0.0 if self._slots or self._waiting_frames else now_s - self._received_s
 
     def update_reading(self) -> None:
         """Pause or resume receiving. No other function decides this.
 
         During a login, the worker continues to read, to notice if the client disconnects: its login must not wait then.
         """
-        logs_in = self.login is not None and not self.login.complete
-        reading = not (
+        request_count_max = self._in_flight_max
+        if self.login is not None and not self.login.complete:
+            request_count_max += 1
+        should_read = not (
             self.closing
-            or self._muted is not None
+            or self._mute_timer is not None
             or self._write_paused
             or self._broker.draining.is_set()
-            or self._reader.broken
-            or self._open + len(self._waiting) >= self._in_flight_max + logs_in
-            or self._has_enough()
+            or self._reader.broken_reason
+            or self._open_request_count + len(self._waiting_frames) >= request_count_max
+            or self._has_enough_records()
             or not self._budget.may_read(self)
         )
-        if reading == self._reading or self._transport.is_closing():
+        if should_read == self._is_reading or self._transport.is_closing():
             return
-        self._reading = reading
-        if reading:
+        self._is_reading = should_read
+        if should_read:
             self._received_s = self._loop.time()
             self._transport.resume_reading()
         else:
             self._transport.pause_reading()
 
-    def _has_enough(self) -> bool:
-        """Whether it has `OPEN_BYTES`, or an eighth while all connections have twice as many."""
-        own = self._open_bytes
-        return own >= OPEN_BYTES or (8 * own >= OPEN_BYTES and self._budget.complete_bytes >= 2 * OPEN_BYTES)
+    def _has_enough_records(self) -> bool:
+        """Return True if the open Produce requests are so large that the connection should receive no more.
+
+        The limit is `OPEN_BYTES_MAX`. It is an eighth of that while all connections together have twice as much.
+        """
+        if self._open_produce_bytes >= OPEN_BYTES_MAX:
+            return True
+        worker_is_busy = self._budget.complete_bytes >= 2 * OPEN_BYTES_MAX
+        return worker_is_busy and 8 * self._open_produce_bytes >= OPEN_BYTES_MAX
 
     def drain(self) -> None:
         """Stop reading, and close the connection after the response to the last open request."""
-        if self._muted is not None:
-            self._muted.cancel()
+        if self._mute_timer is not None:
+            self._mute_timer.cancel()
             self._unmute()
         self.update_reading()
         self._flush()
 
     def close(self, reason: str) -> None:
         """Close the connection now. The metrics count `reason`."""
-        if not self._lost:
-            self._broker.metrics.closed(reason)
+        if not self._is_lost:
+            self._broker.metrics.count_closed(reason)
             self._transport.abort()
 
     # --- requests ---------------------------------------------------------------------------------------------
 
-    def _start_waiting(self) -> None:
-        """Decode the received requests, as many as the limit allows, and begin those that need not wait."""
-        while self._waiting and self._open < self._in_flight_max and (self._muted is None or self._lost):
-            if self._learned.produces and not self._due and self._repeat():
+    def _decode_waiting_frames(self) -> None:
+        """Decode the received frames into slots, as many as the limit allows, and begin those that need not wait.
+
+        If a frame is malformed, or not allowed before a login, close the connection after the earlier responses.
+        """
+        while (
+            self._waiting_frames
+            and self._open_request_count < self._in_flight_max
+            and (self._mute_timer is None or self._is_lost)
+        ):
+            if self._learned.produces and not self._unstarted_slots and self._begin_repeated_produce():
                 continue
-            frame = self._waiting.popleft()
+            frame = self._waiting_frames.popleft()
             if isinstance(frame, CloseConnection):
                 self._close_after_responses(frame)
                 return
-            held = len(frame) + FRAME_OVERHEAD_BYTES
+            held_bytes = len(frame) + FRAME_OVERHEAD_BYTES
             try:
                 if self.login is not None:
                     self.login.check(frame)
                 request = read_request(frame, self._settings.control_frame_bytes_max)
             except CloseConnection as reason:
-                self._budget.count(0, -held)
+                self._budget.add_frame_bytes(complete=-held_bytes)
                 self._close_after_responses(reason)
                 return
-            if self._lost and not request.api.pipelined:
-                self._budget.count(0, -held)
+            if self._is_lost and not request.api.pipelined:  # after a disconnect, only Produce requests still run
+                self._budget.add_frame_bytes(complete=-held_bytes)
                 continue
-            if request.large:
-                self._budget.count(0, held * (OBJECTS_FACTOR - 1))
-                held *= OBJECTS_FACTOR
-            slot = Slot(request, held)
+            if request.is_large:
+                self._budget.add_frame_bytes(complete=held_bytes * (OBJECTS_FACTOR - 1))
+                held_bytes *= OBJECTS_FACTOR
+            slot = RequestSlot(request, held_bytes)
             self._slots.append(slot)
-            self._open += 1
-            self._open_bytes += held * slot.pipelined
-            self._due.append(slot)
-        if self._due:
-            self._begin_due()
+            self._open_request_count += 1
+            if slot.pipelined:
+                self._open_produce_bytes += held_bytes
+            self._unstarted_slots.append(slot)
+        if self._unstarted_slots:
+            self._begin_ready_requests()
 
-    def _begin_due(self) -> None:
-        """Begin the oldest request. If it is a Produce request, also begin the Produce requests directly behind it."""
-        while self._due and not self._write_paused and (self._muted is None or self._lost):
-            slot = self._due[0]
+    def _begin_ready_requests(self) -> None:
+        """Begin the oldest request. If it is a Produce request, also begin the Produce requests directly behind it.
+
+        A Fetch request takes the fast path if it can. Every other request gets a task.
+        """
+        while self._unstarted_slots and not self._write_paused and (self._mute_timer is None or self._is_lost):
+            slot = self._unstarted_slots[0]
             oldest = self._slots[0]
             if slot is not oldest and not (slot.pipelined and oldest.pipelined):
                 return
-            request = self._due.popleft().request
+            self._unstarted_slots.popleft()
+            request = slot.request
             assert request is not None
-            may_follow = request.api is FETCH and not slot.abandoned and (self.login is None or self.login.valid)
-            if may_follow and (following := follow(self._broker, request, self.session)):
-                self._begin_short(slot, following)
+            following = None
+            if request.api is FETCH and not slot.is_abandoned and (self.login is None or self.login.is_valid):
+                following = try_follow(self._broker, request, self.session)
+            if following is not None:
+                self._begin_on_fast_path(slot, following)
             else:
                 slot.task = self._loop.create_task(self._process(slot, request))
 
-    def _repeat(self) -> bool:
-        """Begin the next requests without a task if they repeat an earlier one. Return False to read one in full.
+    def _begin_repeated_produce(self) -> bool:
+        """If the next frames repeat an earlier Produce request, begin them in one slot without a task; return True.
 
-        Several calls of `buffer_updated` can follow each other. Then the task of an earlier request has not begun yet.
+        Return False if the next frame must be decoded in full.
         """
         slots = self._slots
-        waiting = self._waiting
-        if slots and not (slots[0].pipelined and slots[-1].begun):
+        waiting_frames = self._waiting_frames
+        # They must not overtake an earlier request. Several calls of `buffer_updated` can follow each other, so its
+        # task may not have begun yet.
+        if slots and not (slots[0].pipelined and slots[-1].has_begun):
             return False
-        if self._write_paused or isinstance(waiting[0], CloseConnection):
+        if self._write_paused or isinstance(waiting_frames[0], CloseConnection):
             return False
-        if self.login is not None and not self.login.valid:
+        if self.login is not None and not self.login.is_valid:
             return False
-        frames: list[Any] = list(islice(waiting, min(self._in_flight_max - self._open, REPEATED_AT_ONCE)))
-        repetition = self._learned.find(frames, self._state.append_order)
+        count_max = min(self._in_flight_max - self._open_request_count, REPEATED_AT_ONCE)
+        frames: list[Any] = list(islice(waiting_frames, count_max))
+        repetition = self._learned.find_repetition(frames, self._state.append_order)
         if repetition is None:
             return False
-        count = repetition.requests
-        slot = Slot(None, count * FRAME_OVERHEAD_BYTES + sum(map(len, frames[:count])), count)
+        count = repetition.request_count
+        held_bytes = count * FRAME_OVERHEAD_BYTES + sum(map(len, frames[:count]))
+        slot = RequestSlot(request=None, held_bytes=held_bytes, request_count=count)
         for _ in range(count):
-            waiting.popleft()
+            waiting_frames.popleft()
         slots.append(slot)
-        self._open += count
-        self._open_bytes += slot.held_bytes * repetition.pipelined
-        self._begin_short(slot, repetition)
+        self._open_request_count += count
+        if repetition.pipelined:
+            self._open_produce_bytes += held_bytes
+        self._begin_on_fast_path(slot, repetition)
         return True
 
-    def _begin_short(self, slot: Slot, repetition: Repetition) -> None:
+    def _begin_on_fast_path(self, slot: RequestSlot, repetition: Repetition) -> None:
+        """Begin the requests of a slot without a task. `repetition` calls `_finish_fast_path` with their result."""
         slot.repetition = repetition
         slot.pipelined = repetition.pipelined
-        slot.begun = True
-        repetition.begin(partial(self._repeated, slot, repetition))
+        slot.has_begun = True
+        repetition.begin(partial(self._finish_fast_path, slot, repetition))
 
-    def _repeated(self, slot: Slot, repetition: Repetition, result: Any) -> None:
-        """Respond to the requests of `_begin_short`, or run the request as any other now."""
+    def _finish_fast_path(self, slot: RequestSlot, repetition: Repetition, result: Any) -> None:
+        """Complete a slot that has run without a task, with the responses for `result`.
+
+        If the fast path cannot answer after all, start a task that handles the request as any other. After an
+        exception, the connection is closed.
+        """
         slot.repetition = None
         try:
             slot.segments = repetition.respond(result)
             if slot.segments is None:
                 assert slot.request is not None
-                slot.begun = False
+                slot.has_begun = False
                 slot.task = self._loop.create_task(self._process(slot, slot.request))
                 return
         except BaseException:
@@ -419,11 +475,15 @@ class ClientConnection(asyncio.BufferedProtocol):
             raise
         self._complete(slot)
 
-    async def _process(self, slot: Slot, request: Request) -> None:
-        """Run one request. Its slot is complete afterwards, even after an error."""
-        slot.begun = True
+    async def _process(self, slot: RequestSlot, request: Request) -> None:
+        """Run one request, and store the response in its slot. The slot is complete then, even after an error.
+
+        If the response has a throttle time, stop reading for so long. Otherwise, remember a Produce request, so that
+        its repetitions can take the fast path.
+        """
+        slot.has_begun = True
         try:
-            if slot.abandoned:
+            if slot.is_abandoned:
                 return
             if self.login is not None:
                 self.login.check_session(request.api.key)
@@ -435,7 +495,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self._learned.learn(request, self.session)
         except CloseConnection as reason:
             slot.closes = True
-            self._count_closed(reason)
+            self._note_closed(reason)
         except asyncio.CancelledError:
             pass  # the client has disconnected
         except BaseException:
@@ -444,71 +504,76 @@ class ClientConnection(asyncio.BufferedProtocol):
         finally:
             self._complete(slot)
 
-    def _complete(self, slot: Slot) -> None:
-        slot.complete = True
+    def _complete(self, slot: RequestSlot) -> None:
+        """Mark a slot as complete, release its request, and have its response sent as soon as it is its turn."""
+        slot.is_complete = True
         slot.request = None
         slot.task = None
         slot.repetition = None
         self._released_bytes += slot.held_bytes
-        if not self._flush_due:
+        if not self._is_flush_scheduled:
             if len(self._slots) == 1:  # a single response is sent at once, several together after this iteration
                 self._flush()
             else:
-                self._flush_due = True
+                self._is_flush_scheduled = True
                 self._loop.call_soon(self._flush)
 
-    def _identify(self) -> bool:
+    def _identify_by_certificate(self) -> bool:
         """Use the principal of the client's certificate, if it has one. Return False if the rules reject it."""
         certificates = self._broker.client_certificates
         if certificates is None or self._listener.client_auth == "none" or self.login is not None:
             return True
         try:
             certificate = self._transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-            self.session = certificates.session(self.session, certificate)
+            self.session = certificates.create_session(self.session, certificate)
         except CloseConnection as reason:
-            self._count_closed(reason)
+            self._note_closed(reason)
             return False
         return True
 
-    def _logged_in(self, session: Session) -> None:
-        """Use this session for all later requests."""
+    def _use_logged_in_session(self, session: Session) -> None:
+        """Use the session of a successful login for all later requests, and lift the limits that apply before a login.
+
+        If there is no connection slot for this user, close the connection.
+        """
         self.session = session
         self._in_flight_max = self._settings.requests_in_flight_max
         self._learned.forget()
         self._reader.frame_bytes_max = self._settings.frame_bytes_max
-        if not self._seat(self):
+        if not self._assign_slot(self):
             self._transport.abort()  # an error would say that the password is wrong
 
     def _mute(self, pause_s: float) -> None:
         """Stop reading for this time. The client should pause (KIP-219), but some clients do not support this."""
         if self._broker.draining.is_set():
             return  # received requests must not wait
-        if self._muted is not None:
-            if self._muted.when() >= self._loop.time() + pause_s:
+        if self._mute_timer is not None:
+            if self._mute_timer.when() >= self._loop.time() + pause_s:
                 return  # an earlier response has a longer pause
-            self._muted.cancel()
-        self._muted = self._loop.call_later(pause_s, self._unmute)
+            self._mute_timer.cancel()
+        self._mute_timer = self._loop.call_later(pause_s, self._unmute)
         self.update_reading()
 
     def _unmute(self) -> None:
-        self._muted = None
-        self._start_waiting()
+        """End the pause of a throttled client: begin its received requests, and read again."""
+        self._mute_timer = None
+        self._decode_waiting_frames()
         self.update_reading()
 
     def _close_after_responses(self, reason: CloseConnection) -> None:
         """Drop the received frames, and close the connection after the responses to all earlier requests."""
-        self._count_closed(reason)
+        self._note_closed(reason)
         self.closing = True
-        self._drop_waiting()
-        self._drop_unfinished()
+        self._drop_waiting_frames()
+        self._drop_unfinished_frame()
         self._cancel_delayed()  # the worker does not read any more, so it would not notice if the client disconnects
-        slot = Slot(None, 0, 0)
-        slot.complete = True
+        slot = RequestSlot(request=None, held_bytes=0, request_count=0)  # it only marks where the connection ends
+        slot.is_complete = True
         slot.closes = True
         self._slots.append(slot)
         self.update_reading()
-        if not self._flush_due:
-            self._flush_due = True
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _cancel_delayed(self) -> None:
@@ -517,69 +582,77 @@ class ClientConnection(asyncio.BufferedProtocol):
             if slot.repetition is not None and slot.repetition.cancel():
                 self._complete(slot)
             elif slot.request is not None and slot.request.api.delayable:
-                slot.abandoned = True
-                if slot.begun and slot.task is not None:  # a task that has not begun would skip its `finally`
+                slot.is_abandoned = True
+                if slot.has_begun and slot.task is not None:  # a task that has not begun would skip its `finally`
                     slot.task.cancel()
 
-    def _drop_waiting(self) -> None:
-        """Drop the frames without a slot."""
-        dropped = [frame for frame in self._waiting if not isinstance(frame, CloseConnection)]
-        self._waiting.clear()
-        self._budget.count(0, -sum(len(frame) + FRAME_OVERHEAD_BYTES for frame in dropped))
+    def _drop_waiting_frames(self) -> None:
+        """Drop the frames that are not decoded yet, and release their memory in the budget."""
+        dropped = [frame for frame in self._waiting_frames if not isinstance(frame, CloseConnection)]
+        self._waiting_frames.clear()
+        dropped_bytes = sum(len(frame) + FRAME_OVERHEAD_BYTES for frame in dropped)
+        self._budget.add_frame_bytes(complete=-dropped_bytes)
 
-    def _drop_unfinished(self) -> None:
-        """Drop an incomplete frame. This connection receives nothing more."""
-        held = self._reader.held_bytes
-        self._reader = FrameReader(self._scratch, 0)
-        self._budget.count(-held, 0)
+    def _drop_unfinished_frame(self) -> None:
+        """Drop an incomplete frame, and release its memory in the budget. This connection receives nothing more."""
+        held_bytes = self._reader.held_bytes
+        self._reader = FrameReader(self._scratch, frame_bytes_max=0)
+        self._budget.add_frame_bytes(unfinished=-held_bytes)
 
-    def _count_closed(self, reason: CloseConnection) -> None:
-        self._broker.metrics.closed(reason.reason)
-        key = (self.session.holder, reason.reason)
+    def _note_closed(self, error: CloseConnection) -> None:
+        """Count and log that the worker closes this connection, and why."""
+        self._broker.metrics.count_closed(error.reason)
+        log_key = (self.session.holder, error.reason)
         message = "The connection from %s is closed: %s."
-        self._broker.closed_log.add(key, logging.INFO, message, self.session.host, reason)
+        self._broker.closed_log.add(log_key, logging.INFO, message, self.session.host, error)
 
     # --- responses --------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        """Send the complete responses at the head of the slots, then begin the requests that waited for them."""
-        self._flush_due = False
+        """Send the complete responses at the head of the slots, then begin the requests that waited for them.
+
+        Close the connection after a response that ends it, or if the worker drains and no request is left.
+        """
+        self._is_flush_scheduled = False
         if self._released_bytes:
-            self._budget.count(0, -self._released_bytes)
+            self._budget.add_frame_bytes(complete=-self._released_bytes)
             self._released_bytes = 0
         segments: list[Any] = []
-        while self._slots and self._slots[0].complete and not self._write_paused:
+        while self._slots and self._slots[0].is_complete and not self._write_paused:
             slot = self._slots.popleft()
-            self._open -= slot.requests
-            self._open_bytes -= slot.held_bytes * slot.pipelined
+            self._open_request_count -= slot.request_count
+            if slot.pipelined:
+                self._open_produce_bytes -= slot.held_bytes
             if slot.segments:
                 segments += slot.segments
             if slot.closes:
                 self._write(segments)
-                self._end()
+                self._close_gracefully()
                 return
         self._write(segments)
-        if self._waiting or self._due:
-            self._start_waiting()
-        if self._broker.draining.is_set() and not self._slots and not self._waiting:
-            self._end()
+        if self._waiting_frames or self._unstarted_slots:
+            self._decode_waiting_frames()
+        if self._broker.draining.is_set() and not self._slots and not self._waiting_frames:
+            self._close_gracefully()
             return
-        if not self._reading:
+        if not self._is_reading:
             self.update_reading()
 
     def _write(self, segments: list[Any]) -> None:
-        if segments and not self._lost:
+        """Give responses to the transport and count their bytes, unless the client has disconnected."""
+        if segments and not self._is_lost:
             nbytes = sum(map(len, segments))
-            self._written += nbytes
+            self._written_bytes += nbytes
             self._broker.metrics.bytes_sent += nbytes
             self._transport.writelines(segments)
 
-    def _end(self) -> None:
+    def _close_gracefully(self) -> None:
         """Close the connection after the sent bytes have left. Do not wait for open requests, and begin no others."""
         self.closing = True
-        self._drop_waiting()
-        self._budget.count(0, -sum(slot.held_bytes for slot in self._due))
-        self._due.clear()
+        self._drop_waiting_frames()
+        unstarted_bytes = sum(slot.held_bytes for slot in self._unstarted_slots)
+        self._budget.add_frame_bytes(complete=-unstarted_bytes)
+        self._unstarted_slots.clear()
         if self.login is not None and self.login.failed:
             self._loop.call_later(CLOSE_S, self._transport.close)
         else:

@@ -23,15 +23,15 @@ GROWTH = 4
 LARGE_BYTES = 16_384
 SIZE_BYTES = SIZE.size
 REQUEST_BYTES_MIN = 8  # api key, version, correlation id
-HTTP = "it uses HTTP, but this is the port for Kafka clients; fix: connect to http_port"
-REDIS = "it takes this port for a Redis server; fix: correct its storage_url"
-OTHER_CLIENTS = {
+HTTP_ADVICE = "it uses HTTP, but this is the port for Kafka clients; fix: connect to http_port"
+REDIS_ADVICE = "it takes this port for a Redis server; fix: correct its storage_url"
+OTHER_PROTOCOLS = {
     b"\x16\x03": "it uses TLS, but this listener does not; fix: connect to a listener with ssl:// or sasl_ssl:// (see"
     " the setting listeners), or remove security.protocol from the client",
-    b"GET ": HTTP,
-    b"HEAD": HTTP,
-    b"POST": HTTP,
-    **{b"*%d\r\n" % words: REDIS for words in range(1, 10)},
+    b"GET ": HTTP_ADVICE,
+    b"HEAD": HTTP_ADVICE,
+    b"POST": HTTP_ADVICE,
+    **{b"*%d\r\n" % words: REDIS_ADVICE for words in range(1, 10)},
 }
 """The first bytes from clients with another protocol, and what the operator can do."""
 
@@ -39,84 +39,107 @@ Frame = bytes | bytearray
 
 
 class FrameReader:
-    """The frames that one connection receives: receive into `buffer()`, then `received(n)` returns complete frames.
+    """Splits the bytes of one connection into frames: receive into `get_buffer`, then call `take_frames`.
 
-    If a size is below the smallest request or above `frame_bytes_max`, the rest of the stream cannot be read. `broken`
-    then contains the reason. The frames before it are still returned.
+    If a size is below the smallest request or above `frame_bytes_max`, the rest of the stream cannot be read.
+    `broken_reason` then says why. The frames before it are still returned.
     """
 
-    __slots__ = ("_filled", "_frame", "_head", "_scratch", "_size", "_view", "broken", "frame_bytes_max", "held_bytes")
+    __slots__ = (
+        "_filled_bytes",
+        "_frame",
+        "_frame_size",
+        "_frame_view",
+        "_partial_size",
+        "_scratch",
+        "broken_reason",
+        "frame_bytes_max",
+        "held_bytes",
+    )
 
     def __init__(self, scratch: memoryview, frame_bytes_max: int) -> None:
         self._scratch = scratch
         self.frame_bytes_max = frame_bytes_max
-        self._head = b""  # up to three bytes of an incomplete size
+        self._partial_size = b""  # up to three bytes of an incomplete size
         self._frame: bytearray | None = None
-        self._view = scratch
-        self._size = 0
-        self.broken = ""
-        self._filled = 0  # received bytes of the incomplete frame
+        self._frame_view = scratch
+        self._frame_size = 0
+        self.broken_reason = ""
+        self._filled_bytes = 0  # received bytes of the incomplete frame
         self.held_bytes = 0  # the size of its buffer
 
     @property
-    def unfinished(self) -> bool:
+    def has_unfinished_frame(self) -> bool:
         """True if a frame is incomplete."""
-        return self._frame is not None or bool(self._head)
+        return self._frame is not None or bool(self._partial_size)
 
-    def buffer(self) -> memoryview:
-        """Return the buffer for the next bytes. It is valid until the next call of `received`."""
+    def get_buffer(self) -> memoryview:
+        """Return the buffer for the next bytes. It is valid until the next call of `take_frames`."""
         if self._frame is not None:
-            return self._view[self._filled :]
-        if self._head:
-            self._scratch[: len(self._head)] = self._head
-            return self._scratch[len(self._head) :]
+            return self._frame_view[self._filled_bytes :]
+        if self._partial_size:
+            self._scratch[: len(self._partial_size)] = self._partial_size
+            return self._scratch[len(self._partial_size) :]
         return self._scratch
 
-    def received(self, nbytes: int) -> list[Frame]:
-        """Return the frames, without their sizes, that the last `nbytes` completed."""
+    def take_frames(self, nbytes: int) -> list[Frame]:
+        """Process the `nbytes` that the buffer has received. Return the frames that are complete now, without sizes."""
         if self._frame is None:
-            return self._split(len(self._head) + nbytes)
-        self._filled += nbytes
-        if self._filled < self.held_bytes:
+            return self._split_scratch(len(self._partial_size) + nbytes)
+        self._filled_bytes += nbytes
+        if self._filled_bytes < self.held_bytes:
             return []
-        if self._filled < self._size:
-            self._enlarge(self._view)
+        if self._filled_bytes < self._frame_size:
+            self._enlarge_buffer(self._frame_view)
             return []
         frame = self._frame
         self._frame = None
-        self._view = self._scratch
+        self._frame_view = self._scratch
         self.held_bytes = 0
         return [frame]
 
-    def _split(self, end: int) -> list[Frame]:
-        """Return the complete frames in the scratch buffer, and keep the rest."""
+    def _split_scratch(self, end: int) -> list[Frame]:
+        """Return the complete frames in the scratch buffer up to `end`, and keep an incomplete rest for later.
+
+        At an invalid size, stop and set `broken_reason`.
+        """
         frames: list[Frame] = []
         scratch = self._scratch
-        pos = 0
-        self._head = b""
-        while end - pos >= SIZE_BYTES:
-            size: int = SIZE.unpack_from(scratch, pos)[0]
+        position = 0
+        self._partial_size = b""
+        while end - position >= SIZE_BYTES:
+            size: int = SIZE.unpack_from(scratch, position)[0]
             if not REQUEST_BYTES_MIN <= size <= self.frame_bytes_max:
-                start = SIZE.pack(size)
-                reasons = (reason for first, reason in OTHER_CLIENTS.items() if start.startswith(first))
-                self.broken = next(reasons, f"a frame announces {size} bytes")
+                self.broken_reason = _explain_invalid_size(size)
                 return frames
-            pos += SIZE_BYTES
-            if end - pos < size:
-                self._size = size
-                self._filled = end - pos
-                self._enlarge(scratch[pos:end])
+            position += SIZE_BYTES
+            if end - position < size:
+                self._frame_size = size
+                self._filled_bytes = end - position
+                self._enlarge_buffer(scratch[position:end])
                 return frames
-            received = scratch[pos : pos + size]
+            received = scratch[position : position + size]
             # The worker keeps a large batch for consumers, and writes its offset into it.
             frames.append(bytearray(received) if size >= LARGE_BYTES else bytes(received))
-            pos += size
-        self._head = bytes(scratch[pos:end])
+            position += size
+        self._partial_size = bytes(scratch[position:end])
         return frames
 
-    def _enlarge(self, received: memoryview) -> None:
-        """Create a larger buffer for the incomplete frame. In total, this copies at most a third of the frame."""
-        self.held_bytes = min(self._size, max(FIRST_BYTES, GROWTH * self._filled))
+    def _enlarge_buffer(self, received: memoryview) -> None:
+        """Create a larger buffer for the incomplete frame, and copy the `received` part into it.
+
+        For one frame, all calls together copy at most a third of it.
+        """
+        self.held_bytes = min(self._frame_size, max(FIRST_BYTES, GROWTH * self._filled_bytes))
         self._frame = new_buffer(None, self.held_bytes)
-        self._view = memoryview(self._frame)
-        self._view[: self._filled] = received
+        self._frame_view = memoryview(self._frame)
+        self._frame_view[: self._filled_bytes] = received
+
+
+def _explain_invalid_size(size: int) -> str:
+    """Return why a frame has this invalid size. Often, its four bytes are the beginning of another protocol."""
+    first_bytes = SIZE.pack(size)
+    for prefix, advice in OTHER_PROTOCOLS.items():
+        if first_bytes.startswith(prefix):
+            return advice
+    return f"a frame announces {size} bytes"

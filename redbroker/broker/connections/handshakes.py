@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Protocol
 from redbroker.base.folded_log import FoldedLog
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.session import Session
-from redbroker.security.addresses import machine_of
-from redbroker.security.holders import Holders
+from redbroker.security.addresses import identify_machine
+from redbroker.security.items_by_owner import ItemsByOwner
 
 if TYPE_CHECKING:
     from redbroker.metrics import Metrics
@@ -45,7 +45,7 @@ ADVICE = {
     "failed": "The TLS handshake failed: {error}.",
 }
 FAILED_LOGINS = {"no_certificate", "wrong_certificate"}
-QUIET = {"done", "disconnected"}
+UNLOGGED_RESULTS = {"done", "disconnected"}
 """Port scanners and load balancers disconnect all the time."""
 
 
@@ -55,11 +55,11 @@ class Client(Protocol):
     host: str
     listener: str
 
-    def shake_hands(self) -> bool:
+    def continue_handshake(self) -> bool:
         """Continue with the received bytes. Return True when the handshake is complete. Raises ssl.SSLError."""
         ...
 
-    def hand_over(self) -> None:
+    def begin_serving(self) -> None:
         """Begin to serve the client."""
         ...
 
@@ -69,16 +69,16 @@ class Client(Protocol):
 
 
 class Handshakes:
-    """The unfinished handshakes. `room` returns how many more clients can connect, if the next has this address."""
+    """The unfinished TLS handshakes. `make_room` returns how many more clients may connect, given the next address."""
 
-    def __init__(self, metrics: Metrics, audit: Audit, room: Callable[[str], int]) -> None:
-        self._counts = metrics.tls_handshakes
+    def __init__(self, metrics: Metrics, audit: Audit, make_room: Callable[[str], int]) -> None:
+        self._counts_by_result = metrics.tls_handshakes
         self._audit = audit
-        self._room = room
+        self._make_room = make_room
         self._begun_s: dict[Client, float] = {}  # the oldest first
-        self._by_machine: Holders[Client] = Holders()
-        self._due: dict[str, dict[Client, None]] = {}  # by machine, the next one first
-        self._scheduled = False
+        self._by_machine: ItemsByOwner[Client] = ItemsByOwner()
+        self._ready_by_machine: dict[str, dict[Client, None]] = {}  # by machine, the next one first
+        self._is_scheduled = False
         self._spent_s = 0.0  # since the last pause
         self._ended_s = 0.0  # when the last handshake stopped or ended
         self._log = FoldedLog(log)
@@ -89,36 +89,42 @@ class Handshakes:
     # --- calls of `TlsTransport` ------------------------------------------------------------------------------
 
     def begin(self, client: Client) -> None:
-        """Add a client that has connected. If there are too many, close another one, or this one."""
-        places = self._room(client.host)
-        if places <= 0:
+        """Add a client that has connected, or close it if it may not connect.
+
+        If too many handshakes are unfinished, close the oldest one of the machine that has most of them.
+        """
+        handshakes_max = self._make_room(client.host)
+        if handshakes_max <= 0:
             client.abort()
             return
-        if len(self._begun_s) >= places:
-            self._fail(next(iter(self._by_machine.most()[1])), "crowded")
+        if len(self._begun_s) >= handshakes_max:
+            _, clients = self._by_machine.find_largest_owner()
+            oldest = next(iter(clients))
+            self._fail(oldest, "crowded")
         self._begun_s[client] = asyncio.get_running_loop().time()
-        self._by_machine.add(client, machine_of(client.host))
+        self._by_machine.add(client, identify_machine(client.host))
 
-    def received(self, client: Client) -> None:
-        """Continue this handshake soon, because the client has sent something."""
-        self._due.setdefault(machine_of(client.host), {})[client] = None
-        self._schedule()
+    def continue_soon(self, client: Client) -> None:
+        """Queue this handshake for its next step, because the client has sent something."""
+        ready_clients = self._ready_by_machine.setdefault(identify_machine(client.host), {})
+        ready_clients[client] = None
+        self._schedule_next()
 
-    def plain_text(self, client: Client) -> None:
+    def reject_plain_text(self, client: Client) -> None:
         """End this handshake, because the client does not use TLS."""
         self._fail(client, "plain_text")
 
-    def lost(self, client: Client) -> None:
+    def forget(self, client: Client) -> None:
         """Forget a client that has disconnected."""
-        self._end(client, "disconnected")
+        self._finish(client, "disconnected")
 
     # --- calls of the server ----------------------------------------------------------------------------------
 
-    def end_slow(self, now_s: float) -> None:
+    def close_timed_out(self, now_s: float) -> None:
         """Close the clients whose handshake takes too long."""
         for client, begun_s in list(self._begun_s.items()):
             if now_s - begun_s < HANDSHAKE_S:
-                return
+                return  # all others are younger
             self._fail(client, "timeout")
 
     def close(self) -> None:
@@ -128,67 +134,81 @@ class Handshakes:
 
     # --- private ----------------------------------------------------------------------------------------------
 
-    def _schedule(self) -> None:
-        if self._due and not self._scheduled:
-            self._scheduled = True
-            loop = asyncio.get_running_loop()
-            pause_s = 0.0
-            if self._spent_s >= TURN_S:
-                pause_s = self._spent_s - (perf_counter() - self._ended_s)  # less the time that has passed
-                self._spent_s = 0.0
-            if pause_s > 0:
-                loop.call_later(pause_s, self._continue)
-            else:
-                loop.call_soon(self._continue)
+    def _schedule_next(self) -> None:
+        """Have the event loop continue one of the queued handshakes, unless it is scheduled already.
 
-    def _continue(self) -> None:
-        """Continue one handshake, of the machine whose turn it is."""
-        self._scheduled = False
-        if not self._due:
+        If handshakes have taken `TURN_S` since the last pause, first pause for as long as they took.
+        """
+        if not self._ready_by_machine or self._is_scheduled:
             return
-        machine = next(iter(self._due))
-        clients = self._due.pop(machine)
+        self._is_scheduled = True
+        loop = asyncio.get_running_loop()
+        pause_s = 0.0
+        if self._spent_s >= TURN_S:
+            already_paused_s = perf_counter() - self._ended_s
+            pause_s = self._spent_s - already_paused_s
+            self._spent_s = 0.0
+        if pause_s > 0:
+            loop.call_later(pause_s, self._continue_next)
+        else:
+            loop.call_soon(self._continue_next)
+
+    def _continue_next(self) -> None:
+        """Do one step of a handshake of the machine whose turn it is. If it is complete, begin to serve the client."""
+        self._is_scheduled = False
+        if not self._ready_by_machine:
+            return
+        machine = next(iter(self._ready_by_machine))
+        clients = self._ready_by_machine.pop(machine)
         client = next(iter(clients))
         del clients[client]
         if clients:
-            self._due[machine] = clients
+            self._ready_by_machine[machine] = clients  # behind the other machines
         began_s = perf_counter()
         try:
-            if client.shake_hands():
-                self._end(client, "done")
-                client.hand_over()
+            if client.continue_handshake():
+                self._finish(client, "done")
+                client.begin_serving()
         except ssl.SSLError as error:
-            self._fail(client, result_of(error), error)
+            self._fail(client, classify_error(error), error)
         finally:
             self._ended_s = perf_counter()
             self._spent_s += self._ended_s - began_s
-            self._schedule()
+            self._schedule_next()
 
     def _fail(self, client: Client, result: str, error: ssl.SSLError | None = None) -> None:
-        self._end(client, result, (getattr(error, "verify_message", "") or error.reason or str(error)) if error else "")
+        """End a handshake with a result in `ADVICE`, and close the client."""
+        error_message = ""
+        if error is not None:
+            error_message = getattr(error, "verify_message", "") or error.reason or str(error)
+        self._finish(client, result, error_message)
         client.close()
 
-    def _end(self, client: Client, result: str, error: str = "") -> None:
+    def _finish(self, client: Client, result: str, error_message: str = "") -> None:
+        """Forget a handshake, and count its result. Log a failure, and audit one of the client's certificate.
+
+        Do nothing if the handshake has ended before.
+        """
         if self._begun_s.pop(client, None) is None:
             return
         self._by_machine.remove(client)
-        machine = machine_of(client.host)
-        same_machine = self._due.get(machine, {})
-        same_machine.pop(client, None)
-        if not same_machine:
-            self._due.pop(machine, None)
-        self._counts[result] = self._counts.get(result, 0) + 1
-        if result not in QUIET:
-            reason = ADVICE[result].format(error=error.lower().replace("_", " "))
+        machine = identify_machine(client.host)
+        ready_clients = self._ready_by_machine.get(machine, {})
+        ready_clients.pop(client, None)
+        if not ready_clients:
+            self._ready_by_machine.pop(machine, None)
+        self._counts_by_result[result] = self._counts_by_result.get(result, 0) + 1
+        if result not in UNLOGGED_RESULTS:
+            advice = ADVICE[result].format(error=error_message.lower().replace("_", " "))
             self._log.add(
-                result, logging.WARNING, "%s cannot use listener %s. %s", client.host, client.listener, reason
+                result, logging.WARNING, "%s cannot use listener %s. %s", client.host, client.listener, advice
             )
         if result in FAILED_LOGINS:
             session = Session(client.host, listener=client.listener)
-            self._audit.record(Event.LOGIN_FAILED, session, mechanism="TLS", reason=error or "no certificate")
+            self._audit.record(Event.LOGIN_FAILED, session, mechanism="TLS", reason=error_message or "no certificate")
 
 
-def result_of(error: ssl.SSLError) -> str:
+def classify_error(error: ssl.SSLError) -> str:
     """Return the key in `ADVICE` for an error of OpenSSL."""
     reason = error.reason or ""
     if isinstance(error, ssl.SSLCertVerificationError):

@@ -8,20 +8,23 @@ from contextlib import suppress
 
 OTHER_FILES = 128
 """Connections to Redis and of the HTTP port, certificates and logs: without them, a worker cannot serve any client. Up
-to half of these files are also for clients that log in while the worker is full (places.py)."""
-UNKNOWN_MAX = 10_240
+to half of these files are also for clients that log in while the worker is full (connection_slots.py)."""
+ASSUMED_FILES_MAX = 10_240
 """What macOS allows at least if it reports no limit."""
 
 
-def clients_possible() -> int:
-    """Raise the limit of this process as far as the system allows, and return how many clients fit into it.
+def raise_open_files_limit() -> int:
+    """Raise the limit of open files as far as the system allows, and return how many clients fit into it.
 
     systemd and shells begin with 1,024, because programs that use select() fail with more. A worker does not use it.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft not in (hard, resource.RLIM_INFINITY):
+    limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit not in (hard_limit, resource.RLIM_INFINITY):
+        new_limit = hard_limit if hard_limit != resource.RLIM_INFINITY else max(limit, ASSUMED_FILES_MAX)
         with suppress(ValueError, OSError):
-            soft = hard if hard != resource.RLIM_INFINITY else max(soft, UNKNOWN_MAX)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return sys.maxsize if soft == resource.RLIM_INFINITY else soft - min(OTHER_FILES, soft // 2)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit == resource.RLIM_INFINITY:
+        return sys.maxsize
+    reserved_files = min(OTHER_FILES, limit // 2)
+    return limit - reserved_files

@@ -46,15 +46,15 @@ class Certificates:
                 f"Listener {self._listeners[0].name} uses TLS, but tls_cert_file is not set; fix: set it to a PEM file"
                 " with the certificate of this worker."
             )
-        asking = [listener for listener in self._listeners if listener.client_auth != "none"]
-        if asking and settings.tls_client_ca_file is None:
+        client_auth_listeners = [listener for listener in self._listeners if listener.client_auth != "none"]
+        if client_auth_listeners and settings.tls_client_ca_file is None:
             raise SettingsError(
-                f"Listener {asking[0].name} asks for client certificates, but tls_client_ca_file is not set; fix: set"
-                " it to a PEM file with the CA certificates that sign them."
+                f"Listener {client_auth_listeners[0].name} asks for client certificates, but tls_client_ca_file is"
+                " not set; fix: set it to a PEM file with the CA certificates that sign them."
             )
         self._cert_file = settings.tls_cert_file
         self._key_file = settings.tls_key_file or settings.tls_cert_file
-        self._ca_file = settings.tls_client_ca_file if asking else None
+        self._ca_file = settings.tls_client_ca_file if client_auth_listeners else None
         self._changes = FileChanges(self._cert_file, self._key_file, self._ca_file)
         self._contexts, self.ends_s = self._load()
 
@@ -66,10 +66,10 @@ class Certificates:
         """Replace the certificate when its files change. Never returns."""
         while True:
             await anyio.sleep(CHECK_S)
-            await anyio.to_thread.run_sync(self.check)
+            await anyio.to_thread.run_sync(self.reload_if_changed)
 
-    def check(self) -> None:
-        """Use the files if they have changed. If they cannot be used, keep the last certificate, and say so once."""
+    def reload_if_changed(self) -> None:
+        """Load the files again if they have changed. If they are unusable, log that once, and keep the certificate."""
         if not self._changes.found():
             return
         try:
@@ -77,34 +77,41 @@ class Certificates:
         except Exception as error:  # also an unexpected one: a strange certificate must not stop the worker
             log.error("The changed TLS files cannot be used, so the last certificate stays in use. %s", error)
         else:
-            log.info("New connections use the changed TLS files. %s ends on %s.", self._cert_file, self._ends())
+            log.info(
+                "New connections use the changed TLS files. %s ends on %s.", self._cert_file, self._format_expiry_date()
+            )
 
     # --- private ----------------------------------------------------------------------------------------------
 
-    def _ends(self) -> str:
+    def _format_expiry_date(self) -> str:
         return f"{datetime.fromtimestamp(self.ends_s, UTC):%Y-%m-%d}"
 
     def _load(self) -> tuple[dict[str, ssl.SSLContext], float]:
-        """Return a context by `client_auth`, and when the certificate ends. Raises `SettingsError`."""
-        own, *_ = certificates = read_certificates("tls_cert_file", self._cert_file)
-        check_dates(own, self._cert_file)
+        """Read the files. Return a context for each `client_auth`, and the Unix time at which the certificate ends.
+
+        Raises `SettingsError` if they cannot be used. Warns if the certificate is not for an advertised name.
+        """
+        certificates = read_certificates("tls_cert_file", self._cert_file)
+        worker_certificate = certificates[0]
+        check_dates(worker_certificate, self._cert_file)
         check_order(certificates, self._cert_file)
-        check_key(own, self._key_file, "tls_key_file" if self._key_file != self._cert_file else "tls_cert_file")
+        key_setting = "tls_key_file" if self._key_file != self._cert_file else "tls_cert_file"
+        check_key(worker_certificate, self._key_file, key_setting)
         if self._ca_file is not None:
             read_certificates("tls_client_ca_file", self._ca_file)
         for listener in self._listeners:
-            host = listener.address(0)[0]
-            if not covers(own, host):
+            host, _ = listener.address(bound_port=0)
+            if not covers(worker_certificate, host):
                 log.warning(
                     "The certificate in tls_cert_file is not valid for %s, the advertised name of listener %s, so"
                     " clients reject it. fix: issue it for this name (subjectAltName), or advertise another one.",
                     host,
                     listener.name,
                 )
-        contexts = {listener.client_auth: self._context(listener.client_auth) for listener in self._listeners}
-        return contexts, own.not_valid_after_utc.timestamp()
+        contexts = {listener.client_auth: self._create_context(listener.client_auth) for listener in self._listeners}
+        return contexts, worker_certificate.not_valid_after_utc.timestamp()
 
-    def _context(self, client_auth: str) -> ssl.SSLContext:
+    def _create_context(self, client_auth: str) -> ssl.SSLContext:
         """Return a new context. A used one would keep CA certificates that are no longer in the file."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -141,8 +148,8 @@ def check_dates(certificate: Certificate, file: Path) -> None:
 
 def check_order(certificates: list[Certificate], file: Path) -> None:
     """Raise `SettingsError` if a certificate is not followed by the one that has signed it."""
-    for one, signer in pairwise(certificates):
-        if one.issuer != signer.subject:
+    for certificate, signer in pairwise(certificates):
+        if certificate.issuer != signer.subject:
             raise SettingsError(
                 f"tls_cert_file: the certificates in {file} are in the wrong order; fix: write that of this worker"
                 " first, then the one that has signed it, and so on."
@@ -159,8 +166,8 @@ def covers(certificate: Certificate, host: str) -> bool:
         return False
     try:
         return ipaddress.ip_address(host) in names.get_values_for_type(IPAddress)
-    except ValueError:
+    except ValueError:  # it is a name
         host = host.lower().rstrip(".")
-    return {host, f"*.{host.partition('.')[2]}"} & {
-        name.lower() for name in names.get_values_for_type(DNSName)
-    } != set()
+    dns_names = {name.lower() for name in names.get_values_for_type(DNSName)}
+    parent_domain = host.partition(".")[2]
+    return host in dns_names or f"*.{parent_domain}" in dns_names

@@ -21,12 +21,12 @@ from redbroker.broker.connections.handshakes import Handshakes
 CHUNK_BYTES = 65_536
 RECORD_BYTES = 16_384
 """The largest TLS record (RFC 8446, section 5.1). OpenSSL encrypts one per call."""
-HANDSHAKE = 22
+HANDSHAKE_RECORD_TYPE = 22
 """The first byte from a client with TLS (RFC 8446, section 5.1). A Kafka request begins with 0."""
 
 
 class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
-    """The protocol of an accepted socket, and after the handshake the transport of the protocol that `client` returns.
+    """The protocol of an accepted socket, and after the handshake the transport of the protocol from `make_client`.
 
     `Handshakes` decides when the handshake continues, and ends those that take too long. `buffer` receives the bytes of
     all connections, and has `CHUNK_BYTES`.
@@ -37,12 +37,12 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         "_client",
         "_closing",
         "_context",
+        "_handshake_bytes",
         "_handshakes",
         "_incoming",
         "_make_client",
         "_outgoing",
         "_reading",
-        "_received",
         "_socket",
         "_tls",
         "host",
@@ -55,17 +55,20 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         context: ssl.SSLContext,
         buffer: memoryview,
         handshakes: Handshakes,
-        client: Callable[[], Any],
+        make_client: Callable[[], Any],
     ) -> None:
         self.listener = listener
         self._buffer = buffer
         self.host = "local"
         self._handshakes = handshakes
-        self._make_client = client
+        self._make_client = make_client
         self._client: Any = None
         self._context = context
-        self._received = b""  # only during the handshake
-        self._incoming = self._outgoing = self._tls = cast("Any", None)  # until the handshake begins
+        self._handshake_bytes = b""  # only during the handshake
+        # These three are None until the handshake begins.
+        self._incoming: Any = None
+        self._outgoing: Any = None
+        self._tls: Any = None
         self._socket = cast("asyncio.Transport", None)
         self._reading = True
         self._closing = False
@@ -85,65 +88,65 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Process encrypted bytes."""
+        """Decrypt received bytes for the client connection. During the handshake, keep them for its next step."""
         if self._closing:
             return
         if self._client is not None:
             self._incoming.write(self._buffer[:nbytes])
-            self._deliver()
-        elif self._tls is None and self._buffer[0] != HANDSHAKE:
-            self._handshakes.plain_text(self)
+            self._decrypt_and_deliver()
+        elif self._tls is None and self._buffer[0] != HANDSHAKE_RECORD_TYPE:
+            self._handshakes.reject_plain_text(self)
         else:
-            self._received = bytes(self._buffer[:nbytes])
-            self._socket.pause_reading()  # until `shake_hands`, so that the client cannot fill the memory
-            self._handshakes.received(self)
+            self._handshake_bytes = bytes(self._buffer[:nbytes])
+            self._socket.pause_reading()  # until `continue_handshake`, so that the client cannot fill the memory
+            self._handshakes.continue_soon(self)
 
     def pause_writing(self) -> None:
-        """Call the same function of the client connection."""
+        """Notify the client connection that the write buffer of the socket is full."""
         if self._client is not None:
             self._client.pause_writing()
 
     def resume_writing(self) -> None:
-        """Call the same function of the client connection."""
+        """Notify the client connection that the write buffer of the socket has room again."""
         if self._client is not None:
             self._client.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the handshake, or pass this on."""
+        """Notify the client connection that the socket is closed, or end the handshake if there is none yet."""
         self._closing = True
-        # ends the reference cycle, so that the memory is free at once
         client = self._client
-        self._client = None
+        self._client = None  # ends the reference cycle, so that the memory is free at once
         if client is None:
-            self._handshakes.lost(self)
+            self._handshakes.forget(self)
         else:
             client.connection_lost(exc)
 
     # --- the handshake ----------------------------------------------------------------------------------------
 
-    def shake_hands(self) -> bool:
+    def continue_handshake(self) -> bool:
         """Continue the handshake with the received bytes. Return True when it is complete. Raises ssl.SSLError."""
         if self._tls is None:
-            self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+            self._incoming = ssl.MemoryBIO()
+            self._outgoing = ssl.MemoryBIO()
             self._tls = self._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        self._incoming.write(self._received)
-        self._received = b""
+        self._incoming.write(self._handshake_bytes)
+        self._handshake_bytes = b""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             self._socket.resume_reading()
             return False
         finally:
-            self._send()  # after an error, these bytes contain the reason
+            self._send_outgoing()  # after an error, these bytes contain the reason
         return True
 
-    def hand_over(self) -> None:
+    def begin_serving(self) -> None:
         """Begin to serve the client. It may have sent its first request together with the end of the handshake."""
         self._client = self._make_client()
         self._client.connection_made(self)
         if not self._closing:
             self._socket.resume_reading()
-            self._deliver()
+            self._decrypt_and_deliver()
 
     # --- calls of the client connection -----------------------------------------------------------------------
 
@@ -159,12 +162,15 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         encrypted = []
         try:
             for segment in segments:
-                pos = 0
+                position = 0
                 end = len(segment)
                 if end > RECORD_BYTES:
-                    segment = memoryview(segment)
-                while pos < end:
-                    pos += encrypt(segment[pos : pos + RECORD_BYTES] if pos or end > RECORD_BYTES else segment)
+                    segment = memoryview(segment)  # so that its slices are no copies
+                while position < end:
+                    if position == 0 and end <= RECORD_BYTES:  # most segments are small, and need no slice
+                        position += encrypt(segment)
+                    else:
+                        position += encrypt(segment[position : position + RECORD_BYTES])
                     if outgoing.pending >= CHUNK_BYTES:
                         encrypted.append(outgoing.read())
         except ssl.SSLError:
@@ -187,7 +193,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         self._reading = True
         self._socket.resume_reading()
         if self._incoming.pending or self._tls.pending():
-            asyncio.get_running_loop().call_soon(self._deliver)
+            asyncio.get_running_loop().call_soon(self._decrypt_and_deliver)
 
     def close(self) -> None:
         """Send what is left, and say that it was all (close_notify). Then close the socket."""
@@ -197,7 +203,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         if self._tls is not None:
             with contextlib.suppress(ssl.SSLError):  # the client has not closed yet, or the handshake is incomplete
                 self._tls.unwrap()
-            self._send()
+            self._send_outgoing()
         self._socket.close()
 
     def abort(self) -> None:
@@ -221,37 +227,41 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
     # --- private ----------------------------------------------------------------------------------------------
 
-    def _deliver(self) -> None:
-        """Decrypt the received bytes, and pass on as many at once as the client connection has room for."""
+    def _decrypt_and_deliver(self) -> None:
+        """Decrypt the received bytes into the buffer of the client connection, and notify it whenever that is full.
+
+        Stop while reading is paused. Close the socket if the client has ended TLS, and abort it after an error of TLS.
+        """
         client = self._client
         incoming = self._incoming
         decrypt = self._tls.read
-        left = True
+        has_more = True
         try:
-            while left and self._reading and not self._closing:
-                buffer = client.get_buffer(-1)
-                size = len(buffer)
-                filled = 0
-                ended = False
+            while has_more and self._reading and not self._closing:
+                buffer = client.get_buffer(sizehint=-1)  # asyncio's value for any size
+                buffer_bytes = len(buffer)
+                filled_bytes = 0
+                client_has_closed = False
                 try:
-                    while left and filled < size:
-                        nbytes = decrypt(size, buffer[filled:] if filled else buffer)
-                        filled += nbytes
-                        ended = not nbytes
-                        left = not ended and bool(incoming.pending or self._tls.pending())
+                    while has_more and filled_bytes < buffer_bytes:
+                        nbytes = decrypt(buffer_bytes, buffer[filled_bytes:] if filled_bytes else buffer)
+                        filled_bytes += nbytes
+                        client_has_closed = not nbytes
+                        has_more = not client_has_closed and bool(incoming.pending or self._tls.pending())
                 except ssl.SSLWantReadError:
-                    left = False  # the rest of a record is missing
-                if filled:
-                    client.buffer_updated(filled)
-                if ended:
+                    has_more = False  # the rest of a record is missing
+                if filled_bytes:
+                    client.buffer_updated(filled_bytes)
+                if client_has_closed:
                     self.close()
         except ssl.SSLError:
-            self._send()
+            self._send_outgoing()
             self.abort()
             return
         if self._outgoing.pending:  # a response of TLS itself, for example to a new key
-            self._send()
+            self._send_outgoing()
 
-    def _send(self) -> None:
+    def _send_outgoing(self) -> None:
+        """Send the bytes that OpenSSL has produced itself, for example for the handshake or an alert."""
         if self._outgoing.pending:
             self._socket.write(self._outgoing.read())

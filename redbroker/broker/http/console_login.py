@@ -1,30 +1,30 @@
-"""The login of the console on the HTTP port. Visitors have the permissions of Kafka's users, and do not get the metrics.
+"""The login of the console on the HTTP port. Its users have the permissions of Kafka's users, but not the metrics.
 
-    a visitor sends                                           is
+    a user sends                                              is
     user and password of a Kafka client                       User:name
     user and password of `http_users_file`                    User:name, unless a Kafka user has this name
     a client certificate in `http_client_subjects`            as on a Kafka listener
     nothing                                                   User:ANONYMOUS
 
-Without a login, a visitor is accepted only if the HTTP port requires none, and if Kafka clients at the same place need
+Without a login, a user is accepted only if the HTTP port requires none, and if Kafka clients on the same machines need
 none either. So the console shows no message that was protected before.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import parse_qs
 
 from starlette.responses import PlainTextResponse, RedirectResponse
 
 from redbroker.broker.http.login import Credentials, host_of
-from redbroker.broker.http.prefix import path_of, prefix_of
+from redbroker.broker.http.prefix import read_prefix, strip_prefix_from_path
 from redbroker.broker.listeners import named_listeners, needs_no_login
 from redbroker.broker.logins.sasl.plain import Plain
 from redbroker.broker.session import ANONYMOUS
 from redbroker.security.addresses import is_loopback
 from redbroker.security.principals import NoPrincipalError, PrincipalRules
-from redbroker.security.users import first_mechanism
+from redbroker.security.users import find_first_mechanism
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -35,93 +35,118 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-LOGIN = "/login"
-"""Requires a login, also where anonymous visitors are accepted. `/login?not=alice` requires another user than alice."""
-NO_WAY = (
+LOGIN_PATH = "/login"
+"""Requires a login, also where anonymous users are accepted. `/login?not=alice` requires another user than alice."""
+NO_USERS_MESSAGE = (
     "The console requires a login, but no user can log in. fix: set http_users_file. Kafka users can log in, too, if a"
     " listener requires a login and http_tls is set.\n"
 )
-REQUIRED = "Log in with the user and password of your Kafka client, or of http_users_file.\n"
-NO_ONE = None, False
+LOGIN_REQUIRED_MESSAGE = "Log in with the user and password of your Kafka client, or of http_users_file.\n"
+
+
+class Identity(NamedTuple):
+    """Who uses the console."""
+
+    principal: str | None
+    """None if the login is missing or wrong."""
+    works_at_kafka_port: bool
+    """True if the user can be this principal at the Kafka port, too."""
+
+
+UNIDENTIFIED = Identity(principal=None, works_at_kafka_port=False)
+ANONYMOUS_IDENTITY = Identity(ANONYMOUS, works_at_kafka_port=True)
 
 
 class ConsoleLogin:
-    """ASGI application that calls `console` with the principal of the visitor in the state of the request.
+    """ASGI application that calls `console` with the principal of the user in the state of the request.
 
-    `kafka_login` there is True if the visitor can be this principal at the Kafka port, too.
+    `kafka_login` there is True if the user can be this principal at the Kafka port, too.
     """
 
     def __init__(self, console: ASGIApp, http: HttpLogin, settings: Settings, security: Security) -> None:
         self._console = console
         self._http = http
         self._security = security
-        self._anonymous = http.anonymous and needs_no_login(settings)
-        self._rules = PrincipalRules(settings.tls_principal_mapping_rules)
+        self._accepts_anonymous = http.anonymous and needs_no_login(settings)
+        self._principal_rules = PrincipalRules(settings.tls_principal_mapping_rules)
         self._plain = Plain(security)  # not that of the Kafka port, whose clients must not wait for these logins
-        secure = settings.http_tls or is_loopback(settings.http_host) or settings.sasl_secrets_without_tls
-        self._kafka_users = secure and any(each.requires_login for each in named_listeners(settings))
-        self._kafka_certificates = any(
-            each.client_auth != "none" and not each.requires_login for each in named_listeners(settings)
+        listeners = named_listeners(settings)
+        may_send_passwords = settings.http_tls or is_loopback(settings.http_host) or settings.sasl_secrets_without_tls
+        self._accepts_kafka_users = may_send_passwords and any(listener.requires_login for listener in listeners)
+        self._kafka_accepts_certificates = any(
+            listener.client_auth != "none" and not listener.requires_login for listener in listeners
         )
-        self._users_exist = self._kafka_users or http.has_people
+        self._has_users = self._accepts_kafka_users or http.has_users
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request."""
-        with scope["state"]["login"] as waiting:
-            response = await self._response(scope)
-        if not waiting.cancelled_caught:  # the visitor is still there
-            await response(scope, receive, send)
+        """Check the login of a request, then pass it to the console or reject it."""
+        with scope["state"]["login"] as cancel_scope:  # it is cancelled if the client disconnects
+            responder = await self._choose_responder(scope)
+        if not cancel_scope.cancelled_caught:
+            await responder(scope, receive, send)
 
-    async def _response(self, scope: Scope) -> ASGIApp:
-        """Return the console, or the response to a visitor who may not use it."""
-        login = Credentials.of(scope)
-        principal, scope["state"]["kafka_login"] = await self._principal(login, host_of(scope))
-        if principal is None and login.scheme:
-            await self._http.fail(login, scope)
-        response: ASGIApp = self._console
-        if path_of(scope) == LOGIN:
-            unwanted = "User:" + parse_qs(scope["query_string"].decode()).get("not", [""])[0]
-            response = RedirectResponse(f"{prefix_of(scope)}/", 303)
-            if principal in (ANONYMOUS, unwanted):
-                principal = None
+    async def _choose_responder(self, scope: Scope) -> ASGIApp:
+        """Identify the user, store that in the state of the request, and return what must answer the request.
+
+        That is the console, a rejection, or at `LOGIN_PATH` a redirect to the first page after a successful login.
+        """
+        credentials = Credentials.from_request(scope)
+        principal, works_at_kafka_port = await self._identify(credentials, host_of(scope))
+        scope["state"]["kafka_login"] = works_at_kafka_port
+        if principal is None and credentials.scheme:
+            await self._http.record_failure(credentials, scope)
+        responder: ASGIApp = self._console
+        if strip_prefix_from_path(scope) == LOGIN_PATH:
+            query = parse_qs(scope["query_string"].decode())
+            excluded_user = query.get("not", [""])[0]
+            responder = RedirectResponse(f"{read_prefix(scope)}/", status_code=303)
+            if principal in (ANONYMOUS, f"User:{excluded_user}"):
+                principal = None  # so that the browser asks for a login
         if principal is None:
-            response = self._rejection()
+            responder = self._make_rejection()
         scope["state"]["principal"] = principal
-        return response
+        return responder
 
-    async def _principal(self, login: Credentials, host: str) -> tuple[str | None, bool]:
-        """Return the principal, or None if a login is missing or wrong, and whether the Kafka port accepts it, too."""
-        if self._anonymous and not self._users_exist:
-            return ANONYMOUS, True  # a browser may still send what it knows for another program on this port
-        if login.scheme == "basic":
-            return await self._user(login, host)
-        if login.scheme == "certificate" and await self._http.is_person(login, host):
+    async def _identify(self, credentials: Credentials, host: str) -> Identity:
+        """Return who has sent these credentials from the address `host`, or `UNIDENTIFIED` if they are not accepted."""
+        if self._accepts_anonymous and not self._has_users:
+            return ANONYMOUS_IDENTITY  # a browser may still send what it knows for another program on this port
+        if credentials.scheme == "basic":
+            return await self._identify_by_password(credentials, host)
+        if credentials.scheme == "certificate" and await self._http.is_valid_user(credentials, host):
             try:
-                return self._rules.principal(login.user.decode()), self._kafka_certificates
+                principal = self._principal_rules.map_to_principal(credentials.user.decode())
             except NoPrincipalError:
-                return NO_ONE
-        return (ANONYMOUS, True) if self._anonymous and login.scheme in ("", "certificate") else NO_ONE
+                return UNIDENTIFIED
+            return Identity(principal, works_at_kafka_port=self._kafka_accepts_certificates)
+        if self._accepts_anonymous and credentials.scheme in ("", "certificate"):
+            return ANONYMOUS_IDENTITY
+        return UNIDENTIFIED
 
-    async def _user(self, login: Credentials, host: str) -> tuple[str | None, bool]:
-        """Return the principal if the password is right. Every wrong one is compared with both users of this name."""
+    async def _identify_by_password(self, credentials: Credentials, host: str) -> Identity:
+        """Return the Kafka user with this name and password, or `UNIDENTIFIED`.
+
+        A user of `http_users_file` counts only if no Kafka user has its name. But a wrong password is always compared
+        with both kinds of user, so that the time does not show which exist.
+        """
         try:
-            name = login.user.decode()
-            password = login.secret.decode()
+            name = credentials.user.decode()
+            password = credentials.secret.decode()
         except UnicodeDecodeError:
-            return NO_ONE
-        mechanism = first_mechanism(self._security.users, name)
-        if mechanism is None and await self._http.is_person(login, host):
-            return f"User:{name}", False
-        if self._kafka_users and await self._plain.matches(mechanism, name, password, host):
-            return f"User:{name}", True
-        if mechanism is not None:
-            await self._http.is_person(login, host)
-        return NO_ONE
+            return UNIDENTIFIED
+        mechanism = find_first_mechanism(self._security.users, name)
+        is_kafka_user = mechanism is not None
+        if not is_kafka_user and await self._http.is_valid_user(credentials, host):
+            return Identity(f"User:{name}", works_at_kafka_port=False)
+        if self._accepts_kafka_users and await self._plain.verify_password(mechanism, name, password, host):
+            return Identity(f"User:{name}", works_at_kafka_port=True)
+        if is_kafka_user:
+            await self._http.is_valid_user(credentials, host)  # only to take the same time
+        return UNIDENTIFIED
 
-    def _rejection(self) -> Response:
-        """Return the response to a visitor who must log in."""
-        if not self._users_exist:
-            return PlainTextResponse(NO_WAY, 403)
-        return PlainTextResponse(
-            REQUIRED, 401, {"WWW-Authenticate": 'Basic realm="RedBroker console", charset="UTF-8"'}
-        )
+    def _make_rejection(self) -> Response:
+        """Return the response to a user who must log in: 401, which asks for a password, or 403 if no user exists."""
+        if not self._has_users:
+            return PlainTextResponse(NO_USERS_MESSAGE, status_code=403)
+        headers = {"WWW-Authenticate": 'Basic realm="RedBroker console", charset="UTF-8"'}
+        return PlainTextResponse(LOGIN_REQUIRED_MESSAGE, status_code=401, headers=headers)

@@ -12,49 +12,53 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 
-FORM = re.compile(rb"(/[A-Za-z0-9._~-]+)+")
+PREFIX_PATTERN = re.compile(rb"(/[A-Za-z0-9._~-]+)+")
 LINK = re.compile(r'( (?:href|src|action|hx-get|hx-post|data-url)=")/')
 """The beginning of a link in HTML. Values are escaped, so they have no quotes."""
 
 
-def prefix_of(scope: Scope) -> str:
-    """Return the path of the proxy without a slash at its end, or an empty text without a proxy."""
-    sent = dict(scope["headers"]).get(b"x-forwarded-prefix", b"").strip().rstrip(b"/")
-    return sent.decode() if FORM.fullmatch(sent) else ""
+def read_prefix(scope: Scope) -> str:
+    """Return the path in X-Forwarded-Prefix without a slash at its end. If it is missing or invalid, return ""."""
+    header = dict(scope["headers"]).get(b"x-forwarded-prefix", b"")
+    prefix = header.strip().rstrip(b"/")
+    return prefix.decode() if PREFIX_PATTERN.fullmatch(prefix) else ""
 
 
-def path_of(scope: Scope) -> str:
-    """Return the path of a request as it is without a proxy."""
-    path = scope["path"]
-    prefix = prefix_of(scope)
-    return (path.removeprefix(prefix) or "/") if f"{path}/".startswith(f"{prefix}/") else path
+def strip_prefix_from_path(scope: Scope) -> str:
+    """Return the path of a request without the prefix of the proxy, if the proxy has left that in it."""
+    path: str = scope["path"]
+    prefix = read_prefix(scope)
+    if path == prefix or path.startswith(f"{prefix}/"):
+        return path.removeprefix(prefix) or "/"
+    return path
 
 
 def with_prefix(html: str, scope: Scope) -> str:
-    """Return a page whose links lead through the proxy."""
-    prefix = prefix_of(scope)
+    """Return a page with the prefix of the proxy before each link that begins with a slash."""
+    prefix = read_prefix(scope)
     return LINK.sub(rf"\1{prefix}/", html) if prefix else html
 
 
 class Prefixed:
-    """Calls `app` with the path that it knows, and lets its redirects lead through the proxy."""
+    """ASGI middleware that removes the prefix of the proxy from the paths of requests, and adds it to redirects."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request."""
-        prefix = prefix_of(scope).encode()
+        """Pass a request on to the app without the prefix, and add the prefix if the response is a redirect."""
+        prefix = read_prefix(scope).encode()
         if not prefix:
             await self._app(scope, receive, send)
             return
 
         async def send_with_prefix(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message["headers"] = [
-                    (name, prefix + value if name == b"location" and value.startswith(b"/") else value)
-                    for name, value in message["headers"]
-                ]
+                headers = []
+                for name, value in message["headers"]:
+                    is_local_redirect = name == b"location" and value.startswith(b"/")
+                    headers.append((name, prefix + value if is_local_redirect else value))
+                message["headers"] = headers
             await send(message)
 
-        await self._app({**scope, "path": path_of(scope)}, receive, send_with_prefix)
+        await self._app({**scope, "path": strip_prefix_from_path(scope)}, receive, send_with_prefix)

@@ -37,8 +37,8 @@ from redbroker.broker.connections.handshakes import Handshakes
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
 from redbroker.broker.http.console_login import ConsoleLogin
 from redbroker.broker.http.login import HttpLogin
-from redbroker.broker.http.unknown import no_console
-from redbroker.security.addresses import machine_of
+from redbroker.broker.http.unknown import respond_not_found
+from redbroker.security.addresses import identify_machine
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -52,7 +52,7 @@ CONNECTION_S_MAX = 30
 CONNECTIONS_MAX = 1_000
 """With more connections, the oldest one of the machine with most is closed. So slow clients neither use up the open
 files nor block others."""
-RECEIVED = memoryview(bytearray(16_384))
+DECRYPTED_BUFFER = memoryview(bytearray(16_384))
 """Decrypted bytes. They are copied at once, so all connections share this buffer."""
 
 Health = Callable[[], dict[str, Any]]
@@ -62,18 +62,20 @@ TlsContext = Callable[[], ssl.SSLContext]
 """Returns the context for the next connection. It changes when the certificate is renewed."""
 
 
-def application(health: Health, metrics_text: MetricsText) -> Starlette:
+def create_application(health: Health, metrics_text: MetricsText) -> Starlette:
     """Return the HTTP application of one worker, without the console."""
 
     async def livez(_: Request) -> Response:
         return PlainTextResponse("alive\n")
 
     async def readyz(_: Request) -> Response:
-        return PlainTextResponse("ready\n") if health()["accepting"] else PlainTextResponse("not ready\n", 503)
+        if health()["accepting"]:
+            return PlainTextResponse("ready\n")
+        return PlainTextResponse("not ready\n", status_code=503)
 
     async def healthz(_: Request) -> Response:
         details = health()
-        return JSONResponse(details, 200 if details["accepting"] else 503)
+        return JSONResponse(details, status_code=200 if details["accepting"] else 503)
 
     async def metrics(_: Request) -> Response:
         return Response(await metrics_text(), media_type=PROMETHEUS_TEXT)
@@ -85,7 +87,7 @@ def application(health: Health, metrics_text: MetricsText) -> Starlette:
             Route("/healthz", healthz),
             Route("/metrics", metrics),
         ],
-        exception_handlers={404: no_console},
+        exception_handlers={404: respond_not_found},
     )
 
 
@@ -93,38 +95,48 @@ class HttpConnection(H11Protocol):
     """A connection of limited duration. The login finds the client's certificate in the state of each request."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Start the time limit."""
+        """Start the time limit, close another connection if there are too many, and prepare the state for the login.
+
+        That state has the client's certificate, and a cancel scope that ends the login if the client disconnects.
+        """
         super().connection_made(transport)
-        self._end = self.loop.call_later(CONNECTION_S_MAX, transport.abort)
+        self._time_limit = self.loop.call_later(CONNECTION_S_MAX, transport.abort)
         if len(self.connections) > CONNECTIONS_MAX:
-            connections = cast("set[HttpConnection]", self.connections)
-            of_machine = Counter(each.machine for each in connections)
-            oldest = max(connections, key=lambda each: (of_machine[each.machine], -each._end.when()))
-            oldest.transport.abort()
+            self._close_oldest_of_busiest_machine()
         tls = transport.get_extra_info("ssl_object")
-        self._login = self.app_state["scope_class"]()
-        self.app_state = {"certificate": tls and tls.getpeercert(True), "login": self._login}
+        certificate = tls.getpeercert(binary_form=True) if tls else None
+        self._login_scope = self.app_state["scope_class"]()
+        self.app_state = {"certificate": certificate, "login": self._login_scope}
+
+    def _close_oldest_of_busiest_machine(self) -> None:
+        """Close the oldest connection of the machine that has the most connections."""
+        connections = cast("set[HttpConnection]", self.connections)
+        counts_by_machine = Counter(connection.machine for connection in connections)
+        oldest = max(
+            connections, key=lambda connection: (counts_by_machine[connection.machine], -connection._time_limit.when())
+        )
+        oldest.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the time limit, and a login that waits."""
-        self._end.cancel()
-        self._login.cancel()
+        """Cancel the time limit, and a login that is still being checked."""
+        self._time_limit.cancel()
+        self._login_scope.cancel()
         super().connection_lost(exc)
 
     @property
     def machine(self) -> str:
         """The machine of the client."""
-        return machine_of(self.client[0] if self.client else "")
+        return identify_machine(self.client[0] if self.client else "")
 
     # `TlsTransport` writes into a buffer. Without TLS, the event loop calls `data_received`.
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for decrypted bytes."""
-        return RECEIVED
+        return DECRYPTED_BUFFER
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process decrypted bytes."""
-        self.data_received(bytes(RECEIVED[:nbytes]))
+        self.data_received(bytes(DECRYPTED_BUFFER[:nbytes]))
 
 
 class Uvicorn(uvicorn.Server):
@@ -145,7 +157,7 @@ class Uvicorn(uvicorn.Server):
         config.load()  # it imports the protocols
         super().__init__(config)
         self._idle_s = idle_s
-        self._requests = 0
+        self._request_count = 0
         self._quiet_s = 0.0
 
     @contextlib.contextmanager
@@ -154,10 +166,13 @@ class Uvicorn(uvicorn.Server):
         yield
 
     async def on_tick(self, counter: int) -> bool:
-        """Return True to stop. uvicorn calls this ten times per second."""
-        requests = self.server_state.total_requests
-        self._quiet_s = 0.0 if requests != self._requests else self._quiet_s + 0.1
-        self._requests = requests
+        """Return True to stop, also after `idle_s` without a request. uvicorn calls this ten times per second."""
+        request_count = self.server_state.total_requests
+        if request_count == self._request_count:
+            self._quiet_s += 0.1
+        else:
+            self._quiet_s = 0.0
+        self._request_count = request_count
         return await super().on_tick(counter) or self._quiet_s > self._idle_s
 
 
@@ -174,15 +189,15 @@ class HttpServer(Uvicorn):
         settings = broker.settings
         self.listening = anyio.Event()
         self.servers = []
-        self.login = HttpLogin(application(health, metrics_text), settings, broker.audit)
+        self.login = HttpLogin(create_application(health, metrics_text), settings, broker.audit)
         if console is not None:
             self.login.console = ConsoleLogin(console, self.login, settings, broker.engine.security)
-        self._tls = tls
-        self._handshakes = Handshakes(broker.metrics, broker.audit, lambda host: CONNECTIONS_MAX)
+        self._get_tls_context = tls
+        self._handshakes = Handshakes(broker.metrics, broker.audit, make_room=lambda host: CONNECTIONS_MAX)
         self._socket = listening_socket(settings.http_host, settings.http_port or 0)
         super().__init__(self.login, ("Connection", "close"))
 
-    async def run_here(self) -> None:
+    async def serve_on_port(self) -> None:
         """Serve until `should_exit` is set."""
         await self.serve([self._socket])
 
@@ -197,21 +212,22 @@ class HttpServer(Uvicorn):
         """Start listening, and set `listening`."""
         # If sniffio is installed, `anyio.CancelScope()` fails outside a task, where connections begin.
         state = {"scope_class": type(anyio.CancelScope())}
-        connection = functools.partial(HttpConnection, self.config, self.server_state, state)
-        encrypted = memoryview(bytearray(CHUNK_BYTES))
+        create_connection = functools.partial(HttpConnection, self.config, self.server_state, state)
+        tls_buffer = memoryview(bytearray(CHUNK_BYTES))
 
-        def tls_transport() -> TlsTransport:
-            assert self._tls is not None
-            return TlsTransport("http", self._tls(), encrypted, self._handshakes, connection)
+        def create_tls_transport() -> TlsTransport:
+            assert self._get_tls_context is not None
+            return TlsTransport("http", self._get_tls_context(), tls_buffer, self._handshakes, create_connection)
 
-        accept = connection if self._tls is None else tls_transport
-        self.servers = [await asyncio.get_running_loop().create_server(accept, sock=self._socket)]
+        protocol_factory = create_connection if self._get_tls_context is None else create_tls_transport
+        server = await asyncio.get_running_loop().create_server(protocol_factory, sock=self._socket)
+        self.servers = [server]
         self.started = True
         self.listening.set()
 
     async def on_tick(self, counter: int) -> bool:
         """Close clients whose handshake takes too long. uvicorn calls this ten times per second."""
-        self._handshakes.end_slow(asyncio.get_running_loop().time())
+        self._handshakes.close_timed_out(asyncio.get_running_loop().time())
         return await super().on_tick(counter)
 
     @property

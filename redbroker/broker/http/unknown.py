@@ -45,8 +45,8 @@ def is_browser(request: Request) -> bool:
     return request.headers.get("accept", "").replace(" ", "").startswith("text/html,application/xhtml+xml")
 
 
-async def no_console(request: Request, error: Exception) -> Response:
-    """Return the response with status 404."""
+async def respond_not_found(request: Request, error: Exception) -> Response:
+    """Return status 404. For a browser, and for the path `/`, the response explains that the console is off."""
     if is_browser(request):
-        return HTMLResponse(with_prefix(PAGE, request.scope), 404, HEADERS)
-    return PlainTextResponse(NO_CONSOLE if request.url.path == "/" else "Not Found", 404)
+        return HTMLResponse(with_prefix(PAGE, request.scope), status_code=404, headers=HEADERS)
+    return PlainTextResponse(NO_CONSOLE if request.url.path == "/" else "Not Found", status_code=404)

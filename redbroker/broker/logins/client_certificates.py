@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.session import CloseConnection, Session
-from redbroker.security.principals import NoPrincipalError, PrincipalRules, subject
+from redbroker.security.principals import NoPrincipalError, PrincipalRules, read_subject
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -19,17 +19,19 @@ class ClientCertificates:
         self._rules = PrincipalRules(settings.tls_principal_mapping_rules)
         self._audit = audit
 
-    def session(self, anonymous: Session, certificate: bytes | None) -> Session:
+    def create_session(self, anonymous: Session, certificate: bytes | None) -> Session:
         """Return the session of a client with this certificate (DER), which TLS has already verified.
 
-        A client without a certificate stays anonymous. Raises `CloseConnection` if a certificate has no principal.
+        A client without a certificate keeps its `anonymous` session. If a certificate has no principal, write a failed
+        login to the audit log, and raise `CloseConnection`.
         """
         if certificate is None:
             return anonymous
-        name = ""
+        subject = ""
         try:
-            name = subject(certificate)
-            return Session(anonymous.host, self._rules.principal(name), anonymous.listener)
-        except NoPrincipalError as reason:
-            self._audit.record(Event.LOGIN_FAILED, anonymous, mechanism="TLS", user=name, reason=str(reason))
-            raise CloseConnection("no_principal", str(reason)) from None
+            subject = read_subject(certificate)
+            principal = self._rules.map_to_principal(subject)
+        except NoPrincipalError as error:
+            self._audit.record(Event.LOGIN_FAILED, anonymous, mechanism="TLS", user=subject, reason=str(error))
+            raise CloseConnection("no_principal", str(error)) from None
+        return Session(anonymous.host, principal, anonymous.listener)

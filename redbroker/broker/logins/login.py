@@ -14,6 +14,7 @@ client can log in again before, on the same connection and as the same user (KIP
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -34,15 +35,15 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-HANDSHAKE = 17
-API_VERSIONS = 18
-AUTHENTICATE = 36
+HANDSHAKE_KEY = 17
+API_VERSIONS_KEY = 18
+AUTHENTICATE_KEY = 36
 FRAME_BYTES_MAX = 524_288
 """The largest frame before the client has logged in, as in Kafka (sasl.server.max.receive.size)."""
 CLOSE_S = 0.2
 """After a failed or missing login, the connection stays open for this long. Otherwise kafka-python loses the response,
 and librdkafka does not report that a login is required."""
-REPEAT_S = 1.0
+RELOGIN_S_MIN = 1.0
 """The shortest time between two logins on one connection (KIP-368)."""
 FAILED = "The login failed. Check the mechanism, the user name, and the password or token."
 
@@ -53,7 +54,8 @@ class Logins:
     def __init__(self, security: Security, settings: Settings, audit: Audit) -> None:
         self.settings = settings
         self.audit = audit
-        mechanisms: list[SaslMechanism] = [*(Scram(each, security) for each in Mechanism), Plain(security)]
+        mechanisms: list[SaslMechanism] = [Scram(mechanism, security) for mechanism in Mechanism]
+        mechanisms.append(Plain(security))
         if settings.oauth_jwks_url or settings.oauth_issuer or settings.oauth_audience:
             from redbroker.broker.logins.sasl.oauthbearer import OAuthBearer  # a slow import, which few workers need
 
@@ -66,13 +68,14 @@ class Logins:
             await mechanism.start()
 
     async def run(self) -> None:
-        """Do the work of the mechanisms that needs no client."""
+        """Run the background work of all mechanisms, such as loading keys that were unavailable at the start."""
         await asyncio.gather(*(mechanism.run() for mechanism in self.mechanisms.values()))
 
-    def offered(self, listener: Listener) -> dict[str, SaslMechanism]:
-        """Return the mechanisms of a listener. Without TLS, clients must not send passwords or tokens."""
-        secure = listener.tls or self.settings.sasl_secrets_without_tls
-        return {name: each for name, each in self.mechanisms.items() if secure or not each.sends_secrets}
+    def select_mechanisms(self, listener: Listener) -> dict[str, SaslMechanism]:
+        """Return the mechanisms that a listener offers, by name. Without TLS, none may send passwords or tokens."""
+        if listener.tls or self.settings.sasl_secrets_without_tls:
+            return dict(self.mechanisms)
+        return {name: mechanism for name, mechanism in self.mechanisms.items() if not mechanism.sends_secrets}
 
 
 class Login:
@@ -80,123 +83,139 @@ class Login:
 
     def __init__(self, logins: Logins, listener: Listener, host: str, on_success: Callable[[Session], None]) -> None:
         self._settings = logins.settings
-        self._offered = logins.offered(listener)
+        self._offered_mechanisms = logins.select_mechanisms(listener)
         self._audit = logins.audit
-        self._anonymous = Session(host, listener=listener.name)
+        self._anonymous_session = Session(host, listener=listener.name)
         self._on_success = on_success
         self._began_s = time.monotonic()
-        self._ends_s = float("inf")  # of the session
-        self._mechanism = ""
-        self._next_mechanism = ""
-        self._exchange: Exchange | None = None  # the login that is not complete yet
-        self._proof: Exchange | None = None  # the last complete login
+        self._session_ends_s = math.inf
+        self._session_mechanism = ""
+        self._open_mechanism = ""
+        self._open_exchange: Exchange | None = None  # the login that is not complete yet
+        self._completed_exchange: Exchange | None = None  # the last complete login
         self.failed = False
 
     # --- calls of the connection ------------------------------------------------------------------------------
 
     def check(self, frame: Buffer) -> None:
         """Raise `CloseConnection` if the client must log in before this request. The frame is not decoded yet."""
-        if self._proof is not None:
+        if self._completed_exchange is not None:
             return
-        key, _, _ = peek(frame)
-        if key not in (HANDSHAKE, API_VERSIONS, AUTHENTICATE):
+        api_key, _, _ = peek(frame)
+        if api_key not in (HANDSHAKE_KEY, API_VERSIONS_KEY, AUTHENTICATE_KEY):
             self.failed = True
             raise CloseConnection(
-                "no_login", f"API key {key} requires a login on the listener {self._anonymous.listener}"
+                "no_login", f"API key {api_key} requires a login on the listener {self._anonymous_session.listener}"
             )
 
-    def check_session(self, key: int) -> None:
-        """Raise `CloseConnection` if the session has ended. Only a login is still possible.
+    def check_session(self, api_key: int) -> None:
+        """Raise `CloseConnection` if the user was changed, or if the session has ended and this is no new login.
 
         Requests may have waited after their arrival, for example for a quota. So the user may be deleted meanwhile.
         """
-        if self.revoked:
+        if self.is_revoked:
             raise CloseConnection("user_changed", "the user was deleted, or has another password")
-        if time.monotonic() > self._ends_s and key not in (HANDSHAKE, AUTHENTICATE):
+        if time.monotonic() > self._session_ends_s and api_key not in (HANDSHAKE_KEY, AUTHENTICATE_KEY):
             raise CloseConnection("session_expired", "the session has ended, and the client has not logged in again")
 
     @property
-    def valid(self) -> bool:
+    def is_valid(self) -> bool:
         """True if the client has logged in, and its session has not ended."""
-        return self._proof is not None and not self.revoked and time.monotonic() <= self._ends_s
+        return self._completed_exchange is not None and not self.is_revoked and time.monotonic() <= self._session_ends_s
 
     @property
-    def overdue(self) -> bool:
-        """True if the client has not logged in for too long."""
-        return self._proof is None and time.monotonic() - self._began_s > self._settings.login_timeout_ms / 1_000
+    def is_overdue(self) -> bool:
+        """True if the client has not logged in within `login_timeout_ms`."""
+        if self._completed_exchange is not None:
+            return False
+        return time.monotonic() - self._began_s > self._settings.login_timeout_ms / 1_000
 
     @property
     def complete(self) -> bool:
         """True if the client has logged in."""
-        return self._proof is not None
+        return self._completed_exchange is not None
 
     @property
-    def revoked(self) -> bool:
+    def is_revoked(self) -> bool:
         """True if the user was deleted, or has another password."""
-        return self._proof is not None and not self._proof.valid()
+        return self._completed_exchange is not None and not self._completed_exchange.is_valid()
 
     # --- calls of the APIs ------------------------------------------------------------------------------------
 
     @property
     def mechanisms(self) -> list[str]:
         """The names of the mechanisms that the listener offers."""
-        return list(self._offered)
+        return list(self._offered_mechanisms)
 
     def begin(self, mechanism: str) -> ErrorCode:
-        """Begin a login. Return UNSUPPORTED_SASL_MECHANISM or ILLEGAL_SASL_STATE if this is not possible."""
+        """Begin a login with this mechanism, and return the error code for the response to SaslHandshake.
+
+        It is UNSUPPORTED_SASL_MECHANISM if the listener does not offer the mechanism. It is ILLEGAL_SASL_STATE if a
+        login is in progress, or if the client has logged in and may not do so again now.
+        """
         now_s = time.monotonic()
-        if self._proof is not None and (self._ends_s == float("inf") or now_s - self._began_s < REPEAT_S):
+        is_relogin = self._completed_exchange is not None
+        session_never_ends = self._session_ends_s == math.inf
+        if is_relogin and (session_never_ends or now_s - self._began_s < RELOGIN_S_MIN):
             return ErrorCode.ILLEGAL_SASL_STATE  # as in Kafka, the session continues
-        if self._exchange is not None:
+        if self._open_exchange is not None:
             self.failed = True
             return ErrorCode.ILLEGAL_SASL_STATE
-        if mechanism not in self._offered:
+        if mechanism not in self._offered_mechanisms:
             self._fail(mechanism, "the listener does not offer this mechanism")
             return ErrorCode.UNSUPPORTED_SASL_MECHANISM
-        if self._proof is not None:
+        if is_relogin:
             self._began_s = now_s
-        self._next_mechanism, self._exchange = mechanism, self._offered[mechanism].begin()
-        self._exchange.host = self._anonymous.host
+        self._open_exchange = self._offered_mechanisms[mechanism].begin()
+        self._open_exchange.host = self._anonymous_session.host
+        self._open_mechanism = mechanism
         return ErrorCode.NONE
 
     async def authenticate(self, message: bytes) -> tuple[bytes, int]:
-        """Return the response to a message of the mechanism, and the lifetime of the session in ms, or 0.
+        """Do one step of the login. Return the response to the client's message, and the lifetime of the session in ms.
 
-        Raises SASL_AUTHENTICATION_FAILED, always after the same time, and ILLEGAL_SASL_STATE.
+        The lifetime is Kafka's 0 if the login needs another step, or if the session does not end. Raises
+        SASL_AUTHENTICATION_FAILED, always after the same time, and ILLEGAL_SASL_STATE if no login has begun.
         """
         received_s = time.monotonic()
-        exchange = self._exchange
+        exchange = self._open_exchange
         if exchange is None:
-            self.failed = self._proof is None
+            self.failed = self._completed_exchange is None
             raise KafkaError(ErrorCode.ILLEGAL_SASL_STATE, "SaslAuthenticate must follow SaslHandshake.")
         try:
             response = await exchange.respond(message)
             if exchange.principal is None:
                 return response, 0
-            return response, self._succeed(exchange, exchange.principal)
+            return response, self._begin_session(exchange, exchange.principal)
         except LoginFailed as reason:
-            self._fail(self._next_mechanism, str(reason), exchange.name)
+            self._fail(self._open_mechanism, str(reason), exchange.name)
             await asyncio.sleep(max(0.0, received_s + FAILURE_S - time.monotonic()))
             raise KafkaError(ErrorCode.SASL_AUTHENTICATION_FAILED, FAILED) from None
 
-    def _succeed(self, exchange: Exchange, principal: str) -> int:
-        """Begin a session. Return its lifetime in ms, or 0 if it does not end."""
-        if self._proof is not None and (self._next_mechanism, principal) != (self._mechanism, self._proof.principal):
+    def _begin_session(self, exchange: Exchange, principal: str) -> int:
+        """Begin the session of a complete login, and call `on_success`. Return its lifetime in ms, or 0 if endless.
+
+        Raises `LoginFailed` if the token has expired, or if the connection had another user or mechanism before.
+        """
+        previous = self._completed_exchange
+        if previous is not None and (
+            principal != previous.principal or self._open_mechanism != self._session_mechanism
+        ):
             raise LoginFailed("the client changed the user or the mechanism on an open connection")
-        lifetimes_ms = [self._settings.connections_max_reauth_ms or float("inf")]
+        lifetime_ms = self._settings.connections_max_reauth_ms or math.inf
         if exchange.expires_s is not None:
-            lifetimes_ms.append((exchange.expires_s - time.time()) * 1_000)
-        lifetime_ms = min(lifetimes_ms)
+            token_lifetime_ms = (exchange.expires_s - time.time()) * 1_000
+            lifetime_ms = min(lifetime_ms, token_lifetime_ms)
         if lifetime_ms < 1:
             raise LoginFailed("the token has expired")
-        self._ends_s = time.monotonic() + lifetime_ms / 1_000
-        self._mechanism = self._next_mechanism
-        self._proof = exchange
-        self._exchange = None
-        self._on_success(Session(self._anonymous.host, principal, self._anonymous.listener))
-        return 0 if lifetime_ms == float("inf") else int(lifetime_ms)
+        self._session_ends_s = time.monotonic() + lifetime_ms / 1_000
+        self._session_mechanism = self._open_mechanism
+        self._completed_exchange = exchange
+        self._open_exchange = None
+        self._on_success(Session(self._anonymous_session.host, principal, self._anonymous_session.listener))
+        return 0 if lifetime_ms == math.inf else int(lifetime_ms)
 
     def _fail(self, mechanism: str, reason: str, user: str = "") -> None:
-        """Record a failed login. The connection ends."""
+        """Write a failed login to the audit log, and set `failed`, so that the connection ends."""
         self.failed = True
-        self._audit.record(Event.LOGIN_FAILED, self._anonymous, mechanism=mechanism, user=user, reason=reason)
+        self._audit.record(Event.LOGIN_FAILED, self._anonymous_session, mechanism=mechanism, user=user, reason=reason)

@@ -2,9 +2,9 @@
 
 Only a password that is new to this process is checked, or waits:
 
-    was right from this address    accepted at once, even if others try many passwords
-    was wrong from this address    rejected at once, so a service with an old password does not slow down others
-    new                            waits for the other new passwords of the same user from this address
+    was correct from this address    accepted at once, even if others try many passwords
+    was wrong from this address      rejected at once, so a service with an old password does not slow down others
+    new                              waits for the other new passwords of the same user from this address
 
 After a wrong password, the next new one of this user from this address waits for `FAILURE_S`. More connections are no
 faster, and neither is a client that disconnects. Other users of the address do not wait for that: a proxy has one
@@ -26,19 +26,19 @@ from weakref import WeakValueDictionary
 import anyio
 import anyio.to_thread
 
-from redbroker.security.addresses import machine_of
+from redbroker.security.addresses import identify_machine
 
 FAILURE_S = 0.1
 """Every failed login takes this long, so that its time does not show the reason. Kafka waits as long."""
 REMEMBERED_MAX = 10_000
-"""So many right passwords are remembered, and as many wrong ones."""
-CLIENT_CHECKS_MAX = 2
+"""So many correct passwords are remembered, and as many wrong ones."""
+MACHINE_CHECKS_MAX = 2
 
 
 class PasswordChecks:
-    """At most `threads` checks run at the same time. All others wait: if some were rejected, a guesser with many
-    connections could lock out a user at its address.
+    """Runs password checks in at most `threads` threads, and remembers their results.
 
+    All other checks wait: if some were rejected, a guesser with many connections could lock out a user at its address.
     After a wrong password, a thread pauses as long as it has worked. So failed logins use at most half of its time.
     """
 
@@ -46,65 +46,68 @@ class PasswordChecks:
         self._threads = anyio.CapacityLimiter(threads)
         self._turns: WeakValueDictionary[bytes | str, anyio.Semaphore] = WeakValueDictionary()
         self._key = secrets.token_bytes(hashlib.blake2b.MAX_KEY_SIZE)
-        self._remembered: OrderedDict[bytes, None] = OrderedDict()
+        self._correct: OrderedDict[bytes, None] = OrderedDict()
         self._wrong: OrderedDict[bytes, None] = OrderedDict()
 
-    async def check(self, stored: bytes, password: bytes, matches: Callable[[], bool], client: str) -> bool:
-        """Return what `matches` returns, which compares the password with its hash.
+    async def check(self, stored: bytes, password: bytes, verify: Callable[[], bool], host: str) -> bool:
+        """Return True if the password is correct. Unless the result is remembered, `verify` decides that in a thread.
 
-        `stored` differs for each user, and changes with the password. So a remembered password ends with it. `client`
-        is an address.
+        `stored` is what the password is compared with. It differs for each user, and changes with the password, so a
+        remembered result ends with it. `host` is the address of the client. New passwords of one user from one
+        machine are checked one after another, and after a wrong one, the next must wait for `FAILURE_S`.
         """
-        client = machine_of(client)
-        proof = self._digest(stored, password)
-        proof_here = self._digest(stored, password, client)
-        if recall(self._remembered, proof_here):
+        machine = identify_machine(host)
+        password_digest = self._digest(stored, password)
+        attempt_digest = self._digest(stored, password, machine)  # this password, from this machine
+        if recall_digest(self._correct, attempt_digest):
             return True
-        if recall(self._wrong, proof_here):
+        if recall_digest(self._wrong, attempt_digest):
             return False
-        turn = self._turns.setdefault(self._digest(stored, client), anyio.Semaphore(1))
-        await turn.acquire()
-        pause_s = 0.0
+        user_turn = self._turns.setdefault(self._digest(stored, machine), anyio.Semaphore(1))
+        await user_turn.acquire()
+        release_delay_s = 0.0
         try:
-            if recall(self._wrong, proof_here):  # another connection was first
+            if recall_digest(self._wrong, attempt_digest):  # another connection was first
                 return False
-            if not recall(self._remembered, proof):
+            if not recall_digest(self._correct, password_digest):
                 # Few checks of one machine run, so that it cannot keep out others with many connections.
-                async with self._turns.setdefault(client, anyio.Semaphore(CLIENT_CHECKS_MAX)), self._threads:
-                    pause_s = FAILURE_S
+                async with self._turns.setdefault(machine, anyio.Semaphore(MACHINE_CHECKS_MAX)), self._threads:
+                    release_delay_s = FAILURE_S  # until the password has proved correct
                     with anyio.CancelScope(shield=True):  # a client that disconnects uses as much time
-                        permission = await self._compare(matches)
-                if not permission:
-                    remember(self._wrong, proof_here)
+                        is_correct = await self._verify_in_thread(verify)
+                if not is_correct:
+                    remember_digest(self._wrong, attempt_digest)
                     return False
-                pause_s = 0.0
-                remember(self._remembered, proof)
-            remember(self._remembered, proof_here)
+                release_delay_s = 0.0
+                remember_digest(self._correct, password_digest)
+            remember_digest(self._correct, attempt_digest)
             return True
         finally:
-            asyncio.get_running_loop().call_later(pause_s, turn.release)
+            asyncio.get_running_loop().call_later(release_delay_s, user_turn.release)
 
-    async def _compare(self, matches: Callable[[], bool]) -> bool:
+    async def _verify_in_thread(self, verify: Callable[[], bool]) -> bool:
+        """Return the result of `verify`, which runs in a thread. If it is False, first wait as long as it has taken."""
         began_s = time.monotonic()
-        permission = await anyio.to_thread.run_sync(matches)
-        if not permission:
+        is_correct = await anyio.to_thread.run_sync(verify)
+        if not is_correct:
             await anyio.sleep(time.monotonic() - began_s)
-        return permission
+        return is_correct
 
     def _digest(self, *parts: bytes | str) -> bytes:
+        """Return a hash of these values, with a key that only this process has."""
         return hashlib.blake2b(repr(parts).encode(), key=self._key).digest()
 
 
-def recall(remembered: OrderedDict[bytes, None], proof: bytes) -> bool:
-    """Return True if this hash is remembered."""
-    if proof not in remembered:
+def recall_digest(remembered: OrderedDict[bytes, None], digest: bytes) -> bool:
+    """Return True if this hash is remembered, and then mark it as recently used."""
+    if digest not in remembered:
         return False
-    remembered.move_to_end(proof)
+    remembered.move_to_end(digest)
     return True
 
 
-def remember(remembered: OrderedDict[bytes, None], proof: bytes) -> None:
+def remember_digest(remembered: OrderedDict[bytes, None], digest: bytes) -> None:
     """Add a hash. If there are too many, forget the one that was not used for the longest time."""
-    remembered[proof] = None
+    remembered[digest] = None
     if len(remembered) > REMEMBERED_MAX:
         remembered.popitem(last=False)

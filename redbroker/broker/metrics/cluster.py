@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import NO_COMMIT
-from redbroker.metrics import Text, labelled
+from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.lag import Backlog, GroupLag
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from redbroker.engine.janitor.stats import JanitorStats
     from redbroker.engine.metadata.topic import Topic
 
-STATES = ("waiting", "running", "retrying", "delayed")
+BACKLOG_STATES = ("waiting", "running", "retrying", "delayed")
 """The fields of `Backlog` with records."""
 JANITOR_COUNTERS = {
     "trim_steps": "Redis calls made by retention.",
@@ -34,102 +35,119 @@ JANITOR_COUNTERS = {
 
 def write_janitor(text: Text, stats: JanitorStats) -> None:
     """Append what this worker has deleted and compacted."""
-    for field, help_ in JANITOR_COUNTERS.items():
-        text.counter(f"redbroker_janitor_{field}_total", help_, getattr(stats, field))
+    for field, help_text in JANITOR_COUNTERS.items():
+        text.counter(f"redbroker_janitor_{field}_total", help_text, getattr(stats, field))
 
 
 def write_partitions(
     text: Text,
-    led: Sequence[tuple[Topic, int]],
+    led_partitions: Sequence[tuple[Topic, int]],
     states: Sequence[PartitionStatus | None],
-    own: int,
+    node_id: int,
     *,
     kafka_names: bool,
 ) -> None:
-    """Append the state of the partitions that this worker leads."""
-    seen = [
-        (labelled(topic=topic.name, partition=number), state)
-        for (topic, number), state in zip(led, states, strict=True)
-        if state is not None
-    ]
-    ends = [(at, state.log_end_offset) for at, state in seen]
-    starts = [(at, state.log_start_offset) for at, state in seen]
-    text.gauge("redbroker_partition_end_offset", "Offset that the next record will get.", ends)
-    text.gauge("redbroker_partition_start_offset", "Log start offset.", starts)
-    text.gauge("redbroker_partition_bytes", "Bytes in the log.", [(at, state.nbytes) for at, state in seen])
-    text.gauge("redbroker_partition_leader_epoch", "Leader epoch.", [(at, state.epoch) for at, state in seen])
+    """Append the offsets, size and leader epoch of the partitions that this worker, `node_id`, leads.
+
+    `states` has one entry for each partition; None if it could not be read. `kafka_names` adds the metrics of Kafka's
+    exporters.
+    """
+    states_by_labels = {}
+    for (topic, partition), state in zip(led_partitions, states, strict=True):
+        if state is not None:
+            states_by_labels[format_labels(topic=topic.name, partition=partition)] = state
+    end_offsets = [(labels, state.log_end_offset) for labels, state in states_by_labels.items()]
+    start_offsets = [(labels, state.log_start_offset) for labels, state in states_by_labels.items()]
+    sizes = [(labels, state.nbytes) for labels, state in states_by_labels.items()]
+    epochs = [(labels, state.epoch) for labels, state in states_by_labels.items()]
+    text.gauge("redbroker_partition_end_offset", "Offset that the next record will get.", end_offsets)
+    text.gauge("redbroker_partition_start_offset", "Log start offset.", start_offsets)
+    text.gauge("redbroker_partition_bytes", "Bytes in the log.", sizes)
+    text.gauge("redbroker_partition_leader_epoch", "Leader epoch.", epochs)
     if kafka_names:
-        text.gauge("kafka_topic_partition_current_offset", "Offset that the next record will get.", ends)
-        text.gauge("kafka_topic_partition_oldest_offset", "Log start offset.", starts)
-        text.gauge("kafka_topic_partition_leader", "Node id of the leader.", [(at, own) for at, _ in seen])
-        counts = [(labelled(topic=topic.name), topic.partitions) for topic, number in led if number == 0]
+        text.gauge("kafka_topic_partition_current_offset", "Offset that the next record will get.", end_offsets)
+        text.gauge("kafka_topic_partition_oldest_offset", "Log start offset.", start_offsets)
+        leaders = [(labels, node_id) for labels in states_by_labels]
+        text.gauge("kafka_topic_partition_leader", "Node id of the leader.", leaders)
+        # Only the leader of partition 0 exports this for a topic.
+        counts = [
+            (format_labels(topic=topic.name), topic.partitions) for topic, partition in led_partitions if partition == 0
+        ]
         text.gauge("kafka_topic_partitions", "Partitions of the topic.", counts)
 
 
 def write_transactions(text: Text, open_s: Sequence[float]) -> None:
-    """Append how many transactions are open, and for how long."""
+    """Append how many transactions are open, and the age of the oldest. `open_s` has the age of each."""
     text.gauge("redbroker_transactions_open", "Open transactions.", len(open_s))
     text.gauge("redbroker_transaction_open_seconds", "Age of the oldest open transaction.", max(open_s, default=0.0))
 
 
 def write_backlogs(text: Text, backlogs: Sequence[tuple[str, Backlog]]) -> None:
-    """Append what share groups have to do, by their labels in other metrics."""
-    text.gauge(
-        "redbroker_share_records",
-        "Records of a share group that are not finished, by state.",
-        [(f'{labels[:-1]},state="{state}"}}', getattr(each, state)) for labels, each in backlogs for state in STATES],
-    )
+    """Append what share groups have to do. Each backlog comes with the formatted labels of its group and partition."""
+    record_counts = []
+    for labels, backlog in backlogs:
+        open_labels = labels.removesuffix("}")
+        record_counts += [(f'{open_labels},state="{state}"}}', getattr(backlog, state)) for state in BACKLOG_STATES]
+    text.gauge("redbroker_share_records", "Records of a share group that are not finished, by state.", record_counts)
     text.gauge(
         "redbroker_share_waiting_seconds",
         "How long the oldest record, retry or schedule is due.",
-        [(labels, each.waiting_s) for labels, each in backlogs],
+        [(labels, backlog.waiting_s) for labels, backlog in backlogs],
     )
     text.counter(
         "redbroker_share_finished_records_total",
         "Records that a share group has finished, or skipped.",
-        [(labels, each.finished) for labels, each in backlogs],
+        [(labels, backlog.finished) for labels, backlog in backlogs],
     )
 
 
 def write_groups(text: Text, groups: Mapping[str, GroupLag], *, kafka_names: bool) -> None:
-    """Append the state of the groups that this worker coordinates."""
-    lags = []
-    ages = []
-    offsets = []
-    sums = dict[tuple[str, str], int]()
+    """Append the lags, offsets, members and states of the groups that this worker coordinates.
+
+    Partitions that could not be read are left out. `kafka_names` adds the metrics of Kafka's exporters.
+    """
+    lag_records = []
+    lag_seconds = []
+    committed_offsets = []
+    lag_sums = Counter[tuple[str, str]]()  # by group and topic
     backlogs: list[tuple[str, Backlog]] = []
-    for name, group in groups.items():
-        for at, lag in group.partitions.items():
+    for name, group_lag in groups.items():
+        open_labels = format_labels(group=name).removesuffix("}")  # only the group's name needs to be escaped
+        for partition, lag in group_lag.partitions.items():
             if isinstance(lag, KafkaError):
                 continue
-            labels = f'{{{labelled(group=name)[1:-1]},topic="{at.topic}",partition="{at.partition}"}}'
+            labels = f'{open_labels},topic="{partition.topic}",partition="{partition.partition}"}}'
             if lag.backlog:
                 backlogs.append((labels, lag.backlog))
-            lags.append((labels, lag.records))
-            ages.append((labels, lag.seconds))
+            lag_records.append((labels, lag.records))
+            lag_seconds.append((labels, lag.seconds))
             if lag.committed is not NO_COMMIT:
-                offsets.append((labels, lag.committed.offset))
-            sums[name, at.topic] = sums.get((name, at.topic), 0) + lag.records
-    text.gauge("redbroker_group_lag_records", "Records that are not committed.", lags)
-    text.gauge("redbroker_group_lag_seconds", "Age of the oldest record that is not committed.", ages)
-    text.gauge("redbroker_group_committed_offset", "Committed offset.", offsets)
+                committed_offsets.append((labels, lag.committed.offset))
+            lag_sums[name, partition.topic] += lag.records
+    text.gauge("redbroker_group_lag_records", "Records that are not committed.", lag_records)
+    text.gauge("redbroker_group_lag_seconds", "Age of the oldest record that is not committed.", lag_seconds)
+    text.gauge("redbroker_group_committed_offset", "Committed offset.", committed_offsets)
     write_backlogs(text, backlogs)
-    seen = [(name, each.group) for name, each in groups.items() if each.group is not None]
-    members = [(name, len(group.members)) for name, group in seen]
-    text.gauge("redbroker_group_members", "Group members.", [(labelled(group=name), n) for name, n in members])
-    states = [(labelled(group=name, state=group.state, type=group.type), 1) for name, group in seen]
+
+    existing_groups = [(name, group_lag.group) for name, group_lag in groups.items() if group_lag.group is not None]
+    member_counts = [(format_labels(group=name), len(group.members)) for name, group in existing_groups]
+    states = [(format_labels(group=name, state=group.state, type=group.type), 1) for name, group in existing_groups]
+    epochs = [(format_labels(group=name), group.epoch) for name, group in existing_groups]
+    text.gauge("redbroker_group_members", "Group members.", member_counts)
     text.gauge("redbroker_group_state", "1 for the current state of the group.", states)
-    epochs = [(labelled(group=name), group.epoch) for name, group in seen]
     text.gauge("redbroker_group_epoch", "Generation or epoch of the group.", epochs)
+
     if kafka_names:
-        renamed = [(labels.replace("{group=", "{consumergroup=", 1), value) for labels, value in lags]
-        text.gauge("kafka_consumergroup_lag", "Records that are not committed.", renamed)
-        renamed = [(labels.replace("{group=", "{consumergroup=", 1), value) for labels, value in offsets]
-        text.gauge("kafka_consumergroup_current_offset", "Committed offset.", renamed)
+        text.gauge("kafka_consumergroup_lag", "Records that are not committed.", _rename_group_label(lag_records))
+        text.gauge("kafka_consumergroup_current_offset", "Committed offset.", _rename_group_label(committed_offsets))
         text.gauge(
             "kafka_consumergroup_lag_sum",
             "Records of a topic that are not committed.",
-            [(labelled(consumergroup=name, topic=topic), lag) for (name, topic), lag in sums.items()],
+            [(format_labels(consumergroup=name, topic=topic), lag) for (name, topic), lag in lag_sums.items()],
         )
-        renamed = [(labelled(consumergroup=name), count) for name, count in members]
-        text.gauge("kafka_consumergroup_members", "Group members.", renamed)
+        text.gauge("kafka_consumergroup_members", "Group members.", _rename_group_label(member_counts))
+
+
+def _rename_group_label(samples: Sequence[tuple[str, float]]) -> list[tuple[str, float]]:
+    """Return the samples with their first label, `group`, renamed to `consumergroup`, as Kafka's exporters call it."""
+    return [(labels.replace("{group=", "{consumergroup=", 1), value) for labels, value in samples]

@@ -13,33 +13,26 @@ from __future__ import annotations
 import asyncio
 import logging
 import platform
-import re
 import time
-from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.admin.reports.memory import sampled
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.broker.metrics.cluster import write_groups, write_janitor, write_partitions, write_transactions
-from redbroker.broker.metrics.quorum import write_kafka_health, write_quorum
-from redbroker.broker.metrics.redis import replica_offsets, write_masters
-from redbroker.broker.metrics.tier import write_tier, write_tiered_partitions
+from redbroker.base.types import TopicPartition
+from redbroker.broker.metrics.cluster import write_janitor
+from redbroker.broker.metrics.cluster_state import render_cluster_state
+from redbroker.broker.metrics.quorum import CopyCounts, write_kafka_health, write_quorum
+from redbroker.broker.metrics.redis import parse_replica_offsets, write_masters
+from redbroker.broker.metrics.tier import write_tier
 from redbroker.engine.health.memory import RecentMemory
 from redbroker.engine.keys import PartitionKeys
-from redbroker.engine.log.log import values
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage_url import free_disk_bytes
-from redbroker.engine.tier.status import tier_status
-from redbroker.jobs.activity import running_of
-from redbroker.machines.transaction import Transaction
-from redbroker.metrics import Text, labelled
+from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
     from redbroker.engine import Engine
-    from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.health.status import MasterStatus
     from redbroker.engine.metadata.topic import Topic
     from redbroker.machines.quorum.report import QuorumReport
@@ -47,14 +40,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.broker.exporter")
 
-MISSING_MS = 86_400_000
-"""For so long, a killed worker counts as missing. The console and `redbroker doctor` remember it for longer."""
-AT_ONCE = 100
-SAMPLED_KEYS = 500
 VOTERS_SHARE = 0.25
 """How much of `metrics_timeout_ms` a voter that does not respond can take."""
-NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
-"""Numbers, times and UUIDs."""
 
 
 class Exporter:
@@ -63,43 +50,48 @@ class Exporter:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._memory = RecentMemory(broker.engine.storage, broker.settings.key_prefix)
-        self._quorum = b""
-        self._masters = b""
-        self._state = b""
+        self._quorum_text = b""
+        self._masters_text = b""
+        self._state_text = b""
         self._restarts: dict[str, tuple[str, int]] = {}  # by master: its last `run_id`, and how often that has changed
         self._cached_s = float("-inf")
-        self._up = False
-        self._reading: asyncio.Task[None] | None = None
+        self._is_redis_up = False
+        self._read_task: asyncio.Task[None] | None = None
 
     async def text(self) -> bytes:
-        """All metrics. Never fails, and waits at most `metrics_timeout_ms`."""
+        """Return all metrics in Prometheus' text format. Never fails, and waits at most `metrics_timeout_ms`.
+
+        If the cached state of Redis is older than `metrics_age_ms`, it is read again first. Scrapes share one read.
+        """
         settings = self._broker.settings
         if time.monotonic() - self._cached_s >= settings.metrics_age_ms / 1000:
-            if self._reading is None:
-                self._reading = asyncio.create_task(self._read())
-            done, _ = await asyncio.wait({self._reading}, timeout=settings.metrics_timeout_ms / 1000)
-            if not done:
-                self._up = False
-        return self._broker.metrics.text() + self._own() + self._quorum + self._masters + self._state
+            if self._read_task is None:
+                self._read_task = asyncio.create_task(self._refresh_from_redis())
+            finished_tasks, _ = await asyncio.wait({self._read_task}, timeout=settings.metrics_timeout_ms / 1000)
+            if not finished_tasks:
+                self._is_redis_up = False
+        own_text = self._broker.metrics.text() + self._render_own_metrics()
+        return own_text + self._quorum_text + self._masters_text + self._state_text
 
     def close(self) -> None:
         """Cancel a read from Redis."""
-        if self._reading is not None:
-            self._reading.cancel()
+        if self._read_task is not None:
+            self._read_task.cancel()
 
-    def _own(self) -> bytes:
+    def _render_own_metrics(self) -> bytes:
+        """Return the metrics that this worker has in its memory, so that they need no call to Redis."""
         from importlib.metadata import version  # a slow import, which only scrapes need
 
         text = Text()
         broker = self._broker
-        info = labelled(
+        info = format_labels(
             version=version("redbroker"),
             python=platform.python_version(),
             node_id=broker.node_id,
             rack=broker.settings.rack or "",
         )
         text.gauge("redbroker_worker_info", "Version, node id and rack of the worker.", [(info, 1)])
-        text.gauge("redbroker_redis_up", "1 if all Redis masters responded.", int(self._up))
+        text.gauge("redbroker_redis_up", "1 if all Redis masters responded.", int(self._is_redis_up))
         text.counter(
             "redbroker_redis_losses_total", "How often Redis has lost all topics.", broker.engine.topics.losses
         )
@@ -110,33 +102,37 @@ class Exporter:
         text.counter(
             "redbroker_group_rebalances_total",
             "Rebalances that this worker has started.",
-            [(labelled(group=name), count) for name, count in rebalances],
+            [(format_labels(group=name), count) for name, count in rebalances],
         )
         text.counter(
             "redbroker_transactions_ended_total",
             "Transactions that this worker has ended.",
-            [(labelled(result=result), count) for result, count in broker.engine.transactions.ended.items()],
+            [(format_labels(result=result), count) for result, count in broker.engine.transactions.ended.items()],
         )
         text.counter(
             "redbroker_redis_restarts_total",
             "Restarts of a master, or other servers at its address.",
-            [(labelled(node=at), count) for at, (_, count) in self._restarts.items()],
+            [(format_labels(node=address), count) for address, (_, count) in self._restarts.items()],
         )
         broker.engine.storage.stats.write(text)
         broker.quotas.write(text)
-        if ends := broker.engine.workers.certificates():
-            first = min(ends, key=lambda address: ends[address])
+        if expiry_by_worker := broker.engine.workers.certificates():
+            first_worker = min(expiry_by_worker, key=lambda address: expiry_by_worker[address])
             text.gauge(
                 "redbroker_workers_certificate_expiry_timestamp_seconds",
                 "When the first TLS certificate of all workers expires, in Unix time.",
-                [(labelled(worker=first), ends[first])],
+                [(format_labels(worker=first_worker), expiry_by_worker[first_worker])],
             )
         write_janitor(text, broker.engine.janitor.stats)
         write_tier(text, broker.engine.tier, kafka_names=broker.settings.metrics_kafka_names)
         broker.audit.write_metrics(text)
         return text.encode()
 
-    async def _read(self) -> None:
+    async def _refresh_from_redis(self) -> None:
+        """Read the voters, the masters and the state of the cluster, and cache their metrics.
+
+        An error is only logged, and marks Redis as down. What could not be read keeps its last known metrics.
+        """
         engine = self._broker.engine
         settings = self._broker.settings
         try:
@@ -144,189 +140,105 @@ class Exporter:
             if report is not None:
                 text = Text()
                 write_quorum(text, report, kafka_names=settings.metrics_kafka_names)
-                self._quorum = text.encode()
+                self._quorum_text = text.encode()
             masters, rejections = await asyncio.gather(engine.status.masters(), engine.storage.rejections())
-            self._up = all(masters.values())
+            self._is_redis_up = all(masters.values())
             self._count_restarts(masters)
-            led = await engine.workers.led(engine.topics.all().values())
-            self._masters = await masters_text(self._broker, masters, report, led, rejections)
+            led_partitions = await engine.workers.led(engine.topics.all().values())
+            self._masters_text = await render_masters(self._broker, masters, report, led_partitions, rejections)
             if any(masters.values()):  # otherwise the last known state stays
-                self._state = await read_state(self._broker, led, self._memory)
+                self._state_text = await render_cluster_state(self._broker, led_partitions, self._memory)
                 self._cached_s = time.monotonic()
         except KafkaError as error:
-            self._up = False
+            self._is_redis_up = False
             log.debug("The metrics of Redis could not be read: %s", error)
         except Exception:
-            self._up = False
+            self._is_redis_up = False
             log.exception("The metrics of Redis could not be read.")
         finally:
-            self._reading = None
+            self._read_task = None
 
     def _count_restarts(self, masters: Mapping[str, MasterStatus | None]) -> None:
-        """A server that exits again and again responds in between, and its uptime can be 0 each time."""
-        known = self._restarts
+        """Count a restart for each master whose `run_id` has changed. Forget addresses that are no masters any more.
+
+        The uptime would not show this: a server that exits again and again responds in between, and its uptime can
+        be 0 each time.
+        """
+        previous_restarts = self._restarts
         self._restarts = {}
         for address, master in masters.items():
-            run_id, count = known.get(address, ("", 0))
-            found = run_id if master is None else master.info.get("run_id", "")
-            self._restarts[address] = found, count + (run_id not in ("", found))
+            previous_run_id, count = previous_restarts.get(address, ("", 0))
+            run_id = previous_run_id if master is None else master.info.get("run_id", "")
+            if previous_run_id and run_id != previous_run_id:
+                count += 1
+            self._restarts[address] = run_id, count
 
 
-async def masters_text(
+async def render_masters(
     broker: Broker,
     masters: Mapping[str, MasterStatus | None],
     report: QuorumReport | None,
-    led: Sequence[tuple[Topic, int]],
+    led_partitions: Sequence[tuple[Topic, int]],
     rejections: Mapping[str, str],
 ) -> bytes:
-    """The metrics of the Redis masters that this worker exports. `rejections`: see `Storage.rejections`."""
+    """Return the metrics of the Redis masters, with details for those that this worker exports.
+
+    `report` is that of the voters, if there are any. `rejections` has the reason for each master that rejects writes.
+    A worker that is not registered returns nothing.
+    """
     engine = broker.engine
     text = Text()
     workers = engine.workers
     if workers.node_id < 0 or not workers.live():
         return b""
-    in_sync = {} if report is None else {shard.master: shard.in_sync for shard in report.state.shards}
-    counted = [
-        (labelled(node=at), len(in_sync[at]) - 1 if at in in_sync else engine.durability.replicas(slot))
-        for at, slot in engine.storage.slots().items()
-    ]
-    text.gauge("redbroker_redis_replicas_counted", "Replicas that acks=all waits for by default.", counted)
+    in_sync_by_master = {} if report is None else {shard.master: shard.in_sync for shard in report.state.shards}
+    awaited_replicas = []
+    for address, slot in engine.storage.slots().items():
+        if address in in_sync_by_master:
+            replica_count = len(in_sync_by_master[address]) - 1  # without the master
+        else:
+            replica_count = engine.durability.replicas(slot)
+        awaited_replicas.append((format_labels(node=address), replica_count))
+    text.gauge("redbroker_redis_replicas_counted", "Replicas that acks=all waits for by default.", awaited_replicas)
+
     owned = [address for address in masters if workers.owns(f"redis:{address}")]
     write_masters(text, masters, owned, rejections)
-    evictable = [(labelled(node=at), engine.pressure.evictable.get(at, 0)) for at in owned]
+    evictable = [(format_labels(node=address), engine.pressure.evictable.get(address, 0)) for address in owned]
     text.gauge("redbroker_redis_memory_evictable_bytes", "What a volatile-… policy can free; an estimate.", evictable)
-    if (free := await free_disk_bytes(broker.settings.storage_url)) is not None:
-        samples = [(labelled(node=at), free) for at in owned]
+    free_bytes = await free_disk_bytes(broker.settings.storage_url)
+    if free_bytes is not None:
+        samples = [(format_labels(node=address), free_bytes) for address in owned]
         text.gauge("redbroker_redis_disk_free_bytes", "Free space on the disk of embedded Valkey.", samples)
     if broker.settings.metrics_kafka_names:
-        write_kafka_health(text, copies_of(led, engine, masters, in_sync), is_controller=workers.is_controller())
+        copy_counts = count_copies(led_partitions, engine, masters, in_sync_by_master)
+        write_kafka_health(text, copy_counts, is_controller=workers.is_controller())
     return text.encode()
 
 
-def copies_of(
-    led: Iterable[tuple[Topic, int]],
+def count_copies(
+    partitions: Iterable[tuple[Topic, int]],
     engine: Engine,
     masters: Mapping[str, MasterStatus | None],
-    in_sync: Mapping[str, Container[str]],
-) -> Iterator[tuple[int, int, int]]:
-    """The copies of each partition; see `write_kafka_health`.
+    in_sync_by_master: Mapping[str, Container[str]],
+) -> Iterator[CopyCounts]:
+    """Yield for each partition how many copies are in sync, expected, and required for acks=all.
 
-    `in_sync`: the copies that the voters keep in sync, by master. Otherwise all connected replicas are in sync.
+    A replica is in sync if it is connected. If the voters manage its master, it must also be in `in_sync_by_master`.
     """
-    present = {
-        at: 1 + sum(at not in in_sync or replica in in_sync[at] for replica in replica_offsets(master.info))
-        for at, master in masters.items()
-        if master is not None
-    }
-    for topic, number in led:
-        key = PartitionKeys(engine.settings.key_prefix, TopicPartition(topic.name, number)).log
-        slot = key_slot(key)
-        required = engine.durability.copies(topic, slot)
-        yield present.get(str(engine.storage.master_of(key)), 0), 1 + engine.durability.replicas(slot), required
-
-
-def different(names: list[str], most: int) -> list[str]:
-    """Return at most so many names. Those that differ only in numbers take turns with the others.
-
-    So who uses a new name for each run does not leave the others without metrics.
-    """
-    if len(names) <= most:
-        return names
-    turns = Counter[str]()
-
-    def turn(name: str) -> int:
-        alike = NUMBERS.sub("", name)
-        turns[alike] += 1
-        return turns[alike]
-
-    return sorted(names, key=turn)[:most]
-
-
-async def read_state(broker: Broker, led: Sequence[tuple[Topic, int]], memory: RecentMemory) -> bytes:
-    """Read the partitions and groups that this worker exports, and return their metrics."""
-    engine = broker.engine
-    settings = broker.settings
-    workers = engine.workers
-    text = Text()
-    own = workers.node_id
-    if own < 0 or not workers.live():
-        return b""
-    groups = [name for name in list(engine.groups.listed.summaries) if workers.owns(name)]
-    ids = list(engine.transactions.maintained)
-    excess = {
-        "partitions": max(0, len(led) - settings.metrics_partitions_max),
-        "groups": max(0, len(groups) - settings.metrics_groups_max),
-        "transactional ids": max(0, len(ids) - settings.metrics_groups_max),
-    }
-    led = led[: settings.metrics_partitions_max]
-    groups = different(groups, settings.metrics_groups_max)
-    partitions = await engine.status.partitions(led)
-    write_partitions(text, led, partitions, own, kafka_names=settings.metrics_kafka_names)
-    text.gauge(
-        "redbroker_partition_memory_bytes",
-        "Memory of all keys of the partition, also of delayed jobs.",
-        [
-            (labelled(topic=topic.name, partition=number), nbytes)
-            for (topic, number), nbytes in zip(led, await memory.of(led, partitions), strict=True)
-            if nbytes is not None
-        ],
-    )
-    tiered = [each for each in led if each[0].tiered]
-    states = await tier_status(engine.storage, settings, tiered)
-    write_tiered_partitions(text, tiered, states, settings, kafka_names=settings.metrics_kafka_names)
-    await asyncio.sleep(0)
-    lags = await engine.lags.read(groups, partitions_max=settings.metrics_partitions_max)
-    readable = {name: each for name, each in zip(groups, lags, strict=True) if not isinstance(each, KafkaError)}
-    write_groups(text, readable, kafka_names=settings.metrics_kafka_names)
-    text.gauge(
-        "redbroker_queue_running_seconds",
-        "How long the oldest job runs that a process of the SDK has.",
-        await oldest_jobs(engine, readable),
-    )
-    write_transactions(text, await open_transactions(engine, different(ids, settings.metrics_groups_max)))
-    text.gauge(
-        "redbroker_metrics_left_out",
-        "Partitions, groups and others without metrics, because of the limits.",
-        [(labelled(kind=kind), count) for kind, count in excess.items()],
-    )
-    if workers.is_controller():
-        text.gauge("redbroker_workers", "Live workers.", len(workers.live()))
-        missing = sum(seen_ms > time.time() * 1_000 - MISSING_MS for seen_ms in (await workers.missing()).values())
-        text.gauge("redbroker_workers_missing", "Workers that have ended, but were not stopped.", missing)
-        text.gauge("kafka_brokers", "Live workers.", len(workers.live()))
-        text.gauge("redbroker_topics", "Topics.", len(engine.topics.all()))
-        text.gauge("redbroker_groups", "Groups.", len(engine.groups.listed.summaries))
-        results = Counter[str]()
-        for each in await sampled(engine, ("results",), SAMPLED_KEYS, []) if memory.is_allowed else ():
-            if each.name and engine.topics.get(each.name):
-                results[labelled(queue=each.name)] += round(each.memory_bytes)
-        text.gauge("redbroker_results_memory_bytes", "Estimated memory of the results of jobs.", [*results.items()])
-    return text.encode()
-
-
-async def oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tuple[str, float]]:
-    """For how many seconds the oldest job of each share group runs, by its labels."""
-    holders = dict[str, set[str]]()
-    for name, group in groups.items():
-        for lag in group.partitions.values():
-            if not isinstance(lag, KafkaError) and lag.backlog:
-                holders.setdefault(name, set()).update(lag.backlog.members)
-    found = []
-    for some in split_into_chunks(list(holders), AT_ONCE):
-        for name, report in zip(
-            some, await values(running_of(engine, each, holders[each]) for each in some), strict=True
-        ):
-            if not isinstance(report, KafkaError):
-                oldest_s = max((seconds for each in report.values() for seconds in each.jobs.values()), default=0.0)
-                found.append((labelled(group=name), oldest_s))
-    return found
-
-
-async def open_transactions(engine: Engine, names: Sequence[str]) -> list[float]:
-    """For how many seconds each open transaction of these transactional ids has been open."""
-    found = []
-    for some in split_into_chunks(names, AT_ONCE):
-        for name, known in zip(some, await values(map(engine.transactions.get, some)), strict=True):
-            if isinstance(known, Transaction) and known.is_open:
-                found.append(known.open_ms(engine.transactions.now_ms(name)) / 1000)
-    return found
+    in_sync_counts = {}
+    for address, master in masters.items():
+        if master is None:
+            continue
+        replicas = list(parse_replica_offsets(master.info))
+        if address in in_sync_by_master:
+            replicas = [replica for replica in replicas if replica in in_sync_by_master[address]]
+        in_sync_counts[address] = 1 + len(replicas)
+    for topic, partition in partitions:
+        log_key = PartitionKeys(engine.settings.key_prefix, TopicPartition(topic.name, partition)).log
+        slot = key_slot(log_key)
+        master_address = str(engine.storage.master_of(log_key))
+        yield CopyCounts(
+            in_sync=in_sync_counts.get(master_address, 0),
+            expected=1 + engine.durability.replicas(slot),
+            required=engine.durability.copies(topic, slot),
+        )

@@ -6,11 +6,12 @@ import re
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.metrics import Text, labelled
+from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
     from redbroker.engine.health.status import MasterStatus
 
+# By the field of INFO: the name of the metric without `redbroker_redis_`, and its help text.
 GAUGES = {
     "used_memory": ("memory_used_bytes", "Used memory."),
     "maxmemory": ("memory_max_bytes", "maxmemory. 0: no limit."),
@@ -31,58 +32,66 @@ COUNTERS = {
     "total_error_replies": ("error_replies_total", "Commands that returned an error."),
     "used_cpu_user": ("cpu_user_seconds_total", "User CPU time."),
 }
-FILES = {
+PERSISTENCE_STATUSES = {
     "aof_ok": ("aof_last_write_status", "write to the append-only file"),
     "aof_rewrite_ok": ("aof_last_bgrewrite_status", "rewrite of the append-only file"),
     "snapshot_ok": ("rdb_last_bgsave_status", "snapshot"),
 }
-REPLICA = re.compile(r"ip=([^,]+),port=(\d+),.*offset=(\d+)")
+"""By the name of the metric: the field of INFO, and what has succeeded if it is "ok"."""
+REPLICA = re.compile(r"ip=(?P<ip>[^,]+),port=(?P<port>\d+),.*offset=(?P<offset>\d+)")
 
 
 def write_masters(
     text: Text, masters: Mapping[str, MasterStatus | None], owned: Collection[str], rejections: Mapping[str, str]
 ) -> None:
-    """Append the metrics of the `owned` masters; of the others, only whether they respond and accept writes."""
-    labels = {address: labelled(node=address) for address in masters}
+    """Append whether each master responds and accepts writes, and all details of those at the `owned` addresses.
+
+    A master that has not responded is None. `rejections` has the reason for each master that rejects writes.
+    """
     reachable = {address: master for address, master in masters.items() if master is not None}
     text.gauge(
         "redbroker_redis_node_up",
         "1 if the master responded to this worker.",
-        [(labels[address], int(master is not None)) for address, master in masters.items()],
+        [(format_labels(node=address), int(address in reachable)) for address in masters],
     )
-    text.gauge(
-        "redbroker_redis_rejects_writes",
-        "1 if the master rejects all writes, with the reason.",
-        [
-            (labelled(node=at, reason=rejections[at]) if at in rejections else labels[at], int(at in rejections))
-            for at in masters
-        ],
-    )
+    rejects_writes = []
+    for address in masters:
+        if address in rejections:
+            rejects_writes.append((format_labels(node=address, reason=rejections[address]), 1))
+        else:
+            rejects_writes.append((format_labels(node=address), 0))
+    text.gauge("redbroker_redis_rejects_writes", "1 if the master rejects all writes, with the reason.", rejects_writes)
     text.gauge(
         "redbroker_redis_answer_seconds",
         "Response time of INFO, including the time in the queue.",
-        [(labels[address], master.seconds) for address, master in reachable.items()],
+        [(format_labels(node=address), master.seconds) for address, master in reachable.items()],
     )
-    infos = {address: reachable[address].info for address in owned if address in reachable}
-    for field, (name, help_) in (GAUGES | COUNTERS).items():
-        samples = [(labels[at], float(info[field])) for at, info in infos.items() if field in info]
-        write = text.counter if field in COUNTERS else text.gauge
-        write(f"redbroker_redis_{name}", help_, samples)
-    text.gauge(
-        "redbroker_redis_replica_lag_bytes",
-        "Bytes that the replica is behind.",
-        [
-            (labelled(node=at, replica=replica), max(0, int(info.get("master_repl_offset", 0)) - offset))
-            for at, info in infos.items()
-            for replica, offset in replica_offsets(info).items()
-        ],
-    )
-    for name, (field, help_) in FILES.items():
-        samples = [(labels[at], int(info.get(field, "ok") == "ok")) for at, info in infos.items()]
-        text.gauge(f"redbroker_redis_{name}", f"1 if the last {help_} succeeded.", samples)
+    _append_infos(text, {address: reachable[address].info for address in owned if address in reachable})
 
 
-def replica_offsets(info: Mapping[str, str]) -> dict[str, int]:
-    """The offset that each connected replica has acknowledged, by its address."""
-    found = [REPLICA.search(value) for name, value in info.items() if name.startswith("slave")]
-    return {f"{each[1]}:{each[2]}": int(each[3]) for each in found if each}
+def _append_infos(text: Text, infos: Mapping[str, Mapping[str, str]]) -> None:
+    """Append the memory, load, replicas and persistence of masters. `infos` has the INFO of each, by its address."""
+    labels = {address: format_labels(node=address) for address in infos}
+    for field, (name, help_text) in (GAUGES | COUNTERS).items():
+        values = [(labels[address], float(info[field])) for address, info in infos.items() if field in info]
+        append_metric = text.counter if field in COUNTERS else text.gauge
+        append_metric(f"redbroker_redis_{name}", help_text, values)
+    replica_lags = []
+    for address, info in infos.items():
+        for replica, offset in parse_replica_offsets(info).items():
+            lag_bytes = max(0, int(info.get("master_repl_offset", 0)) - offset)
+            replica_lags.append((format_labels(node=address, replica=replica), lag_bytes))
+    text.gauge("redbroker_redis_replica_lag_bytes", "Bytes that the replica is behind.", replica_lags)
+    for name, (field, operation) in PERSISTENCE_STATUSES.items():
+        successes = [(labels[address], int(info.get(field, "ok") == "ok")) for address, info in infos.items()]
+        text.gauge(f"redbroker_redis_{name}", f"1 if the last {operation} succeeded.", successes)
+
+
+def parse_replica_offsets(info: Mapping[str, str]) -> dict[str, int]:
+    """Return the offset that each connected replica has acknowledged, by its address, from the INFO of a master."""
+    offsets = {}
+    for name, value in info.items():
+        match = REPLICA.search(value) if name.startswith("slave") else None
+        if match:
+            offsets[f"{match['ip']}:{match['port']}"] = int(match["offset"])
+    return offsets

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.engine.tier.stats import FAILURES
 from redbroker.engine.tier.status import TierStatus, overdue
-from redbroker.metrics import Text, labelled
+from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
     from redbroker.base.errors import KafkaError
@@ -27,20 +28,20 @@ COUNTERS = {
     "cache_misses": "Reads of records that had to be loaded first.",
 }
 """The help text of each counter of `TierStats`."""
-KAFKA = "kafka_server_brokertopicmetrics"
+KAFKA_PREFIX = "kafka_server_brokertopicmetrics"
 
 
 def write_tier(text: Text, tier: WorkerTier, *, kafka_names: bool) -> None:
-    """Append what this worker has done with the bucket. Without a bucket, nothing."""
+    """Append what this worker has done with the bucket. Without a bucket, append nothing."""
     if tier.reader is None or tier.owner is None:
         return
     stats = tier.stats
-    for name, help_ in COUNTERS.items():
-        text.counter(f"redbroker_tier_{name}_total", help_, getattr(stats, name))
+    for name, help_text in COUNTERS.items():
+        text.counter(f"redbroker_tier_{name}_total", help_text, getattr(stats, name))
     text.counter(
         "redbroker_tier_errors_total",
         "What failed, or a check that found lost records.",
-        [(labelled(what=what), stats.failures[what]) for what in FAILURES],
+        [(format_labels(what=failure), stats.failures[failure]) for failure in FAILURES],
     )
     text.gauge("redbroker_tier_cache_bytes", "Memory of the cache.", tier.reader.nbytes)
     text.gauge(
@@ -58,7 +59,7 @@ def write_tier(text: Text, tier: WorkerTier, *, kafka_names: bool) -> None:
             ("remotefetchbytes", stats.fetched_bytes),
             ("remotefetcherrors", stats.failures["read"]),
         ):
-            text.counter(f"{KAFKA}_{name}_total", "See redbroker_tier_…", value)
+            text.counter(f"{KAFKA_PREFIX}_{name}_total", "See redbroker_tier_…", value)
 
 
 def write_tiered_partitions(
@@ -69,29 +70,29 @@ def write_tiered_partitions(
     *,
     kafka_names: bool,
 ) -> None:
-    """Append what the bucket has of the partitions that this worker leads, and what it should have already."""
-    seen = [
-        (topic, labelled(topic=topic.name, partition=number), state, overdue(state, topic, settings))
-        for (topic, number), state in zip(partitions, states, strict=True)
-        if isinstance(state, TierStatus)
-    ]
-    text.gauge("redbroker_tier_bytes", "Bytes in the bucket.", [(at, state.bucket_bytes) for _, at, state, _ in seen])
-    text.gauge(
-        "redbroker_tier_lag_bytes",
-        "Bytes that should be in the bucket already.",
-        [(at, late.nbytes) for _, at, _, late in seen],
-    )
-    text.gauge(
-        "redbroker_tier_lag_seconds",
-        "For how long records should be in the bucket already.",
-        [(at, late.seconds) for _, at, _, late in seen],
-    )
+    """Append what the bucket has of the partitions that this worker leads, and what it should have already.
+
+    Partitions whose state is an error are left out. `kafka_names` adds Kafka's metrics, which are sums by topic.
+    """
+    bucket_bytes = []
+    lag_bytes = []
+    lag_seconds = []
+    bucket_bytes_by_topic = Counter[str]()
+    lag_bytes_by_topic = Counter[str]()
+    for (topic, partition), state in zip(partitions, states, strict=True):
+        if not isinstance(state, TierStatus):
+            continue
+        labels = format_labels(topic=topic.name, partition=partition)
+        lag = overdue(state, topic, settings)
+        bucket_bytes.append((labels, state.bucket_bytes))
+        lag_bytes.append((labels, lag.nbytes))
+        lag_seconds.append((labels, lag.seconds))
+        bucket_bytes_by_topic[topic.name] += state.bucket_bytes
+        lag_bytes_by_topic[topic.name] += lag.nbytes
+    text.gauge("redbroker_tier_bytes", "Bytes in the bucket.", bucket_bytes)
+    text.gauge("redbroker_tier_lag_bytes", "Bytes that should be in the bucket already.", lag_bytes)
+    text.gauge("redbroker_tier_lag_seconds", "For how long records should be in the bucket already.", lag_seconds)
     if kafka_names:
-        sizes = dict[str, int]()
-        lags = dict[str, int]()
-        for topic, _, state, late in seen:
-            sizes[topic.name] = sizes.get(topic.name, 0) + state.bucket_bytes
-            lags[topic.name] = lags.get(topic.name, 0) + late.nbytes
-        for name, values in (("remotelogsizebytes", sizes), ("remotecopylagbytes", lags)):
-            samples = [(labelled(topic=topic), value) for topic, value in values.items()]
-            text.gauge(f"{KAFKA}_{name}", "See redbroker_tier_…", samples)
+        for name, sums in (("remotelogsizebytes", bucket_bytes_by_topic), ("remotecopylagbytes", lag_bytes_by_topic)):
+            samples = [(format_labels(topic=topic_name), nbytes) for topic_name, nbytes in sums.items()]
+            text.gauge(f"{KAFKA_PREFIX}_{name}", "See redbroker_tier_…", samples)

@@ -1,1 +1,1 @@
-"""The short way, without a task, for the Produce and Fetch requests that clients repeat most."""
+"""The fast path, without a task, for the Produce and Fetch requests that clients repeat most."""

@@ -3,7 +3,7 @@
 Such a consumer costs mostly the requests with which it waits. It does not matter how many topics it reads, or whether
 it has a session.
 
-Everything else goes the long way, through `api/fetch.py`: consumers that are behind, quotas, errors, and records that
+Everything else goes to the normal handler, `api/fetch.py`: consumers that are behind, quotas, errors, and records that
 only Redis has. A request can change to it at any time before its response. Its session has then already advanced, so
 the handler receives it as `Request.opened`.
 """
@@ -26,8 +26,8 @@ from redbroker.broker.api.fetch import (
     read_of,
     response,
 )
-from redbroker.broker.dispatch import Request, encode
-from redbroker.broker.state.fetch_sessions import NONE, WantedPartition
+from redbroker.broker.dispatch import Request, encode_response
+from redbroker.broker.state.fetch_sessions import SESSIONLESS_EPOCH, WantedPartition
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.wire.primitives import to_uvarint
 
@@ -37,19 +37,22 @@ if TYPE_CHECKING:
     from redbroker.engine.log.following import Follower
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["FETCH", "follow"]
+__all__ = ["FETCH", "try_follow"]
 
-NO_ERROR = bytes(10)  # throttle time, error code, session id
-PARTITION = Struct(">ihqqqBi")  # number, error code, offsets, aborted transactions (null or none), preferred replica
+HEAD_WITHOUT_ERROR = bytes(10)  # throttle time, error code, session id
+PARTITION_HEAD = Struct(
+    ">ihqqqBi"
+)  # number, error code, offsets, aborted transactions (null or none), preferred replica
 NO_TAGS = b"\0"
-NO_RECORDS = b"\1\0"
+NO_RECORDS = b"\1\0"  # records of length 0, then no tags
+NO_PREFERRED_REPLICA = -1
 
 
 class Following:
-    """The `Repetition` of a Fetch request. It waits for new records as long as it has a `follower`."""
+    """A Fetch request on the fast path (a `Repetition`). It waits for new records as long as it has a `follower`."""
 
-    __slots__ = ("_acl_version", "_began_s", "_broker", "_done", "_reads", "_request", "follower")
-    requests = 1
+    __slots__ = ("_acl_version", "_began_s", "_broker", "_on_done", "_reads", "_request", "follower")
+    request_count = 1
     pipelined = False
 
     def __init__(self, broker: Broker, request: Request, reads: list[Read]) -> None:
@@ -61,45 +64,54 @@ class Following:
         self.follower: Follower | None = None
 
     def begin(self, done: Callable[[list[ReadResult] | None], object]) -> None:
-        """Call `done` at the end of the wait. A worker that drains ends it early."""
+        """Have `done` called at the end of the wait, and register the wait, so that a worker that drains can end it."""
         assert self.follower is not None
-        self._broker.following.add(self.follower)
-        self._done = done
+        self._broker.followers.add(self.follower)
+        self._on_done = done
 
     def end(self, results: list[ReadResult] | None) -> None:
-        """For the follower, which never calls it before the next iteration of the event loop."""
-        self._broker.following.discard(self.follower)
+        """End the wait, and pass its results to the callback of `begin`. None means that the fast path has no results.
+
+        The follower calls this, but never before the next iteration of the event loop. So `begin` was called by then.
+        """
+        self._broker.followers.discard(self.follower)
         self.follower = None
-        self._done(results)
+        self._on_done(results)
 
     def respond(self, result: list[ReadResult] | None) -> list[Any] | None:
-        """Return the segments of the response. None: the request goes the long way, with the rest of its time."""
+        """Return the segments of the response with the result of each partition, and count it in the metrics.
+
+        Return None if the normal handler must answer instead. The time that the request has waited is then subtracted
+        from its `max_wait_ms`.
+        """
         broker = self._broker
         request = self._request
-        seconds = perf_counter() - self._began_s
+        waited_s = perf_counter() - self._began_s
         body = request.body
-        session = request.opened
+        fetch_context = request.opened
         if result is None or not self._may_send(result):
-            body.max_wait_ms = max(0, min(body.max_wait_ms, broker.settings.fetch_wait_ms_max) - int(seconds * 1000))
+            wait_ms = min(body.max_wait_ms, broker.settings.fetch_wait_ms_max)
+            body.max_wait_ms = max(0, wait_ms - int(waited_s * 1000))
             return None
-        for read, found in zip(self._reads, result, strict=True):
-            if found.nbytes:
-                count_read(broker, read.topic, found)
-        broker.metrics.api(FETCH.name).done(ErrorCode.NONE, seconds)
-        pairs = zip(session.partitions, result, strict=True)
-        if body.session_epoch == NONE and request.version >= IDS_SINCE:
-            return encode(request, body_of_all(pairs, body.isolation_level == READ_COMMITTED))
-        results = [
-            (wanted, partition_result(wanted, found, body))
-            for wanted, found in pairs
-            if found.nbytes or not wanted.knows(found)
+        for read, read_result in zip(self._reads, result, strict=True):
+            if read_result.nbytes:
+                count_read(broker, read.topic, read_result)
+        broker.metrics.get_request_stats(FETCH.name).count_requests(ErrorCode.NONE, waited_s)
+        partitions_with_results = zip(fetch_context.partitions, result, strict=True)
+        if body.session_epoch == SESSIONLESS_EPOCH and request.version >= IDS_SINCE:
+            read_committed = body.isolation_level == READ_COMMITTED
+            return encode_response(request, encode_sessionless_body(partitions_with_results, read_committed))
+        changed_results = [
+            (partition, partition_result(partition, read_result, body))
+            for partition, read_result in partitions_with_results
+            if read_result.nbytes or not partition.has_sent_offsets(read_result)
         ]
-        return encode(request, response(session, results))
+        return encode_response(request, response(fetch_context, changed_results))
 
     def _may_send(self, results: list[ReadResult]) -> bool:
-        """Whether the records fit, and the permissions and quotas are as before the wait."""
+        """Return True if the records fit into a response, no ACL has changed during the wait, and no quota is set."""
         broker = self._broker
-        nbytes = sum([each.nbytes for each in results])
+        nbytes = sum([result.nbytes for result in results])
         free_bytes = broker.budget.bytes_max - broker.budget.unread_bytes
         return (
             nbytes <= min(self._request.body.max_bytes, broker.settings.fetch_bytes_max, free_bytes)
@@ -108,39 +120,54 @@ class Following:
         )
 
     def cancel(self) -> bool:
-        """End the wait without a response."""
+        """End the wait without a response, and return True. The callback of `begin` is not called."""
         assert self.follower is not None
         self.follower.cancel()
-        self._broker.following.discard(self.follower)
+        self._broker.followers.discard(self.follower)
         self.follower = None
         return True
 
 
-def body_of_all(results: Iterable[tuple[WantedPartition, ReadResult]], committed: bool) -> list[Any]:
-    """Return the body of a response without a session, from v13 on, as segments.
+def encode_sessionless_body(results: Iterable[tuple[WantedPartition, ReadResult]], read_committed: bool) -> list[Any]:
+    """Return the body of a Fetch response without a session, from v13 on, as segments.
 
     It contains every partition, and most have no records. The general encoder would need several objects for each.
+    Lengths are written plus 1, as in all flexible versions, where 0 means null.
     """
-    topics: dict[int, list[Any]] = {}
-    for wanted, found in results:
-        topics.setdefault(wanted.topic_id.int, []).append((wanted.partition, found))
-    body = [NO_ERROR + to_uvarint(len(topics) + 1)]
-    for topic_id, partitions in topics.items():
+    partitions_by_topic_id: dict[int, list[Any]] = {}
+    for partition, result in results:
+        partitions_by_topic_id.setdefault(partition.topic_id.int, []).append((partition.partition, result))
+    aborted_transactions = 1 if read_committed else 0  # an empty list, or null
+    body = [HEAD_WITHOUT_ERROR + to_uvarint(len(partitions_by_topic_id) + 1)]
+    for topic_id, partitions in partitions_by_topic_id.items():
         body.append(topic_id.to_bytes(16) + to_uvarint(len(partitions) + 1))
-        for number, found in partitions:
-            offsets = found.high_watermark, found.last_stable_offset, found.log_start_offset
-            head = PARTITION.pack(number, 0, *offsets, committed, -1)
-            if found.nbytes:
-                body += head + to_uvarint(found.nbytes + 1), *[each.batches for each in found.slices], NO_TAGS
+        for index, result in partitions:
+            head = PARTITION_HEAD.pack(
+                index,
+                0,  # no error
+                result.high_watermark,
+                result.last_stable_offset,
+                result.log_start_offset,
+                aborted_transactions,
+                NO_PREFERRED_REPLICA,
+            )
+            if result.nbytes:
+                body.append(head + to_uvarint(result.nbytes + 1))
+                body += [log_slice.batches for log_slice in result.slices]
+                body.append(NO_TAGS)
             else:
                 body.append(head + NO_RECORDS)
-        body.append(NO_TAGS)
-    body.append(NO_TAGS)
+        body.append(NO_TAGS)  # of the topic
+    body.append(NO_TAGS)  # of the response
     return body
 
 
-def follow(broker: Broker, request: Request, client: Session) -> Following | None:
-    """Wait for the records that a request asks for. The caller must call `begin` at once. None: the long way."""
+def try_follow(broker: Broker, request: Request, client: Session) -> Following | None:
+    """Begin to wait, without a task, for the records that a Fetch request asks for. Call `begin` on the result at once.
+
+    Return None if the normal handler must serve the request. Its fetch session may have advanced by then, so the
+    context of that is stored in `request.opened`.
+    """
     body = request.body
     settings = broker.settings
     min_bytes = min(body.min_bytes, body.max_bytes, settings.fetch_bytes_max)
@@ -148,29 +175,41 @@ def follow(broker: Broker, request: Request, client: Session) -> Following | Non
     if (
         min_bytes <= 0
         or wait_ms <= 0
-        or request.large
+        or request.is_large
         or broker.audit.allowed
         or broker.quotas.active
         or broker.draining.is_set()
     ):
         return None
-    session = request.opened = broker.fetch_sessions.open(body, request.version, client.principal)
-    topics = broker.engine.topics
-    committed = body.isolation_level == READ_COMMITTED
-    reads: list[Read] = []
-    topic: Topic | None = None
-    before = None
-    for wanted in session.partitions:
-        if (key := wanted.topic or wanted.topic_id) is not before:
-            before = key
-            topic = topics.get(wanted.topic) if wanted.topic else topics.by_id(wanted.topic_id)
-            if topic is None or not broker.authorizer.allows(client, READ_TOPIC, topic.name):
-                return None
-        if topic is None or not 0 <= wanted.partition < topic.partitions or wanted.last_fetched_epoch >= 0:
-            return None
-        reads.append(read_of(wanted, topic, committed))
+    request.opened = broker.fetch_sessions.open(body, request.version, client.principal)
+    read_committed = body.isolation_level == READ_COMMITTED
+    reads = _plan_reads(broker, client, request.opened.partitions, read_committed)
     if not reads:  # also after an error of the session
         return None
-    waiting = Following(broker, request, reads)
-    waiting.follower = broker.engine.log.follow(reads, min_bytes, wait_ms / 1000, waiting.end)
-    return None if waiting.follower is None else waiting
+    following = Following(broker, request, reads)
+    following.follower = broker.engine.log.follow(reads, min_bytes, wait_ms / 1000, following.end)
+    return None if following.follower is None else following
+
+
+def _plan_reads(
+    broker: Broker, client: Session, partitions: Iterable[WantedPartition], read_committed: bool
+) -> list[Read] | None:
+    """Return a read for each partition, or None if one of them needs the normal handler.
+
+    It does if it is unknown, if the client may not read it, or if the client's last fetched epoch must be checked.
+    """
+    topics = broker.engine.topics
+    reads: list[Read] = []
+    topic: Topic | None = None
+    previous_name_or_id = None
+    for partition in partitions:
+        name_or_id = partition.topic or partition.topic_id
+        if name_or_id is not previous_name_or_id:  # neighbours of one topic share the look-up and the check
+            previous_name_or_id = name_or_id
+            topic = topics.get(partition.topic) if partition.topic else topics.by_id(partition.topic_id)
+            if topic is None or not broker.authorizer.allows(client, READ_TOPIC, topic.name):
+                return None
+        if topic is None or not 0 <= partition.partition < topic.partitions or partition.last_fetched_epoch >= 0:
+            return None
+        reads.append(read_of(partition, topic, read_committed))
+    return reads

@@ -9,12 +9,13 @@ A producer that sends single records costs mostly what surrounds them. So one re
 `RepeatedProduce`. If the next ones have the same bytes around their batches, `wire/_repeated.c` reads all of them in
 one call, and their batches are appended together.
 
-Everything else goes the long way, through `api/produce.py`: other partitions, transactions, errors, quotas, and topics
+Everything else goes to the normal handler, `api/produce.py`: other partitions, transactions, errors, quotas, and topics
 that change a batch.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from struct import Struct
 from time import perf_counter, time
@@ -31,7 +32,7 @@ from redbroker.broker.api.produce import (
     TopicResult,
     fail,
 )
-from redbroker.broker.dispatch import Request, encode
+from redbroker.broker.dispatch import Request, encode_response
 from redbroker.broker.requests.topic_lookup import outdated
 from redbroker.engine.log.appends import PendingBatches
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
@@ -46,35 +47,39 @@ if TYPE_CHECKING:
     from redbroker.engine.log.appends import Appended
     from redbroker.engine.metadata.topic import Topic
 
-__all__ = ["PRODUCE", "RepeatedProduce", "repeated_produce"]
+__all__ = ["PRODUCE", "RepeatedProduce", "learn_produce"]
 
-AROUND_BYTES_MAX = 1_000
-"""A connection remembers no longer requests: their headers can have megabytes."""
+HEADER_BYTES_MAX = 1_000
+"""A connection remembers no request with more bytes before its batch: headers can have megabytes."""
 LOG_START_SINCE = 5
-ALL_CODECS = (1 << ZSTD + 1) - 1
+ALL_CODECS = (1 << (ZSTD + 1)) - 1
+"""One bit for each compression codec."""
 OFFSETS = Struct(">qqq")  # base offset, log append time (none), log start offset
 RESPONSE_HEAD_BYTES = 8
-MARKED = (0x1122334455667788, -1, 0x1122334455667789)
+PLACEHOLDER_OFFSETS = (0x1122334455667788, -1, 0x1122334455667789)
+"""Values for `OFFSETS` that occur nowhere else in a response, so that their position in it can be found."""
+TRAILING_TAG_BYTES = 3
+"""In a flexible version, the partition, the topic and the request each end with an empty list of tagged fields."""
 
 
 class Repeats:
-    """A `Repetition` of a Produce request: the batches and correlation ids, and the number of all records."""
+    """Requests that repeat a learned Produce request (a `Repetition`), each with its batch and correlation id."""
 
-    __slots__ = ("_began_s", "_produce", "batches", "correlation_ids", "records", "requests")
+    __slots__ = ("_began_s", "_produce", "batches", "correlation_ids", "record_count", "request_count")
     pipelined = True
 
     def __init__(
-        self, produce: RepeatedProduce, batches: list[Buffer], correlation_ids: list[int], records: int
+        self, produce: RepeatedProduce, batches: list[Buffer], correlation_ids: list[int], record_count: int
     ) -> None:
         self._produce = produce
         self._began_s = perf_counter()
-        self.requests = len(batches)
+        self.request_count = len(batches)
         self.batches = batches
         self.correlation_ids = correlation_ids
-        self.records = records
+        self.record_count = record_count
 
     def begin(self, done: Callable[[PendingBatches], object]) -> None:
-        """Append the batches."""
+        """Submit the batches to the log, which calls `done` with the results."""
         produce = self._produce
         produce.log.submit_again(
             produce.topic,
@@ -86,38 +91,38 @@ class Repeats:
 
     def respond(self, result: PendingBatches) -> list[Any]:
         """Return the segments of all responses."""
-        return self._produce.response(self, result, perf_counter() - self._began_s)
+        return self._produce.encode_responses(self, result, perf_counter() - self._began_s)
 
     def cancel(self) -> bool:
-        """An append runs to its end."""
+        """Do nothing and return False, because an append runs to its end."""
         return False
 
 
 class RepeatedProduce:
-    """A request for one batch. It is used again for others like it.
+    """A learned Produce request for one batch: the pattern of its bytes, and of those of its response.
 
-    `read` returns the next requests if they are like it, and `response` their responses. `around` are the repeated
-    bytes.
+    `read_repeats` recognises the next requests that differ only in batch and correlation id, and `encode_responses`
+    answers them. `repeated_bytes` are the bytes between the correlation id and the size of the batch.
     """
 
     __slots__ = (
         "_acl_version",
-        "_after",
-        "_before",
         "_broker",
-        "_data",
-        "_repeat",
+        "_bytes_after_offsets",
+        "_bytes_before_offsets",
+        "_pattern",
         "_request",
+        "_topic_data",
         "acks",
-        "around",
         "log",
         "partition",
+        "repeated_bytes",
         "timeout_ms",
         "topic",
     )
 
-    def __init__(self, broker: Broker, request: Request, topic: Topic, frame: bytes, start: int) -> None:
-        """`start`: the position of the batch's size in the frame."""
+    def __init__(self, broker: Broker, request: Request, topic: Topic, frame: bytes, size_position: int) -> None:
+        """Learn from a request and its frame, in which the size of the batch begins at `size_position`."""
         self.topic = topic
         self.log = broker.engine.log
         self.acks = request.body.acks
@@ -125,31 +130,39 @@ class RepeatedProduce:
         self._broker = broker
         self._request = request
         self._acl_version = broker.authorizer.version
-        [self._data] = request.body.topic_data
-        [part] = self._data.partition_data
-        part.records = None  # the frame is not needed any more
-        self.partition = part.index
-        self.around = bytes(frame[PEEK.size : start])
-        codecs = ALL_CODECS if topic.codec is None else 1 << topic.codec
+        [self._topic_data] = request.body.topic_data
+        [partition_data] = self._topic_data.partition_data
+        partition_data.records = None  # the frame is not needed any more
+        self.partition = partition_data.index
+        self.repeated_bytes = bytes(frame[PEEK.size : size_position])
+
+        allowed_codecs = ALL_CODECS if topic.codec is None else 1 << topic.codec
         if request.version < ZSTD_SINCE:
-            codecs &= ~(1 << ZSTD)
-        self._repeat = (
-            bytes(frame[:4]),
-            self.around,
+            allowed_codecs &= ~(1 << ZSTD)
+        api_key_and_version = bytes(frame[:4])
+        # What `read_repeated` checks in each request. It is a plain tuple, because C reads it (wire/_repeated.pyi).
+        self._pattern = (
+            api_key_and_version,
+            self.repeated_bytes,
             request.codec.flexible,
             topic.compacted,
-            codecs,
+            allowed_codecs,
             topic.max_message_bytes,
             TRANSACTIONAL_FROM,
             crc32c,
         )
-        result = PartitionResult(self.partition, 0, *MARKED)
-        [response] = encode(request, Response([TopicResult(self._data.name, self._data.topic_id, [result])])) or [b""]
-        self._before, _, self._after = response[RESPONSE_HEAD_BYTES:].partition(OFFSETS.pack(*MARKED))
 
-    def read(self, frames: list[Any]) -> Repeats | None:
-        """Return the first requests, as many as are like this one. None: read the first one in full."""
-        if not frames[0].startswith(self.around, PEEK.size):
+        # Encode one response with placeholders. Later responses reuse the bytes around them.
+        [response] = self._encode_result(PartitionResult(self.partition, ErrorCode.NONE, *PLACEHOLDER_OFFSETS)) or [b""]
+        body = response[RESPONSE_HEAD_BYTES:]
+        self._bytes_before_offsets, _, self._bytes_after_offsets = body.partition(OFFSETS.pack(*PLACEHOLDER_OFFSETS))
+
+    def read_repeats(self, frames: list[Any]) -> Repeats | None:
+        """Return the first of the frames, as many as repeat this request, or None if the first must be decoded in full.
+
+        That is also necessary if ACLs or the topic have changed, or if memory, quotas or timestamps must be checked.
+        """
+        if not frames[0].startswith(self.repeated_bytes, PEEK.size):
             return None
         broker = self._broker
         topic = self.topic
@@ -159,45 +172,67 @@ class RepeatedProduce:
             or broker.engine.topics.get(topic.name) is not topic
             or broker.engine.pressure.active
             or broker.quotas.active
-            or topic.timestamp_before_max_ms < now_ms
+            or topic.timestamp_before_max_ms < now_ms  # the topic limits how old a timestamp may be
         ):
             return None
         newest_ms = min(now_ms + topic.timestamp_after_max_ms, INT64_MAX)
-        found = compiled.read_repeated(frames, self._repeat, now_ms, newest_ms)
-        return Repeats(self, *found) if found[0] else None
+        batches, correlation_ids, record_count = compiled.read_repeated(frames, self._pattern, now_ms, newest_ms)
+        return Repeats(self, batches, correlation_ids, record_count) if batches else None
 
-    def response(self, repeats: Repeats, stored: PendingBatches, seconds: float) -> list[Any]:
-        """Return the segments of all responses, and count the requests in the metrics."""
+    def encode_responses(self, repeats: Repeats, stored: PendingBatches, seconds: float) -> list[Any]:
+        """Return the segments of all responses, and count the requests, which took `seconds`, in the metrics."""
         metrics = self._broker.metrics
-        ids = repeats.correlation_ids
+        request_stats = metrics.get_request_stats(PRODUCE.name)
         offsets = stored.offsets
-        if offsets:
-            metrics.topic(self.topic.name).appended(repeats.records, sum(map(len, repeats.batches)), repeats.requests)
-            metrics.api(PRODUCE.name).done(ErrorCode.NONE, seconds, repeats.requests)
-            return [compiled.encode_responses(self._before, self._after, ids, offsets, stored.log_start_offset)]
+        if offsets:  # all batches were appended, so the responses differ only in their correlation ids and offsets
+            nbytes = sum(map(len, repeats.batches))
+            metrics.topic(self.topic.name).appended(repeats.record_count, nbytes, repeats.request_count)
+            request_stats.count_requests(ErrorCode.NONE, seconds, repeats.request_count)
+            responses = compiled.encode_responses(
+                self._bytes_before_offsets,
+                self._bytes_after_offsets,
+                repeats.correlation_ids,
+                offsets,
+                stored.log_start_offset,
+            )
+            return [responses]
         segments: list[Any] = []
-        for correlation_id, batch, result in zip(ids, repeats.batches, stored.results(), strict=True):
-            segments += self._one_response(correlation_id, result)
-            metrics.api(PRODUCE.name).done(result.code if isinstance(result, KafkaError) else ErrorCode.NONE, seconds)
-            if not isinstance(result, KafkaError) and not result.duplicate:
-                metrics.topic(self.topic.name).appended(read_header(batch).count, len(batch))
+        for correlation_id, batch, outcome in zip(
+            repeats.correlation_ids, repeats.batches, stored.results(), strict=True
+        ):
+            segments += self._encode_one_response(correlation_id, outcome)
+            if isinstance(outcome, KafkaError):
+                request_stats.count_requests(outcome.code, seconds)
+            else:
+                request_stats.count_requests(ErrorCode.NONE, seconds)
+                if not outcome.duplicate:
+                    metrics.topic(self.topic.name).appended(read_header(batch).count, len(batch))
         return segments
 
-    def _one_response(self, correlation_id: int, outcome: Appended | KafkaError) -> list[Any]:
+    def _encode_one_response(self, correlation_id: int, outcome: Appended | KafkaError) -> list[Any]:
+        """Return the segments of the response to one request, with the general encoder, which also handles errors."""
         result = PartitionResult(self.partition)
         if isinstance(outcome, KafkaError):
-            fail(result, outdated(outcome, self._broker.engine.topics, not self._data.name))
+            uses_topic_id = not self._topic_data.name
+            fail(result, outdated(outcome, self._broker.engine.topics, uses_topic_id))
         else:
             result.base_offset = outcome.base_offset
             result.log_start_offset = outcome.log_start_offset
         self._request.correlation_id = correlation_id
-        return encode(self._request, Response([TopicResult(self._data.name, self._data.topic_id, [result])])) or []
+        return self._encode_result(result) or []
+
+    def _encode_result(self, result: Any) -> list[Any] | None:
+        """Return the segments of a response to the learned request with this `PartitionResult`."""
+        topic_result = TopicResult(self._topic_data.name, self._topic_data.topic_id, [result])
+        return encode_response(self._request, Response([topic_result]))
 
 
-def repeated_produce(broker: Broker, request: Request, session: Session) -> RepeatedProduce | None:
-    """Return what later requests may repeat of one that has its response, or None.
+def learn_produce(broker: Broker, request: Request, session: Session) -> RepeatedProduce | None:
+    """Return the pattern of an answered Produce request, or None if its repetitions cannot take the fast path.
 
-    Its permissions are checked again: the request may have been rejected, or the ACLs may have changed since it began.
+    That needs a request for a single partition, with a response and without a transaction, and a topic that stores
+    batches unchanged. The permission is checked again: the request may have been rejected, or the ACLs may have changed
+    since it began.
     """
     body = request.body
     if (
@@ -210,24 +245,30 @@ def repeated_produce(broker: Broker, request: Request, session: Session) -> Repe
         return None
     if len(body.topic_data) != 1 or len(body.topic_data[0].partition_data) != 1:
         return None
-    [data] = body.topic_data
-    [part] = data.partition_data
-    records = part.records
+    [topic_data] = body.topic_data
+    [partition_data] = topic_data.partition_data
+    records = partition_data.records
     topics = broker.engine.topics
-    topic = topics.get(data.name) if data.name else topics.by_id(data.topic_id)
+    topic = topics.get(topic_data.name) if topic_data.name else topics.by_id(topic_data.topic_id)
     if (
         records is None
         or topic is None
         or topic.log_append_time
         or topic.mirror_source
         or broker.audit.allowed
-        or not 0 <= part.index < topic.partitions
+        or not 0 <= partition_data.index < topic.partitions
     ):
         return None
-    frame = records.obj
-    flexible = request.codec.flexible
-    size_bytes = max(1, -(-(len(records) + 1).bit_length() // 7)) if flexible else 4
-    start = len(frame) - (3 if flexible else 0) - len(records) - size_bytes
-    if start > AROUND_BYTES_MAX or not broker.authorizer.allows(session, WRITE_TOPIC, topic.name):
+    frame = records.obj  # `records` is a view into it
+    size_position = _find_size_position(len(frame), len(records), flexible=request.codec.flexible)
+    if size_position > HEADER_BYTES_MAX or not broker.authorizer.allows(session, WRITE_TOPIC, topic.name):
         return None
-    return RepeatedProduce(broker, request, topic, frame, start)
+    return RepeatedProduce(broker, request, topic, frame, size_position)
+
+
+def _find_size_position(frame_bytes: int, batch_bytes: int, *, flexible: bool) -> int:
+    """Return where the size of the only batch begins in the frame of a Produce request, counted back from its end."""
+    if not flexible:
+        return frame_bytes - batch_bytes - 4  # the size is an int32
+    size_bytes = math.ceil((batch_bytes + 1).bit_length() / 7)  # a varint of the size plus 1, with 7 bits per byte
+    return frame_bytes - TRAILING_TAG_BYTES - batch_bytes - size_bytes

@@ -10,27 +10,29 @@ KNOWN_TRANSACTIONS_MAX = 1_000
 
 
 class ConnectionState:
-    """`append_order` keeps the appends of the connection in order.
+    """What the handlers keep for one connection between its requests."""
 
-    `known_transactions` has the number of the last transaction of each transactional id that its responses were about
-    (`api/end_txn.py`). `at_end` is called by `end`. `job_readers`: see `api/lock_jobs.py`.
-    """
-
-    __slots__ = ("append_order", "at_end", "job_readers", "known_transactions")
+    __slots__ = ("append_order", "job_readers", "known_transactions", "on_end")
 
     def __init__(self) -> None:
         self.append_order = AppendOrder()
         self.known_transactions: dict[str, int] = {}
+        """By transactional id, the number of the last transaction that a response was about (`api/end_txn.py`)."""
         self.job_readers: dict[tuple[str, ...], object] = {}
-        self.at_end: Callable[[], None] | None = None
+        """The readers with which `api/lock_jobs.py` locks jobs for this client."""
+        self.on_end: Callable[[], None] | None = None
+        """Ends the share sessions of the connection, if it has begun any."""
 
-    def know_transaction(self, name: str, number: int) -> None:
-        """Set `known_transactions`. If it is full, others are forgotten: their clients repeat EndTxn once."""
+    def know_transaction(self, transactional_id: str, transaction_number: int) -> None:
+        """Remember that the client knows this transaction of a transactional id.
+
+        If `known_transactions` is full, all others are forgotten: their clients repeat EndTxn once.
+        """
         if len(self.known_transactions) >= KNOWN_TRANSACTIONS_MAX:
             self.known_transactions.clear()
-        self.known_transactions[name] = number
+        self.known_transactions[transactional_id] = transaction_number
 
     def end(self) -> None:
-        """The client has disconnected, or may not read its group any more."""
-        if self.at_end is not None:
-            self.at_end()
+        """End the share sessions of the client, because it has disconnected or may not read its group any more."""
+        if self.on_end is not None:
+            self.on_end()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.machines.quorum.state import QuorumState, Shard
 
-COPY_IDS = 20_001
+FIRST_COPY_ID = 20_001
 """The node id of the first copy of the first shard. The others follow in the order of `redbroker cluster status`."""
 MAX_AGE_S = 1.0
 """The masters are asked again after this time."""
@@ -47,93 +47,124 @@ class Replicas(NamedTuple):
 class Copies:
     """Returns the replicas of partitions, by the state of the voters and the reports of the masters."""
 
-    __slots__ = ("_asked_at", "_by_address", "_connected", "_engine", "_reading", "_slots", "_state", "_version")
+    __slots__ = (
+        "_asked_s",
+        "_connected_by_master",
+        "_engine",
+        "_read_task",
+        "_replicas_by_address",
+        "_slots_by_shard",
+        "_state",
+        "_version",
+    )
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._state: QuorumState | None = None
-        self._by_address: dict[Address, Replicas] = {}
-        self._slots: list[Any] = []  # of each shard
+        self._replicas_by_address: dict[Address, Replicas] = {}
+        self._slots_by_shard: list[Any] = []
         self._version = object()
-        self._connected: dict[str, set[Address]] = {}  # by the address of the master
-        self._asked_at = float("-inf")
-        self._reading: asyncio.Task[None] | None = None
+        self._connected_by_master: dict[str, set[Address]] = {}  # by the address of the master
+        self._asked_s = float("-inf")
+        self._read_task: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
-        """Ask the masters for their replicas, at most once in `MAX_AGE_S`. Without voters, do nothing."""
+        """Ask the masters which replicas are connected, at most once in `MAX_AGE_S`. Without voters, do nothing.
+
+        Wait for the answer until `READ_TIMEOUT_S` after the read has begun. Concurrent calls share one read.
+        """
         if self._engine.storage.quorum is None:
             return
-        now = monotonic()
-        if self._reading is None:
-            if now - self._asked_at < MAX_AGE_S:
+        now_s = monotonic()
+        if self._read_task is None:
+            if now_s - self._asked_s < MAX_AGE_S:
                 return
-            self._asked_at, self._reading = now, asyncio.create_task(self._read())
-        left_s = self._asked_at + READ_TIMEOUT_S - now
-        if left_s > 0:  # otherwise a master hangs
-            await asyncio.wait([self._reading], timeout=left_s)
+            self._asked_s = now_s
+            self._read_task = asyncio.create_task(self._read_connected())
+        remaining_s = self._asked_s + READ_TIMEOUT_S - now_s
+        if remaining_s > 0:  # otherwise a master hangs
+            await asyncio.wait([self._read_task], timeout=remaining_s)
 
     def of(self, topic: Topic, partition: int, leader: int) -> Replicas:
-        """The replicas of a partition."""
+        """Return the node ids of a partition's replicas: the worker `leader`, and with voters the other copies."""
         storage = self._engine.storage
         if storage.quorum is None:
-            only = [leader]
-            return Replicas(only, only, [])
+            only_leader = [leader]
+            return Replicas(all=only_leader, in_sync=only_leader, eligible=[])
         if storage.quorum is not self._state:
-            self._use(storage.quorum)
+            self._apply_state(storage.quorum)
         master = self._engine.log.master_of(topic, partition)
-        others = self._by_address.get(master, Replicas([], [], []))
-        return Replicas([leader, *others.all], [leader, *others.in_sync], others.eligible)
+        others = self._replicas_by_address.get(master, Replicas(all=[], in_sync=[], eligible=[]))
+        return Replicas(all=[leader, *others.all], in_sync=[leader, *others.in_sync], eligible=others.eligible)
 
     def version(self) -> object:
-        """Return another object if `of` may return other replicas."""
+        """Return a token for caches: the same object as long as the replicas of all partitions stay the same."""
         quorum = self._engine.storage.quorum
         if quorum is None:
             return None
         if quorum.redis_cluster:
             return object()  # a slot may move at any time
         if quorum is not self._state:
-            self._use(quorum)
+            self._apply_state(quorum)
         return self._version
 
-    async def _read(self) -> None:
+    async def _read_connected(self) -> None:
+        """Ask each master which of its replicas are connected, and have the node ids computed anew at the next use."""
         try:
             masters = await self._engine.status.masters()
-            self._connected = {at: set(connected(master.info)) for at, master in masters.items() if master}
+            self._connected_by_master = {
+                address: set(parse_connected_replicas(master.info)) for address, master in masters.items() if master
+            }
             self._state = None
         finally:
-            self._reading = None
+            self._read_task = None
 
-    def _use(self, state: QuorumState) -> None:
-        """Number the copies. After a failover, the address of a former master leads to the same shard."""
-        before = self._by_address
+    def _apply_state(self, state: QuorumState) -> None:
+        """Give the copies of all shards their node ids, and replace the version token if anything has changed.
+
+        Every address of a shard leads to its replicas. So after a failover, that of the former master still does.
+        """
+        previous_replicas = self._replicas_by_address
         self._state = state
-        self._by_address = {}
-        first = COPY_IDS
+        self._replicas_by_address = {}
+        first_node_id = FIRST_COPY_ID
         for shard in state.shards:
-            replicas = self._replicas(shard, first)
-            self._by_address.update((read_address(copy), replicas) for copy in shard.copies)
-            first += len(shard.copies)
-        slots = [shard.slots for shard in state.shards]
-        if (before, self._slots) != (self._by_address, slots):
-            self._slots, self._version = slots, object()
+            replicas = self._number_copies(shard, first_node_id)
+            for copy in shard.copies:
+                self._replicas_by_address[read_address(copy)] = replicas
+            first_node_id += len(shard.copies)
+        slots_by_shard = [shard.slots for shard in state.shards]
+        if previous_replicas != self._replicas_by_address or slots_by_shard != self._slots_by_shard:
+            self._slots_by_shard = slots_by_shard
+            self._version = object()
 
-    def _replicas(self, shard: Shard, first: int) -> Replicas:
-        """The copies of a shard without its master."""
-        connected = self._connected.get(shard.master)
-        replicas = Replicas([], [], [])
-        for node_id, copy in enumerate(shard.copies, first):
-            if copy != shard.master:
-                replicas.all.append(node_id)
-                if copy in shard.in_sync:
-                    runs = connected is None or read_address(copy) in connected
-                    (replicas.in_sync if runs else replicas.eligible).append(node_id)
+    def _number_copies(self, shard: Shard, first_node_id: int) -> Replicas:
+        """Return the node ids of a shard's copies, without its master.
+
+        A copy that the voters keep in sync, but that is not connected to the master, is only eligible.
+        """
+        connected_addresses = self._connected_by_master.get(shard.master)  # None if the master has not answered
+        replicas = Replicas(all=[], in_sync=[], eligible=[])
+        for node_id, copy in enumerate(shard.copies, first_node_id):
+            if copy == shard.master:
+                continue
+            replicas.all.append(node_id)
+            if copy not in shard.in_sync:
+                continue
+            if connected_addresses is None or read_address(copy) in connected_addresses:
+                replicas.in_sync.append(node_id)
+            else:
+                replicas.eligible.append(node_id)
         return replicas
 
 
-def connected(info: Mapping[str, str]) -> Iterator[Address]:
-    """The replicas in a master's INFO: `slave0:ip=10.0.0.2,port=6379,state=online,offset=840,lag=0`."""
+def parse_connected_replicas(info: Mapping[str, str]) -> Iterator[Address]:
+    """Yield the address of each replica in a master's INFO that is online and lags at most `LAG_MAX_S`.
+
+    A replica looks like `slave0:ip=10.0.0.2,port=6379,state=online,offset=840,lag=0`.
+    """
     for name, value in info.items():
         if name.startswith("slave") and value.startswith("ip="):
-            fields = dict(each.split("=", 1) for each in value.split(","))
+            fields = dict(pair.split("=", 1) for pair in value.split(","))
             if fields["state"] == "online" and int(fields["lag"]) <= LAG_MAX_S:
                 yield Address(fields["ip"], int(fields["port"]))

@@ -19,28 +19,32 @@ State = tuple[object, ...]
 class EncodedTopics:
     """The encoded topics of one worker. If they need more than `nbytes_max`, all are dropped."""
 
-    __slots__ = ("_kept", "_nbytes", "_nbytes_max")
+    __slots__ = ("_entries", "_nbytes", "_nbytes_max")
 
     def __init__(self, nbytes_max: int = NBYTES_MAX) -> None:
-        self._kept: dict[Hashable, tuple[State, bytes]] = {}
+        self._entries: dict[Hashable, tuple[State, bytes]] = {}
         self._nbytes = 0
         self._nbytes_max = nbytes_max
 
     def get(self, key: Hashable, state: State) -> bytes | None:
-        """Return the bytes that were stored with the same objects in `state`, or None."""
-        kept = self._kept.get(key)
-        if kept is None or any(before is not now for before, now in zip(kept[0], state, strict=True)):
+        """Return the encoded topic if it was stored with the very same objects in `state`, or else None."""
+        entry = self._entries.get(key)
+        if entry is None:
             return None
-        return kept[1]
+        stored_state, encoded = entry
+        if any(stored is not current for stored, current in zip(stored_state, state, strict=True)):
+            return None
+        return encoded
 
     def put(self, key: Hashable, state: State, encoded: bytes) -> None:
-        """Replace the bytes of a topic."""
-        replaced = self._kept.pop(key, None)
+        """Store an encoded topic with the state that it was encoded from. If it does not fit, drop all others first."""
+        replaced = self._entries.pop(key, None)
         if replaced is not None:
-            self._nbytes -= ENTRY_BYTES + len(replaced[1])
+            _, old_encoded = replaced
+            self._nbytes -= ENTRY_BYTES + len(old_encoded)
         nbytes = ENTRY_BYTES + len(encoded)
         if self._nbytes + nbytes > self._nbytes_max:
-            self._kept.clear()
+            self._entries.clear()
             self._nbytes = 0
         self._nbytes += nbytes
-        self._kept[key] = state, encoded
+        self._entries[key] = state, encoded

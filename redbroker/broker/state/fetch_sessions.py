@@ -25,9 +25,9 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode
 
 NO_SESSION = 0
-# session epochs with a special meaning
-FULL = 0
-NONE = -1
+# Kafka's session epochs with a special meaning:
+FULL_FETCH_EPOCH = 0
+SESSIONLESS_EPOCH = -1
 EPOCH_MAX = 2**31 - 1
 TOPIC_IDS_SINCE = 13
 NO_ID = UUID(int=0)
@@ -38,7 +38,10 @@ Results = Sequence[tuple["WantedPartition", Any]]
 
 
 class WantedPartition:
-    """One partition in a Fetch request. From v13 on, `topic` is empty; before, `topic_id` is zero."""
+    """One partition that a client fetches. From v13 on, `topic` is empty; before, `topic_id` is zero.
+
+    The `sent_…` offsets are those that the client has last received in its session.
+    """
 
     __slots__ = (
         "current_leader_epoch",
@@ -53,27 +56,28 @@ class WantedPartition:
         "topic_id",
     )
 
-    def __init__(self, topic: str, topic_id: UUID, wanted: Any) -> None:
+    def __init__(self, topic: str, topic_id: UUID, requested: Any) -> None:
+        """Copy the fields of `requested`, a partition of a decoded Fetch request."""
         self.topic = topic
         self.topic_id = topic_id
-        self.partition: int = wanted.partition
+        self.partition: int = requested.partition
         self.sent_high_watermark = NOT_SENT
         self.sent_last_stable = NOT_SENT
         self.sent_log_start = NOT_SENT
-        self.fetch_offset: int = wanted.fetch_offset
-        self.max_bytes: int = wanted.partition_max_bytes
-        self.current_leader_epoch: int = wanted.current_leader_epoch
-        self.last_fetched_epoch: int = wanted.last_fetched_epoch
+        self.fetch_offset: int = requested.fetch_offset
+        self.max_bytes: int = requested.partition_max_bytes
+        self.current_leader_epoch: int = requested.current_leader_epoch
+        self.last_fetched_epoch: int = requested.last_fetched_epoch
 
-    def knows(self, result: Any) -> bool:
-        """Whether the client has received the offsets of this result before, in its session."""
+    def has_sent_offsets(self, result: Any) -> bool:
+        """Return True if the last result that the client received in its session had the same offsets as this one."""
         return bool(
             result.high_watermark == self.sent_high_watermark
             and result.last_stable_offset == self.sent_last_stable
             and result.log_start_offset == self.sent_log_start
         )
 
-    def remember(self, result: Any) -> bool:
+    def remember_sent(self, result: Any) -> bool:
         """Remember what the client knows after this result. Return True if the result contains something new.
 
         The result after an error is always new.
@@ -81,7 +85,7 @@ class WantedPartition:
         changed = bool(
             result.records
             or result.error_code
-            or not self.knows(result)
+            or not self.has_sent_offsets(result)
             or result.preferred_read_replica >= 0
             or result.diverging_epoch.epoch >= 0
         )
@@ -129,7 +133,7 @@ class FetchContext:
 
 
 class FullContext(FetchContext):
-    """A full fetch. `filter` creates the session."""
+    """The context of a full fetch, which lists all partitions. Its `filter` creates the session."""
 
     __slots__ = ("_owner", "_sessions", "_uses_topic_ids")
 
@@ -142,15 +146,15 @@ class FullContext(FetchContext):
         self._uses_topic_ids = uses_topic_ids
 
     def filter(self, results: Results) -> Results:
-        """Return all results. Set `session_id` to the new session, or to 0 if there are too many."""
-        for wanted, result in results:
-            wanted.remember(result)
+        """Create the session, and return all results. Set `session_id` to its id, or to 0 if there are too many."""
+        for partition, result in results:
+            partition.remember_sent(result)
         self.session_id = self._sessions.create(self.partitions, self._uses_topic_ids, self._owner)
         return results
 
 
 class IncrementalContext(FetchContext):
-    """A fetch of all partitions of an existing session."""
+    """The context of a fetch that continues a session. It reads all partitions of that session."""
 
     __slots__ = ("_epoch", "_session", "_sessions")
 
@@ -162,18 +166,24 @@ class IncrementalContext(FetchContext):
         self._epoch = session.epoch
 
     def filter(self, results: Results) -> Results:
-        """Return only results with changes. If a later request has changed the session, set an error."""
+        """Return only the results that are new to the client, and remember them in the session.
+
+        If a later request has changed the session meanwhile, set `error` and return nothing.
+        """
         session = self._session
         if session.epoch != self._epoch:
             self.error = ErrorCode.INVALID_FETCH_SESSION_EPOCH
             return []
-        sent = [(wanted, result) for wanted, result in results if wanted.remember(result)]
-        for wanted, result in sent:
-            if result.records:  # read last next time, so that a busy partition does not block the others
-                key = key_of(wanted.topic, wanted.topic_id, wanted.partition, session.uses_topic_ids)
+        new_results = []
+        for partition, result in results:
+            if not partition.remember_sent(result):
+                continue
+            new_results.append((partition, result))
+            if result.records:  # read it last next time, so that a busy partition does not block the others
+                key = make_key(partition.topic, partition.topic_id, partition.partition, session.uses_topic_ids)
                 if session.partitions.pop(key, None) is not None:
-                    session.partitions[key] = wanted
-        return sent
+                    session.partitions[key] = partition
+        return new_results
 
 
 class FetchSessions:
@@ -205,23 +215,27 @@ class FetchSessions:
         return len(self._sessions)
 
     def open(self, request: Any, version: int, owner: str = "") -> FetchContext:
-        """Return the context of one decoded request of a principal. This function does not raise."""
-        by_id = version >= TOPIC_IDS_SINCE
+        """Return the context for a decoded Fetch request of the principal `owner`, and update its session.
+
+        A full fetch, or one without a session, closes the client's earlier session. An incremental one advances it.
+        This does not raise: an error is in the context.
+        """
+        uses_topic_ids = version >= TOPIC_IDS_SINCE
         session = self._sessions.get(request.session_id)
         if session is not None and session.owner != owner:
             session = None
-        if request.session_epoch in (FULL, NONE):
+        if request.session_epoch in (FULL_FETCH_EPOCH, SESSIONLESS_EPOCH):
             if session is not None:
                 self._close(session)
-            wanted = list(wanted_by_key(request, by_id).values())
-            if request.session_epoch == NONE or not self.sessions_max:
-                return FetchContext(wanted)
-            return FullContext(self, owner, wanted, by_id)
+            requested = list(read_partitions(request, uses_topic_ids).values())
+            if request.session_epoch == SESSIONLESS_EPOCH or not self.sessions_max:
+                return FetchContext(requested)
+            return FullContext(self, owner, requested, uses_topic_ids)
         if session is None:
             return FetchContext([], ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
         if session.epoch != request.session_epoch:
             return FetchContext([], ErrorCode.INVALID_FETCH_SESSION_EPOCH)
-        if session.uses_topic_ids != by_id:
+        if session.uses_topic_ids != uses_topic_ids:
             return FetchContext([], ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR)
         return self._advance(session, request)
 
@@ -232,24 +246,30 @@ class FetchSessions:
         session_id = NO_SESSION
         while session_id == NO_SESSION or session_id in self._sessions:
             session_id = self._random.randint(1, EPOCH_MAX)
-        held = {key_of(p.topic, p.topic_id, p.partition, uses_topic_ids): p for p in partitions}
-        self._sessions[session_id] = FetchSession(session_id, owner, held, uses_topic_ids, self._clock())
-        self.partitions += len(held)
+        partitions_by_key = {
+            make_key(partition.topic, partition.topic_id, partition.partition, uses_topic_ids): partition
+            for partition in partitions
+        }
+        self._sessions[session_id] = FetchSession(session_id, owner, partitions_by_key, uses_topic_ids, self._clock())
+        self.partitions += len(partitions_by_key)
         return session_id
 
     def _advance(self, session: FetchSession, request: Any) -> FetchContext:
-        """Apply the changes of an incremental request to its session."""
-        before = len(session.partitions)
-        for key, wanted in wanted_by_key(request, session.uses_topic_ids).items():
-            known = session.partitions.setdefault(key, wanted)
-            if known is not wanted:
-                known.fetch_offset = wanted.fetch_offset
-                known.max_bytes = wanted.max_bytes
-                known.current_leader_epoch = wanted.current_leader_epoch
-                known.last_fetched_epoch = wanted.last_fetched_epoch
-        for key in forgotten(request, session.uses_topic_ids):
+        """Apply the changes of an incremental request to its session, advance its epoch, and return the context.
+
+        Close the session instead if it has no partitions left, or if all sessions together now have too many.
+        """
+        previous_count = len(session.partitions)
+        for key, requested in read_partitions(request, session.uses_topic_ids).items():
+            existing = session.partitions.setdefault(key, requested)
+            if existing is not requested:
+                existing.fetch_offset = requested.fetch_offset
+                existing.max_bytes = requested.max_bytes
+                existing.current_leader_epoch = requested.current_leader_epoch
+                existing.last_fetched_epoch = requested.last_fetched_epoch
+        for key in read_forgotten_keys(request, session.uses_topic_ids):
             session.partitions.pop(key, None)
-        self.partitions += len(session.partitions) - before
+        self.partitions += len(session.partitions) - previous_count
         if not session.partitions:
             self._close(session)
             return FetchContext([])
@@ -261,11 +281,11 @@ class FetchSessions:
         self._sessions.move_to_end(session.id)
         return IncrementalContext(self, session)
 
-    def _make_room(self, partitions: int) -> bool:
-        """Return True if there is room for one more session. Close unused sessions if necessary."""
-        if partitions > self.partitions_max or not self.sessions_max:
+    def _make_room(self, partition_count: int) -> bool:
+        """Return True if there is room for one more session with so many partitions. Close unused sessions for it."""
+        if partition_count > self.partitions_max or not self.sessions_max:
             return False
-        while len(self._sessions) >= self.sessions_max or self.partitions + partitions > self.partitions_max:
+        while len(self._sessions) >= self.sessions_max or self.partitions + partition_count > self.partitions_max:
             oldest = next(iter(self._sessions.values()))
             if self._clock() - oldest.used_s < self.evict_after_s:
                 return False
@@ -278,23 +298,25 @@ class FetchSessions:
         self.partitions -= len(session.partitions)
 
 
-def key_of(topic: str, topic_id: UUID, partition: int, by_id: bool) -> Key:
+def make_key(topic: str, topic_id: UUID, partition: int, uses_topic_ids: bool) -> Key:
     """Return the key of a partition in its session."""
-    return (topic_id if by_id else topic), partition
+    return (topic_id if uses_topic_ids else topic), partition
 
 
-def wanted_by_key(request: Any, by_id: bool) -> dict[Key, WantedPartition]:
-    """Return the partitions of a request. If one occurs twice, the last one is used."""
-    wanted: dict[Key, WantedPartition] = {}
+def read_partitions(request: Any, uses_topic_ids: bool) -> dict[Key, WantedPartition]:
+    """Return the partitions of a Fetch request by their keys. If one occurs twice, the last one is used."""
+    partitions: dict[Key, WantedPartition] = {}
     for topic in request.topics:
-        name, topic_id = ("", topic.topic_id) if by_id else (topic.topic, NO_ID)
-        for partition in topic.partitions:
-            wanted[key_of(name, topic_id, partition.partition, by_id)] = WantedPartition(name, topic_id, partition)
-    return wanted
+        name = "" if uses_topic_ids else topic.topic
+        topic_id = topic.topic_id if uses_topic_ids else NO_ID
+        for requested in topic.partitions:
+            key = make_key(name, topic_id, requested.partition, uses_topic_ids)
+            partitions[key] = WantedPartition(name, topic_id, requested)
+    return partitions
 
 
-def forgotten(request: Any, by_id: bool) -> Iterator[Key]:
-    """Return the partitions that a request removes from its session."""
+def read_forgotten_keys(request: Any, uses_topic_ids: bool) -> Iterator[Key]:
+    """Yield the keys of the partitions that a Fetch request removes from its session."""
     for topic in request.forgotten_topics_data:
         for partition in topic.partitions:
-            yield key_of(topic.topic, topic.topic_id, partition, by_id)
+            yield make_key(topic.topic, topic.topic_id, partition, uses_topic_ids)

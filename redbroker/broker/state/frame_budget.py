@@ -24,15 +24,15 @@ class Receiver(Protocol):
         ...
 
     @property
-    def holder(self) -> str:
-        """The user, or without a login the machine."""
+    def user_or_machine(self) -> str:
+        """The principal of the client, or without a login its machine."""
         ...
 
     def update_reading(self) -> None:
         """Pause or resume receiving, as the budget allows."""
         ...
 
-    def stalled_s(self, now_s: float) -> float:
+    def measure_stall_s(self, now_s: float) -> float:
         """Return for how long the client has not read its responses."""
         ...
 
@@ -46,16 +46,16 @@ class FrameBudget:
 
     | state | begins when | ends when | may receive |
     |---|---|---|---|
-    | short | all frames need three quarters of `bytes_max` | they need half | other users than `heavy` |
+    | short | all frames need three quarters of `bytes_max` | they need half | other users than `heavy_user` |
     | crowded | incomplete frames need half of `bytes_max` | they need three eighths | other connections |
     | full | all frames need `bytes_max` | they need three quarters | none |
 
-    `heavy` is the user whose frames need more than half of this memory, if there is one. Its requests may wait for a
-    long time, for example behind one that is delayed. Others can still use the rest. While memory is short, the worker
-    looks for it again whenever a sixteenth of `bytes_max` has arrived.
+    `heavy_user` is the user whose frames need more than half of this memory, if there is one. Its requests may wait for
+    a long time, for example behind one that is delayed. Others can still use the rest. While memory is short, the
+    worker looks for it again whenever a sixteenth of `bytes_max` has arrived.
 
     If incomplete frames need the memory, waiting does not free it. Therefore the connection with the largest one (of
-    `heavy`, if only that may not receive) is `preferred`: it may receive until its frame is complete. The limit is
+    `heavy_user`, if only that may not receive) is `preferred`: it may receive until its frame is complete. The limit is
     `bytes_max`, plus one frame, plus what each connection receives in one iteration of the event loop. In the last two
     states, the server closes connections whose frame takes too long.
     """
@@ -67,12 +67,12 @@ class FrameBudget:
         self.crowded = False
         self.full = False
         self.short = False
-        self.heavy: str | None = None
-        self._arrived_bytes = 0  # since the last search for `heavy`
+        self.heavy_user: str | None = None
+        self._arrived_bytes = 0  # since the last search for `heavy_user`
         self.preferred: Receiver | None = None
         self._receivers = receivers
         self.unread_bytes = 0
-        self._unread: dict[Receiver, int] = {}
+        self._unread_by_receiver: dict[Receiver, int] = {}
 
     @property
     def held_bytes(self) -> int:
@@ -80,27 +80,42 @@ class FrameBudget:
         return self.unfinished_bytes + self.complete_bytes
 
     def may_read(self, receiver: Receiver) -> bool:
-        """Return True if this connection may receive."""
+        """Return True if this connection may receive in the budget's present state. The preferred one always may."""
+        if receiver is self.preferred:
+            return True
         if self.full or (self.crowded and receiver.unfinished_bytes):
-            return self.preferred is receiver
-        return self.heavy is None or receiver.holder != self.heavy or self.preferred is receiver
+            return False
+        return self.heavy_user is None or receiver.user_or_machine != self.heavy_user
 
-    def count(self, unfinished: int, complete: int) -> None:
-        """Add the bytes of incomplete and complete frames. Negative numbers mean that they are released."""
+    def add_frame_bytes(self, unfinished: int = 0, complete: int = 0) -> None:
+        """Add bytes of incomplete and of complete frames; negative numbers release them.
+
+        If a state of the budget begins or ends, pause or resume the connections that it affects.
+        """
         self.unfinished_bytes += unfinished
         self.complete_bytes += complete
-        most = self.bytes_max
-        held = self.unfinished_bytes + self.complete_bytes
-        if held * 2 <= most and not (self.short or self.crowded):
+        bytes_max = self.bytes_max
+        held_bytes = self.unfinished_bytes + self.complete_bytes
+        if held_bytes * 2 <= bytes_max and not (self.short or self.crowded):
             return  # no state begins or ends, as for almost all requests
-        crowded = self.unfinished_bytes > (most * 3 // 8 if self.crowded else most // 2)
-        full = held > (most * 3 // 4 if self.full else most)
-        short = held > (most // 2 if self.short else most * 3 // 4)
-        heavy = self.heavy
+
+        # Each state ends at a lower level than it begins, so that it does not change with every frame.
+        crowded_above = bytes_max * 3 // 8 if self.crowded else bytes_max // 2
+        full_above = bytes_max * 3 // 4 if self.full else bytes_max
+        short_above = bytes_max // 2 if self.short else bytes_max * 3 // 4
+        short = held_bytes > short_above
+
+        heavy_user = self.heavy_user
         self._arrived_bytes += max(0, unfinished + complete)
-        if short != self.short or self._arrived_bytes * 16 > most:
-            self._arrived_bytes, heavy = 0, self._find_heavy() if short else None
-        self._set_state(crowded, full, short, heavy)
+        if short != self.short or self._arrived_bytes * 16 > bytes_max:
+            self._arrived_bytes = 0
+            heavy_user = self._find_heavy_user() if short else None
+        self._set_state(
+            crowded=self.unfinished_bytes > crowded_above,
+            full=held_bytes > full_above,
+            short=short,
+            heavy_user=heavy_user,
+        )
 
     def count_unread(self, receiver: Receiver, nbytes: int, now_s: float) -> None:
         """Set the size of the responses that a client has not read yet. 0 means that it has read enough.
@@ -109,43 +124,61 @@ class FrameBudget:
         user with most of them loses the connection whose client has read nothing for the longest time. Otherwise,
         clients could use up the memory, because a request of 100 bytes can have a response of 50 MB.
         """
-        self.unread_bytes += nbytes - self._unread.pop(receiver, 0)
+        self.unread_bytes += nbytes - self._unread_by_receiver.pop(receiver, 0)
         if nbytes:
-            self._unread[receiver] = nbytes
-        while self.unread_bytes > 2 * self.bytes_max and len(self._unread) > 1:
-            of_user = Counter[str]()
-            for each, size in self._unread.items():
-                of_user[each.holder] += size
-            slowest = max(self._unread, key=lambda each: (of_user[each.holder], each.stalled_s(now_s)))
-            self.unread_bytes -= self._unread.pop(slowest)
-            slowest.close("unread")
+            self._unread_by_receiver[receiver] = nbytes
+        while self.unread_bytes > 2 * self.bytes_max and len(self._unread_by_receiver) > 1:
+            self._close_slowest_reader(now_s)
 
-    def _set_state(self, crowded: bool, full: bool, short: bool, heavy: str | None) -> None:
-        """Set the states, and update the connections that they affect."""
-        changed = (crowded, full, heavy) != (self.crowded, self.full, self.heavy)
+    def _close_slowest_reader(self, now_s: float) -> None:
+        """Close the longest stalled connection of the user with the most unread bytes."""
+        unread_by_user = Counter[str]()
+        for receiver, nbytes in self._unread_by_receiver.items():
+            unread_by_user[receiver.user_or_machine] += nbytes
+        slowest = max(
+            self._unread_by_receiver,
+            key=lambda receiver: (unread_by_user[receiver.user_or_machine], receiver.measure_stall_s(now_s)),
+        )
+        self.unread_bytes -= self._unread_by_receiver.pop(slowest)
+        slowest.close("unread")
+
+    def _set_state(self, *, crowded: bool, full: bool, short: bool, heavy_user: str | None) -> None:
+        """Set the states, choose the preferred connection, and let the affected connections pause or resume."""
+        affects_all = (crowded, full, heavy_user) != (self.crowded, self.full, self.heavy_user)
         self.crowded = crowded
         self.full = full
         self.short = short
-        self.heavy = heavy
-        before = self.preferred
+        self.heavy_user = heavy_user
+        previously_preferred = self.preferred
         self.preferred = self._choose_preferred()
-        for receiver in list(self._receivers) if changed else {before, self.preferred} - {None}:
+        affected_receivers = list(self._receivers) if affects_all else {previously_preferred, self.preferred}
+        for receiver in affected_receivers:
             if receiver is not None:
                 receiver.update_reading()
 
-    def _find_heavy(self) -> str | None:
-        held = Counter[str]()
+    def _find_heavy_user(self) -> str | None:
+        """Return the user whose frames need more than half of the memory of all frames, or None."""
+        bytes_by_user = Counter[str]()
         for receiver in self._receivers:
-            held[receiver.holder] += receiver.held_bytes
-        return next((holder for holder, nbytes in held.items() if nbytes * 2 > self.held_bytes), None)
+            bytes_by_user[receiver.user_or_machine] += receiver.held_bytes
+        for user, nbytes in bytes_by_user.items():
+            if nbytes * 2 > self.held_bytes:
+                return user
+        return None
 
     def _choose_preferred(self) -> Receiver | None:
-        """Return the connection that may always receive, or None if open requests will release enough memory."""
-        only_heavy = self.heavy is not None and not (self.crowded or self.full)
-        stuck = self.complete_bytes * 4 < self.bytes_max if self.full or only_heavy else self.crowded
-        if not self.unfinished_bytes or not stuck:
+        """Return the connection that may always receive, or None if open requests will release enough memory.
+
+        It is the paused one with the largest incomplete frame, and it stays preferred until that frame is complete.
+        """
+        only_heavy_user_is_paused = self.heavy_user is not None and not (self.crowded or self.full)
+        requests_release_too_little = self.complete_bytes * 4 < self.bytes_max
+        is_stuck = requests_release_too_little if self.full or only_heavy_user_is_paused else self.crowded
+        if not self.unfinished_bytes or not is_stuck:
             return None
         if self.preferred is not None and self.preferred.unfinished_bytes:
             return self.preferred
-        waiting = [each for each in self._receivers if not only_heavy or each.holder == self.heavy]
-        return max(waiting, key=lambda receiver: receiver.unfinished_bytes, default=None)
+        candidates = self._receivers
+        if only_heavy_user_is_paused:
+            candidates = [receiver for receiver in candidates if receiver.user_or_machine == self.heavy_user]
+        return max(candidates, key=lambda receiver: receiver.unfinished_bytes, default=None)

@@ -32,28 +32,28 @@ MAX_AGE_S = 1.0
 """Older epochs are read again. Without `mixes_slots`, 2,000 take 50 ms: a request for more accepts older ones."""
 READ_TIMEOUT_S = 0.4
 """After this time, clients receive the cached epochs, so that Metadata works without Redis."""
-CHUNK = 1_000
+PARTITIONS_PER_CALL = 1_000
 """The number of partitions in one call to the log, so that a large cluster does not fill the connection to Redis."""
-TURN = 10_000
+PARTITIONS_PER_TURN = 10_000
 """The reads of so many partitions begin before other tasks may run. Heartbeats must not wait for all."""
 
 
-def check_leader_epoch(wanted: int, current: int) -> ErrorCode:
+def check_leader_epoch(client_epoch: int, current_epoch: int) -> ErrorCode:
     """Return Kafka's error for the `current_leader_epoch` of a client. -1 means unknown, which is no error."""
-    if wanted < 0 or current < 0 or wanted == current:
+    if client_epoch < 0 or current_epoch < 0 or client_epoch == current_epoch:
         return ErrorCode.NONE
-    return ErrorCode.FENCED_LEADER_EPOCH if wanted < current else ErrorCode.UNKNOWN_LEADER_EPOCH
+    return ErrorCode.FENCED_LEADER_EPOCH if client_epoch < current_epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
 
 
 class CachedEpochs:
     """The epochs of one topic by partition. `read_at` is the time of the last read (monotonic clock)."""
 
-    __slots__ = ("_returned", "epochs", "read_at")
+    __slots__ = ("_snapshot", "epochs", "read_at")
 
     def __init__(self) -> None:
         self.epochs: list[int] = []
         self.read_at = float("-inf")
-        self._returned: tuple[int, ...] = ()
+        self._snapshot: tuple[int, ...] = ()
 
     def raise_to(self, partition: int, epoch: int) -> None:
         """Store the epoch if it is larger than the cached one."""
@@ -62,38 +62,42 @@ class CachedEpochs:
             epochs += [UNKNOWN] * (partition + 1 - len(epochs))
         if epoch > epochs[partition]:
             epochs[partition] = epoch
-            self._returned = ()
+            self._snapshot = ()
 
-    def returned(self, partitions: int) -> tuple[int, ...]:
-        """The epochs of this number of partitions. It is the same object until one of them changes."""
-        if len(self._returned) != partitions:
-            self._returned = (*self.epochs[:partitions], *[UNKNOWN] * (partitions - len(self.epochs)))
-        return self._returned
+    def get_snapshot(self, partition_count: int) -> tuple[int, ...]:
+        """Return the epochs of so many partitions, padded with `UNKNOWN`. It is the same object until one changes."""
+        if len(self._snapshot) != partition_count:
+            padding = [UNKNOWN] * (partition_count - len(self.epochs))
+            self._snapshot = tuple(self.epochs[:partition_count] + padding)
+        return self._snapshot
 
 
 class LeaderEpochs:
     """The cached leader epochs of one worker."""
 
-    __slots__ = ("_cache", "_engine", "_reads")
+    __slots__ = ("_cache", "_engine", "_read_tasks")
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._cache: dict[UUID, CachedEpochs] = {}
-        self._reads: dict[UUID, asyncio.Task[None]] = {}
+        self._read_tasks: dict[UUID, asyncio.Task[None]] = {}
 
     async def of(self, topics: Sequence[Topic]) -> list[tuple[int, ...]]:
-        """Return the epochs of each topic by partition, within `READ_TIMEOUT_S`. Unknown ones are `UNKNOWN`."""
-        reads = self._read_old(topics)
+        """Return the epochs of each topic by partition. Unknown ones are `UNKNOWN`.
+
+        Outdated epochs are read from Redis first. After `READ_TIMEOUT_S`, the cached ones are returned instead.
+        """
+        reads = self._start_reads(topics)
         if reads:
             done, _ = await asyncio.wait(reads, timeout=READ_TIMEOUT_S)
             for read in done:
-                read.result()
-        return [self.cached(topic) for topic in topics]
+                read.result()  # raises an unexpected error of the read
+        return [self.get_cached(topic) for topic in topics]
 
-    def cached(self, topic: Topic) -> tuple[int, ...]:
+    def get_cached(self, topic: Topic) -> tuple[int, ...]:
         """Return the epochs of a topic without reading them: the same tuple until one of them changes."""
         cached = self._cache.get(topic.id)
-        return cached.returned(topic.partitions) if cached else (UNKNOWN,) * topic.partitions
+        return cached.get_snapshot(topic.partitions) if cached else (UNKNOWN,) * topic.partitions
 
     def update(self, topic: Topic, partition: int, epoch: int) -> None:
         """Store an epoch that the log has returned. If it is new, the other epochs of the topic are read again.
@@ -105,43 +109,57 @@ class LeaderEpochs:
             cached.raise_to(partition, epoch)
             cached.read_at = float("-inf")
 
-    def _read_old(self, topics: Sequence[Topic]) -> set[asyncio.Task[None]]:
-        """Return the running reads of these topics. Begin a read for old epochs that no other read includes."""
-        calls = 0 if self._engine.storage.mixes_slots else sum(topic.partitions for topic in topics)
-        since = monotonic() - MAX_AGE_S * max(1, calls / 2_000)
-        old = [topic for topic in topics if topic.id not in self._reads and not self._is_fresh(topic, since)]
-        if old:
+    def _start_reads(self, topics: Sequence[Topic]) -> set[asyncio.Task[None]]:
+        """Start a read for the topics whose epochs are outdated, unless one runs. Return all reads of these topics."""
+        max_age_s = MAX_AGE_S
+        if (
+            not self._engine.storage.mixes_slots
+        ):  # each partition then costs a call, so large requests accept older epochs
+            partition_count = sum(topic.partitions for topic in topics)
+            max_age_s *= max(1, partition_count / 2_000)
+        oldest_fresh_s = monotonic() - max_age_s
+        outdated_topics = [
+            topic for topic in topics if topic.id not in self._read_tasks and not self._is_fresh(topic, oldest_fresh_s)
+        ]
+        if outdated_topics:
             # A separate task, because other requests may wait for it after the first one has ended.
-            read = asyncio.create_task(self._read(old))
-            self._reads.update((topic.id, read) for topic in old)
-        return {self._reads[topic.id] for topic in topics if topic.id in self._reads}
+            task = asyncio.create_task(self._read(outdated_topics))
+            for topic in outdated_topics:
+                self._read_tasks[topic.id] = task
+        return {self._read_tasks[topic.id] for topic in topics if topic.id in self._read_tasks}
 
-    def _is_fresh(self, topic: Topic, since: float) -> bool:
+    def _is_fresh(self, topic: Topic, oldest_fresh_s: float) -> bool:
+        """Return True if the cache has all partitions of the topic, and they were read after `oldest_fresh_s`."""
         cached = self._cache.get(topic.id)
-        return cached is not None and cached.read_at > since and len(cached.epochs) >= topic.partitions
+        return cached is not None and cached.read_at > oldest_fresh_s and len(cached.epochs) >= topic.partitions
 
     async def _read(self, topics: Sequence[Topic]) -> None:
-        partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
-        reads: list[asyncio.Task[None]] = []
+        """Read the epochs of all partitions of these topics into the cache, from each Redis master in its own task."""
+        partitions: list[tuple[Topic, int]] = []
+        for topic in topics:
+            partitions += [(topic, partition) for partition in range(topic.partitions)]
+        master_tasks: list[asyncio.Task[None]] = []
         try:
-            for some in split_into_chunks(partitions, TURN):
-                if reads:
-                    await asyncio.sleep(0)
-                masters = self._engine.log.by_master(some)
-                reads += [asyncio.create_task(self._read_from_master(each)) for each in masters]
-            await asyncio.gather(*reads)
-            now = monotonic()
+            for chunk in split_into_chunks(partitions, PARTITIONS_PER_TURN):
+                if master_tasks:
+                    await asyncio.sleep(0)  # let other tasks run
+                for master_partitions in self._engine.log.by_master(chunk):
+                    task = asyncio.create_task(self._read_from_master(master_partitions))
+                    master_tasks.append(task)
+            await asyncio.gather(*master_tasks)
+            now_s = monotonic()
             for topic in topics:
-                self._cache.setdefault(topic.id, CachedEpochs()).read_at = now  # also if a master did not answer
+                self._cache.setdefault(topic.id, CachedEpochs()).read_at = now_s  # also if a master did not answer
         finally:
-            for read in reads:
-                read.cancel()
+            for task in master_tasks:
+                task.cancel()
             for topic in topics:
-                del self._reads[topic.id]
+                del self._read_tasks[topic.id]
         self._drop_deleted()
 
     async def _read_from_master(self, partitions: Sequence[tuple[Topic, int]]) -> None:
-        for chunk in split_into_chunks(partitions, CHUNK):
+        """Read the epochs of partitions of one master into the cache. After an error, the cached epoch stays."""
+        for chunk in split_into_chunks(partitions, PARTITIONS_PER_CALL):
             epochs = await self._engine.log.leader_epochs(chunk)
             for (topic, partition), epoch in zip(chunk, epochs, strict=True):
                 cached = self._cache.get(topic.id) or self._cache.setdefault(topic.id, CachedEpochs())

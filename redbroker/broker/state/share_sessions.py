@@ -56,7 +56,7 @@ class ShareSession:
         self.user = user
         self.epoch = 1
 
-        async def exists() -> bool:
+        async def group_exists() -> bool:
             await engine.topics.reload()  # its newest configs say where it begins
             return isinstance(await engine.groups.get(group), ShareGroup)
 
@@ -67,29 +67,29 @@ class ShareSession:
             engine.log,
             group,
             member,
-            lambda: ShareRules.of(engine.topics.configs.group_settings(group)),
-            engine.dead_letters.copy,
+            rules=lambda: ShareRules.of(engine.topics.configs.group_settings(group)),
+            on_dead=engine.dead_letters.copy,
             recent=True,
-            exists=exists,
+            exists=group_exists,
         )
 
-    def change(self, added: Iterable[Partition], removed: Iterable[Partition], most: int) -> None:
-        """Change the partitions. Raises INVALID_REQUEST if there are more than `most`."""
+    def change(self, added: Iterable[Partition], removed: Iterable[Partition], partitions_max: int) -> None:
+        """Add and remove partitions. If more than `partitions_max` remain, remove all and raise INVALID_REQUEST."""
         self.partitions |= dict.fromkeys(added)
-        for each in removed:
-            self.partitions.pop(each, None)
-        if len(self.partitions) > most:
+        for partition in removed:
+            self.partitions.pop(partition, None)
+        if len(self.partitions) > partitions_max:
             self.partitions.clear()
-            message = f"A share session cannot have more than {most:,} partitions. So many exist."
+            message = f"A share session cannot have more than {partitions_max:,} partitions. So many exist."
             raise KafkaError(ErrorCode.INVALID_REQUEST, message)
 
     def served(self, partitions: Iterable[Partition]) -> None:
-        """The member has received records of these partitions. Next time, the others come first."""
-        for each in partitions:
-            self.holding.add(each)
-            if each in self.partitions:
-                del self.partitions[each]
-                self.partitions[each] = None
+        """Remember that the member has received records of these partitions, and move them behind the others."""
+        for partition in partitions:
+            self.holding.add(partition)
+            if partition in self.partitions:
+                del self.partitions[partition]
+                self.partitions[partition] = None
 
 
 class ShareSessions:
@@ -108,24 +108,31 @@ class ShareSessions:
         return len(self._sessions)
 
     def begin(self, group: str, member: str, connection: ConnectionState) -> ShareSession:
-        """Begin a session. Raises SHARE_SESSION_LIMIT_REACHED."""
+        """Begin a session, in place of an earlier one of the member. It ends at the latest with its connection.
+
+        Raises SHARE_SESSION_LIMIT_REACHED if the worker, the user or this connection has too many.
+        """
         self._sessions.pop((group, member), None)
         user, super_user = CREATOR.get()
-        own = sum(each.connection is connection for each in self._sessions.values())
-        of_user = sum(each.user == user for each in self._sessions.values())
-        most = limit_for(self.sessions_max, of_user, super_user=super_user)
-        if len(self._sessions) >= most or own * 4 > self.sessions_max:
+        connection_count = sum(session.connection is connection for session in self._sessions.values())
+        user_count = sum(session.user == user for session in self._sessions.values())
+        limit = limit_for(self.sessions_max, user_count, super_user=super_user)
+        if len(self._sessions) >= limit or connection_count * 4 > self.sessions_max:
             message = (
-                f"This worker has {len(self._sessions)} share sessions, {of_user} of {user} and {own} of this client."
-                " fix: increase share_sessions_max."
+                f"This worker has {len(self._sessions)} share sessions, {user_count} of {user}"
+                f" and {connection_count} of this client. fix: increase share_sessions_max."
             )
             raise KafkaError(ErrorCode.SHARE_SESSION_LIMIT_REACHED, message)
-        session = self._sessions[group, member] = ShareSession(self._engine, group, member, connection, user)
-        connection.at_end = lambda: self._disconnected(connection)
+        session = ShareSession(self._engine, group, member, connection, user)
+        self._sessions[group, member] = session
+        connection.on_end = lambda: self._end_sessions_of_connection(connection)
         return session
 
     def advance(self, group: str, member: str, epoch: int) -> ShareSession:
-        """The session of a request that does not begin one. Raises KafkaError if there is none with this epoch."""
+        """Return the member's existing session for a request with this epoch, and advance it to the next epoch.
+
+        With the epoch `END`, only return it. Raises KafkaError if there is no session, or if it has another epoch.
+        """
         session = self._sessions.get((group, member))
         if session is None:
             raise KafkaError(ErrorCode.SHARE_SESSION_NOT_FOUND, "This worker has no session of the member.")
@@ -144,18 +151,21 @@ class ShareSessions:
         await self.release(session, {*session.partitions, *session.holding})
 
     async def release(self, session: ShareSession, partitions: Collection[Partition]) -> None:
-        """Release what the member has acquired in these partitions."""
+        """Release the records that the member has acquired in these partitions. A failure is only logged."""
         session.holding.difference_update(partitions)
-        topics = self._engine.topics
-        shares = self._engine.shares
-        known = [(topic, number) for topic_id, number in partitions if (topic := topics.by_id(topic_id))]
-        read = [shares.of(topic, number, session.group) for topic, number in known if 0 <= number < topic.partitions]
-        for some in split_into_chunks(read, AT_ONCE):
+        share_partitions = []
+        for topic_id, index in partitions:
+            topic = self._engine.topics.by_id(topic_id)
+            if topic is not None and 0 <= index < topic.partitions:
+                share_partitions.append(self._engine.shares.of(topic, index, session.group))
+        for chunk in split_into_chunks(share_partitions, AT_ONCE):
             try:
-                await asyncio.gather(*(each.release_member(session.member) for each in some))
+                await asyncio.gather(*(share_partition.release_member(session.member) for share_partition in chunk))
             except KafkaError as error:  # the locks end by themselves
                 log.info("Records of a member of group %r could not be released: %s", session.group, error)
 
-    def _disconnected(self, connection: ConnectionState) -> None:
-        for session in [each for each in self._sessions.values() if each.connection is connection]:
+    def _end_sessions_of_connection(self, connection: ConnectionState) -> None:
+        """End all sessions of a connection in the background."""
+        sessions = [session for session in self._sessions.values() if session.connection is connection]
+        for session in sessions:
             self._releasing.start(self.end(session))

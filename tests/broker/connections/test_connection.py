@@ -114,7 +114,7 @@ async def test_the_number_of_open_requests_is_limited(stage: Stage) -> None:
 
 
 async def test_the_size_of_open_requests_is_limited(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.broker.connections.connection.OPEN_BYTES", 300)
+    monkeypatch.setattr("redbroker.broker.connections.connection.OPEN_BYTES_MAX", 300)
     gates = [stage.gate(n) for n in range(4)]
     async with serving_raw(stage) as server, connected(server) as client:
         client.send(b"".join(request(ECHO_KEY, n) for n in range(3)))
@@ -129,7 +129,7 @@ async def test_the_size_of_open_requests_is_limited(stage: Stage, monkeypatch: p
 
 async def test_many_busy_connections_have_fewer_open_requests(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     nbytes = len(request(ECHO_KEY, 0)) + FRAME_OVERHEAD_BYTES
-    monkeypatch.setattr("redbroker.broker.connections.connection.OPEN_BYTES", 3 * nbytes)
+    monkeypatch.setattr("redbroker.broker.connections.connection.OPEN_BYTES_MAX", 3 * nbytes)
     gates = [stage.gate(n) for n in range(10)]
     async with serving_raw(stage) as server, connected(server) as other, connected(server) as client:
         other.send(b"".join(request(ECHO_KEY, n) for n in range(8)))
@@ -347,7 +347,7 @@ async def test_connections_above_the_limit_are_rejected(stage: Stage) -> None:
 async def test_clients_leave_files_for_redis(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("redbroker.broker.server.clients_possible", lambda: 1)
+    monkeypatch.setattr("redbroker.broker.server.raise_open_files_limit", lambda: 1)
     async with serving_raw(stage) as server, connected(server):
         await until(lambda: len(server.connections) == 1)
         with contextlib.suppress(ConnectionResetError):  # with TLS, the handshake fails

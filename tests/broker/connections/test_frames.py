@@ -19,13 +19,13 @@ def feed(reader: FrameReader, data: bytes, pieces: list[int]) -> list[bytes]:
     frames: list[bytes] = []
     pos = 0
     step = 0
-    while pos < len(data) and not reader.broken:
-        buffer = reader.buffer()
+    while pos < len(data) and not reader.broken_reason:
+        buffer = reader.get_buffer()
         nbytes = min(len(buffer), pieces[step % len(pieces)], len(data) - pos)
         buffer[:nbytes] = data[pos : pos + nbytes]
         pos = pos + nbytes
         step = step + 1
-        frames += map(bytes, reader.received(nbytes))
+        frames += map(bytes, reader.take_frames(nbytes))
     return frames
 
 
@@ -40,7 +40,7 @@ def test_frames_are_complete_regardless_of_how_bytes_arrive(
     reader = FrameReader(memoryview(bytearray(scratch)), FRAME_BYTES_MAX)
     data = b"".join(struct.pack(">i", len(frame)) + frame for frame in frames)
     assert feed(reader, data, pieces) == frames
-    assert not reader.unfinished
+    assert not reader.has_unfinished_frame
     assert reader.held_bytes == 0
 
 
@@ -62,8 +62,8 @@ def test_connections_can_share_one_scratch_buffer() -> None:
 
 def test_a_returned_frame_is_not_overwritten() -> None:
     reader = FrameReader(memoryview(bytearray(64)), FRAME_BYTES_MAX)
-    reader.buffer()[:12] = struct.pack(">i", 8) + b"A" * 8
-    [frame] = reader.received(12)  # `feed` would copy it
+    reader.get_buffer()[:12] = struct.pack(">i", 8) + b"A" * 8
+    [frame] = reader.take_frames(12)  # `feed` would copy it
     feed(reader, struct.pack(">i", 8) + b"B" * 8, [64])
     assert frame == b"A" * 8
 
@@ -80,10 +80,10 @@ def test_the_buffer_of_a_frame_grows_with_the_received_bytes() -> None:
     feed(reader, struct.pack(">i", 1 << 30) + b"x" * 10, [1 << 16])
     arrived = 10
     while arrived < 20_000_000:
-        buffer = reader.buffer()
+        buffer = reader.get_buffer()
         assert arrived + len(buffer) == reader.held_bytes <= max(FIRST_BYTES, GROWTH * arrived)
         nbytes = min(len(buffer), 100_000)
-        reader.received(nbytes)
+        reader.take_frames(nbytes)
         arrived += nbytes
 
 
@@ -92,7 +92,7 @@ def test_an_invalid_size_ends_the_stream_after_the_earlier_frames(size: int) -> 
     reader = FrameReader(memoryview(bytearray(4_096)), 1_000)
     good = struct.pack(">i", 8) + b"A" * 8
     assert feed(reader, good + struct.pack(">i", size) + good, [4_096]) == [b"A" * 8]
-    assert str(size) in reader.broken
+    assert str(size) in reader.broken_reason
 
 
 @pytest.mark.parametrize(
@@ -106,4 +106,4 @@ def test_an_invalid_size_ends_the_stream_after_the_earlier_frames(size: int) -> 
 def test_clients_with_another_protocol_are_named(received: bytes, reason: str) -> None:
     reader = FrameReader(memoryview(bytearray(4_096)), FRAME_BYTES_MAX)
     assert feed(reader, received, [1]) == []
-    assert reason in reader.broken
+    assert reason in reader.broken_reason

@@ -8,9 +8,9 @@ from tests.support.programs import run_program
 
 PROGRAM = """
 from resource import RLIMIT_NOFILE, getrlimit, setrlimit
-from redbroker.broker.connections.open_files import clients_possible
+from redbroker.broker.connections.open_files import raise_open_files_limit
 setrlimit(RLIMIT_NOFILE, ({soft}, {hard}))
-print(clients_possible(), getrlimit(RLIMIT_NOFILE)[0])
+print(raise_open_files_limit(), getrlimit(RLIMIT_NOFILE)[0])
 """
 
 

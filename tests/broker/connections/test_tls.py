@@ -147,12 +147,12 @@ async def test_a_changed_certificate_is_used_without_a_restart(
         authority.issue("worker", "127.0.0.1")
         new_key = own.key.read_bytes()
         own.key.write_bytes(old_key)
-        server.certificates.check()  # the certificate is new, its key is not written yet
-        server.certificates.check()
+        server.certificates.reload_if_changed()  # the certificate is new, its key is not written yet
+        server.certificates.reload_if_changed()
         assert await serial() == first
         assert caplog.text.count("the last certificate stays in use") == 1
         own.key.write_bytes(new_key)
-        server.certificates.check()
+        server.certificates.reload_if_changed()
         assert await serial() != first
         assert await answers(before)
 
@@ -165,7 +165,7 @@ async def test_a_removed_authority_is_no_longer_trusted(authority: Authority, ow
             assert await answers(client)
         os.replace(Authority(tmp_path, "next").ca, authority.ca)
         assert server.certificates
-        server.certificates.check()
+        server.certificates.reload_if_changed()
         with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):
             async with tls(server, certificate=alice) as client:
                 await answers(client)
@@ -274,12 +274,12 @@ class SlowHandshake:
     def __init__(self, host: str = "10.0.0.7") -> None:
         self.host = host
 
-    def shake_hands(self) -> bool:
+    def continue_handshake(self) -> bool:
         time.sleep(0.05)
         self.steps += 1
         return False
 
-    def hand_over(self) -> None: ...
+    def begin_serving(self) -> None: ...
 
     def close(self) -> None: ...
 
@@ -295,7 +295,7 @@ async def test_a_handshake_waits_only_if_others_have_just_used_the_time(monkeypa
     shaking.begin(client)
     for pause_s, steps in ((0, 1), (70, 2), (0, 2)):
         idle_s += pause_s
-        shaking.received(client)
+        shaking.continue_soon(client)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert client.steps == steps
@@ -307,7 +307,7 @@ async def test_one_machine_with_many_addresses_has_one_turn() -> None:
     clients = [SlowHandshake(f"2001:db8::{number}") for number in range(5)] + [SlowHandshake()]
     for client in clients:
         shaking.begin(client)
-        shaking.received(client)
+        shaking.continue_soon(client)
     await until(lambda: sum(client.steps for client in clients) >= 2)
     assert clients[-1].steps == 1
     shaking.close()

@@ -16,7 +16,8 @@ import pytest
 from starlette.applications import Starlette
 
 from grafana.prometheus import Prometheus
-from redbroker.broker.http.login import PROBES, matches
+from redbroker.broker.http.login import PROBES
+from redbroker.broker.http.login_files import verify_password
 from redbroker.broker.http.server import HttpServer
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.server import Server
@@ -249,7 +250,7 @@ def test_an_unknown_user_takes_as_long_as_a_known_one() -> None:
 
     def seconds(user: bytes) -> float:
         began = time.thread_time()
-        assert not matches(hashes, user, b"wrong")
+        assert not verify_password(hashes, user, b"wrong")
         return time.thread_time() - began
 
     known, unknown = (min(seconds(user) for _ in range(5)) for user in (b"alice", b"bob"))

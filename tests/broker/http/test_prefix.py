@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.http.prefix import path_of, prefix_of, with_prefix
+from redbroker.broker.http.prefix import read_prefix, strip_prefix_from_path, with_prefix
 from tests.support.console import Site, running_console
 from tests.support.servers import Server
 
@@ -31,12 +31,12 @@ def request(path: str, prefix: str) -> dict[str, Any]:
     ],
 )
 def test_only_a_path_is_a_prefix(sent: str, prefix: str) -> None:
-    assert prefix_of(request("/", sent)) == prefix
+    assert read_prefix(request("/", sent)) == prefix
 
 
 def test_the_proxy_may_remove_the_prefix_or_not() -> None:
     for path, known in {"/a": "/", "/a/": "/", "/a/topics": "/topics", "/topics": "/topics", "/ab": "/ab"}.items():
-        assert path_of(request(path, "/a")) == known
+        assert strip_prefix_from_path(request(path, "/a")) == known
 
 
 def test_text_that_looks_like_a_link_stays() -> None:

@@ -135,7 +135,7 @@ async def test_the_http_port_uses_a_new_certificate_without_a_restart(tmp_path: 
         assert await get_https(server, "/metrics", first) == 200
         second.issue("worker", "127.0.0.1")
         assert server.certificates
-        server.certificates.check()
+        server.certificates.reload_if_changed()
         assert await get_https(server, "/metrics", second) == 200
         with pytest.raises(ssl.SSLCertVerificationError):
             await get_https(server, "/metrics", first)

@@ -103,5 +103,5 @@ async def compare(security: Any, steps: list[tuple[str, Any]]) -> None:
         assert login.failed is not possible
         if login.failed:
             break
-    if audit._timer:
-        audit._timer.cancel()
+    if audit._flush_timer:
+        audit._flush_timer.cancel()

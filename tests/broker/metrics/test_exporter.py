@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from redbroker.broker.metrics.exporter import different
+from redbroker.broker.metrics.cluster_state import select_diverse_names
 from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
 from redbroker.engine import Engine
@@ -307,9 +307,9 @@ async def test_restarts_of_redis_are_counted() -> None:
 
 def test_a_new_name_for_each_run_leaves_others_their_metrics() -> None:
     runs = [f"jobs-run-{number:05}" for number in range(1_500)] + [f"jobs-{uuid.uuid4()}" for _ in range(1_500)]
-    shown = different([*runs, "shop-billing", "shop-mails"], 100)
+    shown = select_diverse_names([*runs, "shop-billing", "shop-mails"], 100)
     assert len(shown) == 100 and {"shop-billing", "shop-mails", "jobs-run-00000"} <= {*shown}
-    assert different(runs, 3_000) == runs
+    assert select_diverse_names(runs, 3_000) == runs
 
 
 async def test_memory_is_measured_in_turns(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:

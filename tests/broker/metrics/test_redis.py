@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.broker.metrics.redis import replica_offsets, write_masters
+from redbroker.broker.metrics.redis import parse_replica_offsets, write_masters
 from redbroker.engine.health.status import MasterStatus
 from redbroker.metrics import Text
 
@@ -13,7 +13,7 @@ def test_the_offset_of_each_replica_is_read() -> None:
         "slave0": "ip=1,port=1,state=online,offset=90,lag=0",
         "slave1": "ip=2,port=2,state=online,offset=40,lag=1",
     }
-    assert replica_offsets(info) == {"1:1": 90, "2:2": 40}
+    assert parse_replica_offsets(info) == {"1:1": 90, "2:2": 40}
 
 
 def test_one_worker_exports_the_memory_of_a_master_and_all_export_its_response_time() -> None:

@@ -15,7 +15,7 @@ import pytest
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import fetch
 from redbroker.broker.connections import connection
-from redbroker.broker.repeated.fetch import Following, follow
+from redbroker.broker.repeated.fetch import Following, try_follow
 from redbroker.broker.requests.topic_lookup import UNKNOWN
 from redbroker.broker.server import Server, serving
 from redbroker.broker.state.fetch_sessions import WantedPartition
@@ -61,14 +61,14 @@ def short(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     respond = Following.respond
 
     def follow_others(broker: Any, request: Any, client: Any) -> Following | None:
-        return None if request.client_id == "long" else follow(broker, request, client)
+        return None if request.client_id == "long" else try_follow(broker, request, client)
 
     def counted(self: Following, result: Any) -> Any:
         segments = respond(self, result)
         ended.append(segments is not None)
         return segments
 
-    monkeypatch.setattr(connection, "follow", follow_others)
+    monkeypatch.setattr(connection, "try_follow", follow_others)
     monkeypatch.setattr(Following, "respond", counted)
     return ended
 
@@ -165,7 +165,7 @@ class Both:
         answers = [asyncio.create_task(each.ask(self.ends)) for each in self.consumers]
         broker = self.server.broker
         for step in meanwhile:
-            await until(lambda: not wait or len(broker.following) + len(broker._delayed) == 2)
+            await until(lambda: not wait or len(broker.followers) + len(broker._delay_scopes) == 2)
             await step()
         return await asyncio.gather(*answers)
 
@@ -215,7 +215,7 @@ async def following(server: Server, **fields: Any) -> tuple[Consumer, asyncio.Ta
     await append(server.engine)
     await consumer.fetch(0)
     answer = asyncio.create_task(consumer.fetch(2))
-    await until(lambda: server.broker.following)
+    await until(lambda: server.broker.followers)
     return consumer, answer
 
 
@@ -421,7 +421,7 @@ async def test_a_wait_continues_if_the_records_of_an_notification_are_not_here_y
         answer = asyncio.create_task(consumer.fetch(end))
         assert await still_waits(answer, notifications)
         await append(server.engine)
-        for waiting in server.broker.following:
+        for waiting in server.broker.followers:
             waiting.announced(*next((channel, known + 2 * size) for channel, known in waiting.known.items()))
         assert await still_waits(answer, notifications)
         await append(server.engine)
@@ -448,7 +448,7 @@ async def test_a_log_that_has_lost_records_is_read_again(server: Server) -> None
     consumer, answer = await following(server)
     tail = tail_of(server.engine)
     server.engine.notifications.received(tail, b"1 7")  # the log had 2 records
-    await until(lambda: not server.broker.following)
+    await until(lambda: not server.broker.followers)
     await append(server.engine)
     assert (await answer).records
     consumer.close()
@@ -479,7 +479,7 @@ async def test_nothing_is_left_of_a_client_that_disconnects(server: Server) -> N
     assert server.engine.notifications.awaited(tail)
     consumer.close()
     await until(lambda: not server.connections)
-    assert not server.broker.following and not server.engine.notifications.awaited(tail)
+    assert not server.broker.followers and not server.engine.notifications.awaited(tail)
     assert server.broker.budget.held_bytes == 0
     with pytest.raises(asyncio.IncompleteReadError):
         await answer

@@ -133,7 +133,7 @@ async def test_both_ways_return_the_same_bytes(server: Server, version: int) -> 
     for number, (batch, partition, acks) in enumerate(requests(random.Random(version))):
         answers = [await each.produce(number, version, batch, partition, acks) for each in (repeating, plain)]
         assert answers[0] == answers[1], f"request {number}"
-    repeats = max(connection._learned.repeats for connection in server.connections)
+    repeats = max(connection._learned.repeat_count for connection in server.connections)
     assert repeats > 20 if version >= 5 else repeats == 0
     first, second = (server.metrics.topic(name) for name in NAMES)
     assert (first.records_in, first.bytes_in) == (second.records_in, second.bytes_in) != (0, 0)
@@ -159,7 +159,7 @@ async def test_several_requests_at_once_get_the_same_responses(server: Server) -
             [expected] = await plain.send(frames[1][number])
             assert repeating.without_names(answer) == plain.without_names(expected), f"request {number}"
         at += together
-    assert max(connection._learned.repeats for connection in server.connections) > 20
+    assert max(connection._learned.repeat_count for connection in server.connections) > 20
     first, second = (server.metrics.topic(name) for name in NAMES)
     assert (first.records_in, first.bytes_in, first.batches_in) == (
         second.records_in,
@@ -186,7 +186,7 @@ async def test_other_requests_between_them_keep_their_order(client: Client, serv
         result_of(answer).base_offset for frame, answer in zip(frames, answers, strict=True) if frame[1] == API.key
     ]
     assert offsets == list(range(len(offsets)))
-    assert max(connection._learned.repeats for connection in server.connections) > 20
+    assert max(connection._learned.repeat_count for connection in server.connections) > 20
 
 
 async def test_a_topic_that_is_created_again_gets_the_next_batches(client: Client, server: Server) -> None:
@@ -261,7 +261,7 @@ async def test_a_malformed_size_costs_no_time(client: Client, server: Server) ->
     [connection] = server.connections
     [repeated] = connection._learned.produces.values()
     began_s = time.thread_time()
-    assert repeated.read([frame[: 8 + len(repeated.around)] + b"\xff" * 200_000]) is None
+    assert repeated.read_repeats([frame[: 8 + len(repeated.repeated_bytes)] + b"\xff" * 200_000]) is None
     assert time.thread_time() - began_s < 0.1
 
 
@@ -276,7 +276,7 @@ async def test_a_connection_remembers_no_large_requests(client: Client, server: 
 
 async def test_an_unexpected_error_closes_the_connection(client: Client, monkeypatch: Any) -> None:
     await client.send(client.frame(0, {0: a_batch(b"v")}))
-    monkeypatch.setattr(RepeatedProduce, "response", None)
+    monkeypatch.setattr(RepeatedProduce, "encode_responses", None)
     monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", lambda context: None)
     with pytest.raises(asyncio.IncompleteReadError):
         await client.send(client.frame(1, {0: a_batch(b"v")}))

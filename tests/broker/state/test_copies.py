@@ -11,7 +11,7 @@ from anyio import to_thread
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import describe_configs, describe_topic_partitions, metadata, produce
 from redbroker.broker.requests.config_resources import ConfigResourceType
-from redbroker.broker.state.copies import COPY_IDS
+from redbroker.broker.state.copies import FIRST_COPY_ID
 from tests.support.quorum import Quorum
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, a_batch, only
@@ -37,12 +37,12 @@ async def append(worker: DirectWorker, topic: str) -> ErrorCode:
 async def test_a_missing_copy_is_a_replica_that_is_not_in_sync(quorum: Quorum, voted: DirectWorker) -> None:
     await voted.topic("orders")
     (shard,) = (await to_thread.run_sync(quorum.state)).shards
-    others = [COPY_IDS + index for index, copy in enumerate(shard.copies) if copy != shard.master]
+    others = [FIRST_COPY_ID + index for index, copy in enumerate(shard.copies) if copy != shard.master]
     leader = voted.broker.node_id
     assert await replicas(voted) == ([leader, *others], [leader, *others])
     missing = (await to_thread.run_sync(quorum.replicas))[0]
     missing.kill()
-    left = [leader, *(each for each in others if shard.copies[each - COPY_IDS] != missing.address)]
+    left = [leader, *(each for each in others if shard.copies[each - FIRST_COPY_ID] != missing.address)]
     with anyio.fail_after(TIMEOUT_S):
         while (found := await replicas(voted)) != ([leader, *others], left):
             assert found[1] == [leader, *others]

@@ -16,7 +16,7 @@ class Paused:
     def __init__(self) -> None:
         self.unfinished_bytes = 0
         self.complete_bytes = 0
-        self.holder = ""
+        self.user_or_machine = ""
         self.budget: FrameBudget | None = None
         self.reads = True
         self.stalled = 0.0
@@ -27,7 +27,7 @@ class Paused:
         """The memory of all its frames."""
         return self.unfinished_bytes + self.complete_bytes
 
-    def stalled_s(self, now_s: float) -> float:
+    def measure_stall_s(self, now_s: float) -> float:
         """As the test says."""
         return self.stalled
 
@@ -44,7 +44,7 @@ class Paused:
         """Receive a part of a frame."""
         assert self.budget is not None
         self.unfinished_bytes += nbytes
-        self.budget.count(nbytes, 0)
+        self.budget.add_frame_bytes(nbytes, 0)
 
     def complete(self) -> int:
         """Complete the frame, and return its size."""
@@ -52,14 +52,14 @@ class Paused:
         nbytes = self.unfinished_bytes
         self.unfinished_bytes = 0
         self.complete_bytes += nbytes
-        self.budget.count(-nbytes, nbytes)
+        self.budget.add_frame_bytes(-nbytes, nbytes)
         return nbytes
 
     def release(self, nbytes: int) -> None:
         """Free the memory of a complete frame."""
         assert self.budget is not None
         self.complete_bytes -= nbytes
-        self.budget.count(0, -nbytes)
+        self.budget.add_frame_bytes(0, -nbytes)
 
 
 def budget_of(count: int, bytes_max: int) -> tuple[FrameBudget, list[Paused]]:
@@ -67,17 +67,17 @@ def budget_of(count: int, bytes_max: int) -> tuple[FrameBudget, list[Paused]]:
     budget = FrameBudget(bytes_max, receivers)
     for number, receiver in enumerate(receivers):
         receiver.budget = budget
-        receiver.holder = f"user {number % 3}"
+        receiver.user_or_machine = f"user {number % 3}"
     return budget, receivers
 
 
 def test_all_connections_pause_at_the_limit_and_continue_when_a_quarter_is_free() -> None:
     budget, receivers = budget_of(3, 1_000)
-    budget.count(0, 1_001)
+    budget.add_frame_bytes(0, 1_001)
     assert [receiver.reads for receiver in receivers] == [False] * 3
-    budget.count(0, -100)
+    budget.add_frame_bytes(0, -100)
     assert [receiver.reads for receiver in receivers] == [False] * 3
-    budget.count(0, -200)
+    budget.add_frame_bytes(0, -200)
     assert [receiver.reads for receiver in receivers] == [True] * 3
 
 
@@ -87,18 +87,18 @@ def test_incomplete_frames_may_use_half_of_the_memory() -> None:
         receiver.receive(nbytes)
     assert budget.crowded
     assert [receiver.reads for receiver in receivers] == [False, True, False, True]
-    budget.count(0, 200)
+    budget.add_frame_bytes(0, 200)
     assert receivers[3].reads
-    budget.count(0, -200)
+    budget.add_frame_bytes(0, -200)
     receivers[1].receive(200)
     held = receivers[1].complete()
     assert [receiver.reads for receiver in receivers] == [True] * 4
-    budget.count(0, -held)
+    budget.add_frame_bytes(0, -held)
 
 
 def test_the_largest_incomplete_frame_is_received_if_no_open_request_releases_memory() -> None:
     budget, receivers = budget_of(3, 1_000)
-    budget.count(0, 100)  # a delayed request, which may take long
+    budget.add_frame_bytes(0, 100)  # a delayed request, which may take long
     for receiver, nbytes in zip(receivers, (300, 400, 300), strict=True):
         receiver.receive(nbytes)
     assert budget.full
@@ -106,7 +106,7 @@ def test_the_largest_incomplete_frame_is_received_if_no_open_request_releases_me
     receivers[1].receive(200)
     held = receivers[1].complete()
     assert not receivers[1].reads  # its request will release enough memory, so no other connection may receive now
-    budget.count(0, -held)
+    budget.add_frame_bytes(0, -held)
     assert not budget.full
 
 
@@ -131,7 +131,7 @@ def test_at_least_one_connection_can_always_continue(seed: int, count: int, byte
 
 def test_a_user_with_most_of_the_memory_leaves_the_rest_to_others() -> None:
     _, (greedy, second, other) = budget_of(3, 1_000)
-    second.holder = greedy.holder
+    second.user_or_machine = greedy.user_or_machine
     for _ in range(8):
         greedy.receive(100)
         greedy.complete()
@@ -146,7 +146,7 @@ def test_a_user_cannot_take_the_memory_that_others_free_while_it_is_short() -> N
         receiver.receive(380)
         receiver.complete()
     assert budget.short
-    assert budget.heavy is None
+    assert budget.heavy_user is None
     for _ in range(7):
         busy.release(50)
         if greedy.reads:
@@ -158,15 +158,15 @@ def test_a_user_cannot_take_the_memory_that_others_free_while_it_is_short() -> N
 
 def test_a_user_with_most_of_the_memory_can_complete_its_frames() -> None:
     budget, (first, second, other) = budget_of(3, 1_000)
-    first.holder = "greedy"
-    second.holder = "greedy"
+    first.user_or_machine = "greedy"
+    second.user_or_machine = "greedy"
     other.receive(30)
     other.complete()  # others always need a little
     for each in (first, second):
         each.receive(140)
         each.complete()
         each.receive(240)
-    assert budget.heavy == "greedy"
+    assert budget.heavy_user == "greedy"
     for each in (first, second):
         each.release(140)
     assert budget.short and not budget.crowded
@@ -178,7 +178,7 @@ def test_a_user_with_most_of_the_memory_can_complete_its_frames() -> None:
 def test_the_user_with_most_unread_responses_loses_the_slowest_connection() -> None:
     budget, receivers = budget_of(4, 100)
     for receiver, holder, stalled, unread in zip(receivers, "abab", (1, 9, 2, 0), (80, 10, 80, 40), strict=True):
-        receiver.holder = holder
+        receiver.user_or_machine = holder
         receiver.stalled = stalled
         budget.count_unread(receiver, unread, 0.0)
     assert [each.closed for each in receivers] == ["", "", "unread", ""]

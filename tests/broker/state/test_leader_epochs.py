@@ -91,7 +91,7 @@ async def test_a_master_that_hangs_does_not_affect_the_epochs_of_others(
     epochs: LeaderEpochs, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader_epochs, "READ_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(leader_epochs, "CHUNK", 2)
+    monkeypatch.setattr(leader_epochs, "PARTITIONS_PER_CALL", 2)
     topic = a_topic(partitions=7)
     fresh = a_topic("fresh", 3)
     await epochs.of([topic])
@@ -100,7 +100,7 @@ async def test_a_master_that_hangs_does_not_affect_the_epochs_of_others(
     assert await epochs.of([topic, fresh]) == [(6, 5, 6, 5, 6, 5, 6), (5, UNKNOWN, 5)]
     log.hanging.set()
     await anyio.wait_all_tasks_blocked()
-    assert [epochs.cached(each) for each in (topic, fresh)] == [(6,) * 7, (5,) * 3]
+    assert [epochs.get_cached(each) for each in (topic, fresh)] == [(6,) * 7, (5,) * 3]
 
 
 async def test_requests_at_the_same_time_share_one_read(epochs: LeaderEpochs, log: Log) -> None:
@@ -134,7 +134,7 @@ async def test_a_topic_may_be_deleted_while_it_is_read(
         for _ in range(300):
             await epochs.of([a_topic(partitions=1)])
         log.hanging.set()
-    assert epochs.cached(topic) == (UNKNOWN, 5)
+    assert epochs.get_cached(topic) == (UNKNOWN, 5)
 
 
 async def test_an_epoch_is_never_lowered(epochs: LeaderEpochs, log: Log) -> None:
@@ -176,7 +176,7 @@ async def test_epochs_of_deleted_topics_are_dropped(epochs: LeaderEpochs, topics
     for _ in range(300):
         await epochs.of([a_topic(), living])
     assert len(epochs._cache) < 150
-    assert epochs.cached(living) == (5, 5)
+    assert epochs.get_cached(living) == (5, 5)
 
 
 async def test_unexpected_exceptions_of_a_read_are_raised(epochs: LeaderEpochs, log: Log) -> None:
@@ -233,7 +233,7 @@ async def test_an_update_during_a_read_is_not_lost(
 async def test_other_tasks_run_while_the_reads_of_many_partitions_begin(
     epochs: LeaderEpochs, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader_epochs, "TURN", 4)
+    monkeypatch.setattr(leader_epochs, "PARTITIONS_PER_TURN", 4)
     begun = []
     by_master = log.by_master
     monkeypatch.setattr(log, "by_master", lambda some: begun.append(sum(log.reads)) or by_master(some))

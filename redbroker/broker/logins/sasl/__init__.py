@@ -34,7 +34,7 @@ class Exchange(ABC):
     async def respond(self, message: bytes) -> bytes:
         """Return the response to the client's next message. Raise `LoginFailed` if the login has failed."""
 
-    def valid(self) -> bool:
+    def is_valid(self) -> bool:
         """Return False if the proof of a complete login is not valid any more: the user is deleted or changed."""
         return True
 

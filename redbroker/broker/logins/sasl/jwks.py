@@ -45,7 +45,7 @@ RETRY_S = 10.0
 CERTIFICATE_EXPIRED = 10
 """X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL."""
 
-PUBLIC = {"RSA": ("kty", "n", "e"), "EC": ("kty", "crv", "x", "y"), "OKP": ("kty", "crv", "x")}
+PUBLIC_FIELDS = {"RSA": ("kty", "n", "e"), "EC": ("kty", "crv", "x", "y"), "OKP": ("kty", "crv", "x")}
 """The public parts of the asymmetric key types. Secret keys (type "oct") are not accepted."""
 
 
@@ -54,7 +54,7 @@ class KeysUnavailable(Exception):
 
 
 class ServerUnavailable(KeysUnavailable):
-    """The server of the key set cannot be reached, or has a fault. The settings may be right."""
+    """The server of the key set cannot be reached, or has a fault. The settings may be correct."""
 
 
 class KeySet:
@@ -64,14 +64,14 @@ class KeySet:
         self._load = load
         self._clock = clock
         self._keys: dict[str | None, AllowedPublicKeys] = {}
-        self._refresh_at = 0.0
-        self._early_refresh_at = 0.0
+        self._refresh_at_s = 0.0
+        self._early_refresh_at_s = 0.0
         self._loading: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Load the keys for the first time. Raises `KeysUnavailable`."""
-        self._keys = await self._loaded()
-        self._refresh_at = self._clock() + REFRESH_S
+        self._keys = await self._load_keys()
+        self._refresh_at_s = self._clock() + REFRESH_S
 
     async def run(self) -> None:
         """Load the keys if `start` could not. Return as soon as there are some."""
@@ -84,13 +84,17 @@ class KeySet:
         return bool(self._keys)
 
     async def find(self, key_id: str | None) -> AllowedPublicKeys | None:
-        """Return the key with this id, or None. If the id is None, return the only key, if there is one."""
-        now = self._clock()
-        unknown = key_id is not None and key_id not in self._keys
-        early = unknown and now >= self._early_refresh_at
-        if early:
-            self._early_refresh_at = now + EARLY_REFRESH_S
-        if early or now >= self._refresh_at or (unknown and self._loading):
+        """Return the key with this id, or None. If the id is None, return the only key, if there is one.
+
+        The keys are first loaded again if they are old, or if the id is unknown; for that reason at most once a minute.
+        """
+        now_s = self._clock()
+        is_unknown = key_id is not None and key_id not in self._keys
+        refreshes_early = is_unknown and now_s >= self._early_refresh_at_s
+        if refreshes_early:
+            self._early_refresh_at_s = now_s + EARLY_REFRESH_S
+        may_arrive_soon = is_unknown and self._loading is not None
+        if refreshes_early or may_arrive_soon or now_s >= self._refresh_at_s:
             await self._refresh()
         if key_id is None and len(self._keys) == 1:
             return next(iter(self._keys.values()))
@@ -99,34 +103,36 @@ class KeySet:
     async def _refresh(self) -> None:
         """Load the keys once for all logins that wait, and return after `TIMEOUT_S` at the latest."""
         if self._loading is None:
-            self._refresh_at = self._clock() + EARLY_REFRESH_S  # after an error; a success sets a later time
+            self._refresh_at_s = self._clock() + EARLY_REFRESH_S  # after an error; a success sets a later time
             self._loading = asyncio.create_task(self._replace_keys())
         await asyncio.wait([self._loading], timeout=TIMEOUT_S)
 
     async def _replace_keys(self) -> None:
-        first = not self._keys
+        """Load the keys and use them. If that fails, log a warning and keep the old ones."""
+        is_first_load = not self._keys
         try:
-            self._keys = await self._loaded()
-            self._refresh_at = self._clock() + REFRESH_S
-            if first:
+            self._keys = await self._load_keys()
+            self._refresh_at_s = self._clock() + REFRESH_S
+            if is_first_load:
                 log.info("The keys for OAUTHBEARER are loaded. Clients can log in with tokens.")
         except KeysUnavailable as reason:
-            effect = "Tokens are still rejected" if first else "The old ones stay in use"
+            effect = "Tokens are still rejected" if is_first_load else "The old ones stay in use"
             log.warning("The keys for OAUTHBEARER cannot be loaded: %s. %s.", reason, effect)
         finally:
             self._loading = None
 
-    async def _loaded(self) -> dict[str | None, AllowedPublicKeys]:
+    async def _load_keys(self) -> dict[str | None, AllowedPublicKeys]:
+        """Return the keys, which a thread loads and parses. Raises `KeysUnavailable`, also after a timeout."""
         try:
             async with timeout(2 * TIMEOUT_S):  # `download` has a limit for each step, but not for all
-                return await in_daemon_thread(lambda: parse(self._load()))
+                return await run_in_daemon_thread(lambda: parse_key_set(self._load()))
         except TimeoutError as error:
-            raise ServerUnavailable(explain(error)) from None
+            raise ServerUnavailable(explain_error(error)) from None
         except (OSError, HTTPException, ValueError) as error:
-            raise KeysUnavailable(explain(error)) from None
+            raise KeysUnavailable(explain_error(error)) from None
 
 
-def explain(error: Exception) -> str:
+def explain_error(error: Exception) -> str:
     """Return why the keys cannot be loaded, without the URL."""
     reason = error.reason if type(error) is URLError else error
     if isinstance(reason, ssl.SSLCertVerificationError):
@@ -135,7 +141,7 @@ def explain(error: Exception) -> str:
 
 
 def is_fault_of_server(error: Exception) -> bool:
-    """Return True if a request failed although the settings may be right."""
+    """Return True if a request failed although the settings may be correct: the server is down, busy or broken."""
     if isinstance(error, HTTPError):
         return error.code >= 500 or error.code in (408, 429)
     reason = error.reason if isinstance(error, URLError) else error
@@ -144,8 +150,11 @@ def is_fault_of_server(error: Exception) -> bool:
     return isinstance(reason, OSError)
 
 
-async def in_daemon_thread(work: Callable[[], T]) -> T:
-    """Return what `work` returns. A worker can stop meanwhile; it would wait for the threads of `asyncio.to_thread`."""
+async def run_in_daemon_thread(work: Callable[[], T]) -> T:
+    """Run `work` in a new daemon thread, and return its result.
+
+    A worker can stop meanwhile. It would have to wait for a thread of `asyncio.to_thread`.
+    """
     result: Future[T] = Future()
 
     def run() -> None:
@@ -159,22 +168,22 @@ async def in_daemon_thread(work: Callable[[], T]) -> T:
     return await asyncio.wrap_future(result)
 
 
-def parse(text: bytes) -> dict[str | None, AllowedPublicKeys]:
+def parse_key_set(content: bytes) -> dict[str | None, AllowedPublicKeys]:
     """Return the keys for signatures by key id. Raises `ValueError` if there is none. Unknown types are skipped."""
     try:
-        members = list(json.loads(text)["keys"])
+        members = list(json.loads(content)["keys"])
     except (ValueError, LookupError, TypeError, RecursionError):
         raise ValueError("it is not a JSON Web Key Set") from None
     keys: dict[str | None, AllowedPublicKeys] = {}
-    for each in members:
+    for member in members:
         try:
-            key_id = each.get("kid")
-            use = each.get("use", "sig")
-            public = PyJWK({name: each[name] for name in PUBLIC[each["kty"]]})
+            key_id = member.get("kid")
+            use = member.get("use", "sig")
+            public_jwk = PyJWK({name: member[name] for name in PUBLIC_FIELDS[member["kty"]]})
         except (PyJWTError, LookupError, TypeError, AttributeError):
             continue  # for example a secret key, or another curve
         if use == "sig" and isinstance(key_id, str | None):
-            keys.setdefault(key_id, public.key)
+            keys.setdefault(key_id, public_jwk.key)
     if not keys:
         raise ValueError("it has no RSA, EC or Ed25519 key for signatures")
     return keys
@@ -183,7 +192,7 @@ def parse(text: bytes) -> dict[str | None, AllowedPublicKeys]:
 def read_file(path: Path) -> bytes:
     """Return the content of a key set file. Raises `OSError` or `ValueError`."""
     with path.open("rb") as file:
-        return _limited(file.read(BYTES_MAX + 1))
+        return _check_size(file.read(BYTES_MAX + 1))
 
 
 def download(url: str, ca_file: Path | None) -> bytes:
@@ -196,30 +205,33 @@ def download(url: str, ca_file: Path | None) -> bytes:
     if url.startswith("http:"):  # on loopback, where no proxy is needed
         handlers.append(urllib.request.ProxyHandler({}))
     opener = urllib.request.build_opener(*handlers)
-    ends = time.monotonic() + TIMEOUT_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     request = urllib.request.Request(url, headers={"Accept": "application/json"})
     received = b""
     try:
         with opener.open(request, timeout=TIMEOUT_S) as body:
-            while len(received) <= BYTES_MAX and (part := body.read1(65_536)):
-                received += part
-                if time.monotonic() > ends:
+            while chunk := body.read1(65_536):
+                received += chunk
+                if time.monotonic() > deadline_s:
                     raise TimeoutError(f"the response took more than {TIMEOUT_S:.0f} s")
+                if len(received) > BYTES_MAX:
+                    break
     except OSError as error:
         if is_fault_of_server(error):
-            raise ServerUnavailable(explain(error)) from None
+            raise ServerUnavailable(explain_error(error)) from None
         raise
-    return _limited(received)
+    return _check_size(received)
 
 
-def _limited(text: bytes) -> bytes:
-    if len(text) > BYTES_MAX:
+def _check_size(content: bytes) -> bytes:
+    """Return the content, or raise ValueError if it has more than `BYTES_MAX`."""
+    if len(content) > BYTES_MAX:
         raise ValueError(f"it has more than {BYTES_MAX:,} bytes")
-    return text
+    return content
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """A redirect could lead to a server without TLS."""
+    """Makes each redirect an error, because it could lead to a server without TLS."""
 
     def redirect_request(self, *_: Any) -> None:
         return None

@@ -48,13 +48,14 @@ class OAuthBearer(SaslMechanism):
     name = "OAUTHBEARER"
 
     def __init__(self, settings: Settings) -> None:
-        if tuple(map(int, jwt.__version__.split(".")[:2])) < (2, 15):  # earlier ones check less, without an error
+        major, minor = jwt.__version__.split(".")[:2]
+        if (int(major), int(minor)) < (2, 15):  # earlier ones check less, without an error
             raise SettingsError(f"OAUTHBEARER needs pyjwt 2.15, not {jwt.__version__}. fix: {install_fix('oauth')}")
         for name in ("oauth_jwks_url", "oauth_issuer", "oauth_audience"):
             if not getattr(settings, name):
                 raise SettingsError(f"OAUTHBEARER needs the setting {name}, too; without it, no token can be verified.")
         self.settings = settings
-        self.keys = KeySet(_source(settings))
+        self.keys = KeySet(_choose_key_loader(settings))
 
     async def start(self) -> None:
         """Load the keys of the issuer. If its server is unavailable, `run` does it later: passwords do not need it."""
@@ -76,14 +77,15 @@ class OAuthBearer(SaslMechanism):
 
     def begin(self) -> Exchange:
         """Return a new login."""
-        return _Login(self)
+        return _TokenExchange(self)
 
     async def verify(self, token: str) -> tuple[str, float]:
         """Return the name in the token, and the Unix time at which it ends. Raises `LoginFailed` if it is not valid."""
         settings = self.settings
         skew_s = self.settings.oauth_clock_skew_ms / 1_000
         try:
-            key = await self.keys.find(jwt.get_unverified_header(token).get("kid"))
+            key_id = jwt.get_unverified_header(token).get("kid")
+            key = await self.keys.find(key_id)
             if not self.keys:
                 raise LoginFailed("the worker has not been able to load the keys for tokens yet (oauth_jwks_url)")
             if key is None:
@@ -106,17 +108,20 @@ class OAuthBearer(SaslMechanism):
         return name, min(expires_s, time.time() + LIFETIME_S_MAX)
 
 
-class _Login(Exchange):
+class _TokenExchange(Exchange):
     """One login: a single message with the token."""
 
     def __init__(self, mechanism: OAuthBearer) -> None:
         self._mechanism = mechanism
 
     async def respond(self, message: bytes) -> bytes:
-        """Check the token. A wrong one fails at once: aiokafka takes the error message of RFC 7628 for success."""
-        requested, token = parse(message)
+        """Verify the token in the message, set the principal, and return an empty response.
+
+        A wrong token raises `LoginFailed` at once, because aiokafka takes the error message of RFC 7628 for success.
+        """
+        requested_name, token = parse_message(message)
         name, expires_s = await self._mechanism.verify(token)
-        if requested not in ("", name):
+        if requested_name not in ("", name):
             raise LoginFailed("the client asks for another name than that of its token")
         self.name = name
         self.principal = f"User:{name}"
@@ -124,23 +129,36 @@ class _Login(Exchange):
         return b""
 
 
-def parse(message: bytes) -> tuple[str, str]:
-    """Return the requested name (often empty) and the token of a client's message. Ignore SASL extensions (KIP-342)."""
-    found = MESSAGE.fullmatch(message) if len(message) <= MESSAGE_BYTES_MAX else None
-    pairs = [pair.partition(b"=") for pair in found["pairs"].split(b"\x01")] if found else []
-    credentials = [value for key, _, value in pairs if key == b"auth"]
-    bearer = BEARER.fullmatch(credentials[0]) if len(credentials) == 1 else None
-    if not found or not bearer:
+def parse_message(message: bytes) -> tuple[str, str]:
+    """Return the requested name (often empty) and the token of a client's message.
+
+    SASL extensions (KIP-342) are ignored. Raises `LoginFailed` if the message is malformed or too large.
+    """
+    match = MESSAGE.fullmatch(message) if len(message) <= MESSAGE_BYTES_MAX else None
+    token = _find_token(match["pairs"]) if match else None
+    if match is None or token is None:
         raise LoginFailed("the message is not that of OAUTHBEARER (RFC 7628), or is too large")
     try:
-        name = (found["name"] or b"").decode()
+        escaped_name = (match["name"] or b"").decode()
     except UnicodeDecodeError:
         raise LoginFailed("the requested name is not valid UTF-8") from None
-    return name.replace("=2C", ",").replace("=3D", "="), bearer[1].decode()
+    return escaped_name.replace("=2C", ",").replace("=3D", "="), token
 
 
-def _source(settings: Settings) -> Callable[[], bytes]:
-    """Return the function that loads the key set. Raises `SettingsError` if the URL does not protect it."""
+def _find_token(pairs: bytes) -> str | None:
+    """Return the token in the `key=value` pairs of a message, or None unless there is exactly one `auth=Bearer …`."""
+    auth_values = [pair.removeprefix(b"auth=") for pair in pairs.split(b"\x01") if pair.startswith(b"auth=")]
+    if len(auth_values) != 1:
+        return None
+    bearer = BEARER.fullmatch(auth_values[0])
+    return bearer[1].decode() if bearer else None
+
+
+def _choose_key_loader(settings: Settings) -> Callable[[], bytes]:
+    """Return the function that reads or downloads the key set at `oauth_jwks_url`.
+
+    Raises `SettingsError` if the URL is invalid, contains a password, or leads to another machine without TLS.
+    """
     url = settings.oauth_jwks_url or ""
     try:
         parts = urlsplit(url)

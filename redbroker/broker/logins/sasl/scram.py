@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
-from redbroker.security.scram import Form, Mechanism, ScramCredential, ScramError, ScramServer
-from redbroker.security.users import Forms, field_of, find
+from redbroker.security.scram import CredentialForm, Mechanism, ScramCredential, ScramError, ScramServer
+from redbroker.security.users import FormCounter, field_of, find
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -23,44 +23,47 @@ class Scram(SaslMechanism):
         self.name = mechanism.sasl_name
         self._mechanism = mechanism
         self._security = security
-        self._forms = Forms()
+        self._form_counter = FormCounter()
 
     def begin(self) -> Exchange:
         """Return a new login."""
-        forms = self._forms.of(self._security.users, self._mechanism)
+        forms = self._form_counter.count(self._security.users, self._mechanism)
         return ScramExchange(self._mechanism, self._security, forms)
 
 
 class ScramExchange(Exchange):
     """One login in two steps."""
 
-    def __init__(self, mechanism: Mechanism, security: Security, forms: Mapping[Form, int]) -> None:
+    def __init__(self, mechanism: Mechanism, security: Security, forms: Mapping[CredentialForm, int]) -> None:
         self._mechanism = mechanism
         self._security = security
-        self._server = ScramServer(mechanism, self._find, security.secret, forms=forms)
-        self._field = ""
-        self._stored: bytes | None = None
+        self._server = ScramServer(mechanism, self._find_credential, security.secret, forms=forms)
+        self._credential_field = ""
+        self._credential_at_login: bytes | None = None
 
     async def respond(self, message: bytes) -> bytes:
-        """Return the salt, then the signature of the server."""
+        """Answer the first message with the salt, and the second with the server's signature. That sets the principal.
+
+        Raises `LoginFailed` if the proof is wrong, or if the user was changed between the two messages.
+        """
         try:
-            if not self.name:
-                response = self._server.first(message)
+            if not self.name:  # this is the first message
+                response = self._server.respond_to_first(message)
                 self.name = self._server.name
-                self._field = field_of(self._mechanism, self.name)
-                self._stored = self._security.users.get(self._field)
+                self._credential_field = field_of(self._mechanism, self.name)
+                self._credential_at_login = self._security.users.get(self._credential_field)
                 return response
-            response = self._server.final(message)
+            response = self._server.respond_to_final(message)
         except ScramError as error:
             raise LoginFailed(str(error)) from None
-        if not self.valid():
+        if not self.is_valid():
             raise LoginFailed("the user was changed during the login")
         self.principal = f"User:{self.name}"
         return response
 
-    def valid(self) -> bool:
+    def is_valid(self) -> bool:
         """Return False if the user was deleted, or has another password for this mechanism."""
-        return self._security.users.get(self._field) == self._stored
+        return self._security.users.get(self._credential_field) == self._credential_at_login
 
-    def _find(self, name: str) -> ScramCredential | None:
+    def _find_credential(self, name: str) -> ScramCredential | None:
         return find(self._security.users, self._mechanism, name)

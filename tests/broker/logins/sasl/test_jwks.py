@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 
 from redbroker.broker.logins.sasl import jwks
-from redbroker.broker.logins.sasl.jwks import BYTES_MAX, KeySet, KeysUnavailable, download, parse, read_file
+from redbroker.broker.logins.sasl.jwks import BYTES_MAX, KeySet, KeysUnavailable, download, parse_key_set, read_file
 from tests.support.certificates import Authority, Certificate
 from tests.support.tokens import Issuer
 from tests.support.waiting import until
@@ -134,7 +134,7 @@ def test_only_public_keys_for_signatures_are_used() -> None:
         {"kty": "RSA", "kid": "incomplete"},
         {"kty": ["RSA"], "kid": "list"},
     ]
-    keys = parse(json.dumps({"keys": [*others, KEYS["one"], {**private, "kid": "private"}]}).encode())
+    keys = parse_key_set(json.dumps({"keys": [*others, KEYS["one"], {**private, "kid": "private"}]}).encode())
     assert set(keys) == {"one", "private"}
     assert not hasattr(keys["private"], "private_numbers")
 
@@ -153,7 +153,7 @@ async def test_a_wrong_key_set_is_an_error(text: bytes) -> None:
 def test_a_file_has_a_size_limit(tmp_path: Path) -> None:
     file = tmp_path / "jwks.json"
     file.write_text(json.dumps({"keys": [KEYS["one"]]}))
-    assert parse(read_file(file))
+    assert parse_key_set(read_file(file))
     file.write_bytes(b" " * (BYTES_MAX + 1))
     with pytest.raises(ValueError, match="more than"):
         read_file(file)
@@ -185,7 +185,7 @@ def server(answer: Callable[[BaseHTTPRequestHandler], Any], certificate: Certifi
 def test_a_url_returns_the_keys_without_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     with Issuer() as issuer:
-        assert set(parse(download(issuer.jwks_url, None))) == {"first"}
+        assert set(parse_key_set(download(issuer.jwks_url, None))) == {"first"}
 
 
 def keys(request: BaseHTTPRequestHandler) -> None:
@@ -198,7 +198,7 @@ def test_a_server_needs_a_valid_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     other = Authority(tmp_path, "other")
     with server(keys, authority.issue("issuer", "127.0.0.1")) as url:
-        assert set(parse(download(url, authority.ca))) == {"one"}
+        assert set(parse_key_set(download(url, authority.ca))) == {"one"}
         for ca_file in (None, other.ca):
             with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
                 download(url, ca_file)
@@ -269,4 +269,4 @@ def test_elliptic_keys_are_supported() -> None:
     from cryptography.hazmat.primitives.asymmetric import ec
 
     key = ECAlgorithm.to_jwk(ec.generate_private_key(ec.SECP384R1()).public_key(), as_dict=True)
-    assert set(parse(json.dumps({"keys": [key]}).encode())) == {None}
+    assert set(parse_key_set(json.dumps({"keys": [key]}).encode())) == {None}

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from jwt.algorithms import ECAlgorithm, OKPAlgorithm, RSAAlgorithm
 
 from redbroker.broker.logins.sasl import LoginFailed, jwks
-from redbroker.broker.logins.sasl.oauthbearer import LIFETIME_S_MAX, OAuthBearer, parse
+from redbroker.broker.logins.sasl.oauthbearer import LIFETIME_S_MAX, OAuthBearer, parse_message
 from redbroker.settings.config import Settings, SettingsError
 from tests.support.certificates import Authority
 from tests.support.tokens import AUDIENCE, NAME, Issuer
@@ -225,14 +225,14 @@ async def test_the_client_may_ask_only_for_its_own_name(issuer: Issuer, mechanis
 )
 def test_other_messages_are_rejected(wrong: bytes) -> None:
     with pytest.raises(LoginFailed):
-        parse(wrong)
+        parse_message(wrong)
 
 
 @given(st.binary(max_size=200))
 def test_no_message_causes_another_error(content: bytes) -> None:
     for each in (content, b"n,,\x01auth=Bearer " + content + b"\x01\x01"):
         with contextlib.suppress(LoginFailed):
-            parse(each)
+            parse_message(each)
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ async def test_the_memory_is_bounded(security: Any, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(passwords, "REMEMBERED_MAX", 10)
     mechanism = Plain(security)
     assert all(await asyncio.gather(*(log_in(mechanism, f"user{number}", "pencil") for number in range(50))))
-    assert len(mechanism._passwords._remembered) == 10
+    assert len(mechanism._passwords._correct) == 10
 
 
 async def test_known_users_do_not_wait_for_others_who_try_passwords(security: Any) -> None:

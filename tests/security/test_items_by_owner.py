@@ -1,4 +1,4 @@
-"""`Holders` against a model that counts everything again."""
+"""`ItemsByOwner` against a model that counts everything again."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.security.holders import Holders
+from redbroker.security.items_by_owner import ItemsByOwner
 
 
 @given(st.lists(st.tuples(st.integers(0, 12), st.sampled_from("abc"))))
 def test_the_counts_are_right_after_every_change(steps: list[tuple[int, str]]) -> None:
-    holders: Holders[int] = Holders()
+    holders: ItemsByOwner[int] = ItemsByOwner()
     model: dict[int, str] = {}
     for item, holder in steps:  # an item that is there leaves
         if item in model:
@@ -26,6 +26,6 @@ def test_the_counts_are_right_after_every_change(steps: list[tuple[int, str]]) -
         assert len(holders) == len(model) and (item in holders) == (item in model)
         assert {each: holders.count(each) for each in "abc"} == {each: counts[each] for each in "abc"}
         if model:
-            biggest, items = holders.most()
+            biggest, items = holders.find_largest_owner()
             assert counts[biggest] == max(counts.values())
             assert list(items) == [each for each, by in model.items() if by == biggest], "the oldest first"

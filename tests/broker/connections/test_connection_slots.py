@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from redbroker.broker.api import metadata
-from redbroker.broker.connections.places import Places
+from redbroker.broker.connections.connection_slots import ConnectionSlots
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
 from redbroker.metrics import Metrics
@@ -93,7 +93,7 @@ class Fake:
         self.reason = ""
         self.idle = 0.0
 
-    def idle_s(self, now_s: float) -> float:
+    def measure_idle_s(self, now_s: float) -> float:
         """As the test says."""
         return self.idle
 
@@ -103,24 +103,24 @@ class Fake:
 
 
 async def test_a_client_that_was_closed_during_its_login_gets_no_place() -> None:
-    places = Places(Settings(connections_max=1), SimpleNamespace(broker={}), Metrics(), 10_000)
+    connection_slots = ConnectionSlots(Settings(connections_max=1), SimpleNamespace(broker={}), Metrics(), 10_000)
     slow = Fake("User:alice")
     next_one = Fake("User:bob")
-    places.enter(slow)
-    assert places.room("10.0.0.8") == 1
+    connection_slots.add(slow)
+    assert connection_slots.make_room("10.0.0.8") == 1
     assert slow.reason == "no_login"
-    places.enter(next_one)
-    places.leave(slow)
-    assert not places.seat(slow)
-    assert places.seat(next_one)
+    connection_slots.add(next_one)
+    connection_slots.remove(slow)
+    assert not connection_slots.assign_slot(slow)
+    assert connection_slots.assign_slot(next_one)
 
 
 async def test_a_machine_with_many_addresses_ends_no_login_of_others() -> None:
-    places = Places(Settings(connections_max=4), SimpleNamespace(broker={}), Metrics(), 10_000)
+    connection_slots = ConnectionSlots(Settings(connections_max=4), SimpleNamespace(broker={}), Metrics(), 10_000)
     clients = [Fake("User:alice"), *(Fake("User:bob", f"2001:db8::{number}") for number in range(9))]
     for client in clients:
-        assert places.room(client.session.host) > 0
-        places.enter(client)
+        assert connection_slots.make_room(client.session.host) > 0
+        connection_slots.add(client)
     assert [client.reason for client in clients] == ["", *["no_login"] * 6, "", "", ""]
 
 
@@ -128,13 +128,13 @@ def connecting(most: int) -> Callable[[str], Fake | None]:
     """Return a function that connects a user to a worker, and returns None if it is rejected."""
     settings = Settings(connections_max=most, super_users=("User:admin",))
     configs = SimpleNamespace(broker={})
-    places = Places(settings, configs, Metrics(), 10_000)
+    connection_slots = ConnectionSlots(settings, configs, Metrics(), 10_000)
 
     def connect(user: str) -> Fake | None:
         client = Fake(f"User:{user}")
-        assert places.room(client.session.host) > 0
-        places.enter(client)
-        return client if places.seat(client) else None
+        assert connection_slots.make_room(client.session.host) > 0
+        connection_slots.add(client)
+        return client if connection_slots.assign_slot(client) else None
 
     return connect
 

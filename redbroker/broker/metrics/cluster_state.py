@@ -1,0 +1,175 @@
+"""Reads the partitions, groups and transactions that one worker exports, and formats their metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.admin.reports.memory import sampled
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import split_into_chunks
+from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_transactions
+from redbroker.broker.metrics.tier import write_tiered_partitions
+from redbroker.engine.log.log import values
+from redbroker.engine.tier.status import tier_status
+from redbroker.jobs.activity import running_of
+from redbroker.machines.transaction import Transaction
+from redbroker.metrics import Text, format_labels
+
+if TYPE_CHECKING:
+    from redbroker.broker.request_context import Broker
+    from redbroker.engine import Engine
+    from redbroker.engine.groups.lag import GroupLag
+    from redbroker.engine.health.memory import RecentMemory
+    from redbroker.engine.metadata.topic import Topic
+
+MISSING_MS = 86_400_000
+"""For so long, a killed worker counts as missing. The console and `redbroker doctor` remember it for longer."""
+READS_AT_ONCE = 100
+SAMPLED_KEYS = 500
+NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
+"""Numbers, times and UUIDs."""
+
+
+async def render_cluster_state(
+    broker: Broker, led_partitions: Sequence[tuple[Topic, int]], memory: RecentMemory
+) -> bytes:
+    """Read the partitions, groups and transactions that this worker exports from Redis, and return their metrics.
+
+    The settings limit their numbers. The controller adds the totals of the cluster. A worker that is not registered
+    returns nothing.
+    """
+    engine = broker.engine
+    settings = broker.settings
+    workers = engine.workers
+    if workers.node_id < 0 or not workers.live():
+        return b""
+    group_names = [name for name in list(engine.groups.listed.summaries) if workers.owns(name)]
+    transactional_ids = list(engine.transactions.maintained)
+    left_out_counts = {
+        "partitions": max(0, len(led_partitions) - settings.metrics_partitions_max),
+        "groups": max(0, len(group_names) - settings.metrics_groups_max),
+        "transactional ids": max(0, len(transactional_ids) - settings.metrics_groups_max),
+    }
+
+    text = Text()
+    await _append_partitions(text, broker, led_partitions[: settings.metrics_partitions_max], memory)
+    await asyncio.sleep(0)  # let requests run between the two large parts
+    await _append_groups(text, broker, select_diverse_names(group_names, settings.metrics_groups_max))
+    exported_ids = select_diverse_names(transactional_ids, settings.metrics_groups_max)
+    write_transactions(text, await _measure_open_transactions(engine, exported_ids))
+    text.gauge(
+        "redbroker_metrics_left_out",
+        "Partitions, groups and others without metrics, because of the limits.",
+        [(format_labels(kind=kind), count) for kind, count in left_out_counts.items()],
+    )
+    if workers.is_controller():
+        await _append_totals(text, engine, memory)
+    return text.encode()
+
+
+def select_diverse_names(names: list[str], count_max: int) -> list[str]:
+    """Return at most `count_max` names. Those that differ only in numbers take turns with the others.
+
+    So a program that uses a new name for each run does not leave the others without metrics.
+    """
+    if len(names) <= count_max:
+        return names
+    counts_by_stem = Counter[str]()
+    ranks = {}  # 1 for the first name with its stem, 2 for the second, …
+    for name in names:
+        stem = NUMBERS.sub("", name)
+        counts_by_stem[stem] += 1
+        ranks[name] = counts_by_stem[stem]
+    return sorted(names, key=lambda name: ranks[name])[:count_max]
+
+
+async def _append_partitions(
+    text: Text, broker: Broker, partitions: Sequence[tuple[Topic, int]], memory: RecentMemory
+) -> None:
+    """Read and append the offsets, the memory and the tiered storage of partitions that this worker leads."""
+    engine = broker.engine
+    settings = broker.settings
+    node_id = engine.workers.node_id
+    states = await engine.status.partitions(partitions)
+    write_partitions(text, partitions, states, node_id, kafka_names=settings.metrics_kafka_names)
+
+    estimates = await memory.of(partitions, states)
+    memory_bytes = []
+    for (topic, partition), nbytes in zip(partitions, estimates, strict=True):
+        if nbytes is not None:
+            memory_bytes.append((format_labels(topic=topic.name, partition=partition), nbytes))
+    text.gauge(
+        "redbroker_partition_memory_bytes", "Memory of all keys of the partition, also of delayed jobs.", memory_bytes
+    )
+
+    tiered_partitions = [(topic, partition) for topic, partition in partitions if topic.tiered]
+    tier_states = await tier_status(engine.storage, settings, tiered_partitions)
+    write_tiered_partitions(text, tiered_partitions, tier_states, settings, kafka_names=settings.metrics_kafka_names)
+
+
+async def _append_groups(text: Text, broker: Broker, names: list[str]) -> None:
+    """Read and append the lags, states and running jobs of these groups. Skip those that cannot be read."""
+    settings = broker.settings
+    lags = await broker.engine.lags.read(names, partitions_max=settings.metrics_partitions_max)
+    readable_groups = {name: lag for name, lag in zip(names, lags, strict=True) if not isinstance(lag, KafkaError)}
+    write_groups(text, readable_groups, kafka_names=settings.metrics_kafka_names)
+    job_ages = await _measure_oldest_jobs(broker.engine, readable_groups)
+    text.gauge(
+        "redbroker_queue_running_seconds", "How long the oldest job runs that a process of the SDK has.", job_ages
+    )
+
+
+async def _append_totals(text: Text, engine: Engine, memory: RecentMemory) -> None:
+    """Append the numbers of workers, topics and groups, and the memory of the results of jobs."""
+    workers = engine.workers
+    text.gauge("redbroker_workers", "Live workers.", len(workers.live()))
+    last_seen_ms = await workers.missing()
+    forgotten_before_ms = time.time() * 1_000 - MISSING_MS
+    missing_count = sum(seen_ms > forgotten_before_ms for seen_ms in last_seen_ms.values())
+    text.gauge("redbroker_workers_missing", "Workers that have ended, but were not stopped.", missing_count)
+    text.gauge("kafka_brokers", "Live workers.", len(workers.live()))
+    text.gauge("redbroker_topics", "Topics.", len(engine.topics.all()))
+    text.gauge("redbroker_groups", "Groups.", len(engine.groups.listed.summaries))
+    result_bytes = Counter[str]()  # by the labels of the queue
+    if memory.is_allowed:
+        for part in await sampled(engine, ("results",), SAMPLED_KEYS, notes=[]):
+            if part.name and engine.topics.get(part.name):
+                result_bytes[format_labels(queue=part.name)] += round(part.memory_bytes)
+    text.gauge("redbroker_results_memory_bytes", "Estimated memory of the results of jobs.", result_bytes.items())
+
+
+async def _measure_oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tuple[str, float]]:
+    """Return the labels of each share group, and for how many seconds its oldest job runs, as its members report."""
+    members_by_group: dict[str, set[str]] = {}
+    for name, group in groups.items():
+        for lag in group.partitions.values():
+            if not isinstance(lag, KafkaError) and lag.backlog:
+                members_by_group.setdefault(name, set()).update(lag.backlog.members)
+    samples = []
+    for names in split_into_chunks(list(members_by_group), READS_AT_ONCE):
+        results = await values(running_of(engine, name, members_by_group[name]) for name in names)
+        for name, reports in zip(names, results, strict=True):
+            if isinstance(reports, KafkaError):
+                continue
+            running_s: list[float] = []
+            for report in reports.values():
+                running_s += report.jobs.values()
+            samples.append((format_labels(group=name), max(running_s, default=0.0)))
+    return samples
+
+
+async def _measure_open_transactions(engine: Engine, transactional_ids: Sequence[str]) -> list[float]:
+    """Return the age in seconds of each open transaction of these transactional ids."""
+    ages_s = []
+    for chunk in split_into_chunks(transactional_ids, READS_AT_ONCE):
+        transactions = await values(map(engine.transactions.get, chunk))
+        for transactional_id, transaction in zip(chunk, transactions, strict=True):
+            if isinstance(transaction, Transaction) and transaction.is_open:
+                now_ms = engine.transactions.now_ms(transactional_id)
+                ages_s.append(transaction.open_ms(now_ms) / 1000)
+    return ages_s
