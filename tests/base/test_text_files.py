@@ -12,7 +12,7 @@ import pytest
 
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.text_files import as_utf8, env_value, password_in, without_quotes
-from redbroker.broker.http.login import password_hashes, token_digests
+from redbroker.broker.http.login_files import parse_password_hashes, parse_token_digests
 from redbroker.cli.config import _load
 from redbroker.operations.config_files import read_file
 from redbroker.schemas.protobuf import BLOCKS
@@ -100,6 +100,6 @@ def test_each_kind_of_setting_and_each_other_reader(value: str) -> None:
     kinds = {(each.type, each.split, each.then, each.pattern): each for each in Settings.model_fields.values()}
     for read in (*(each.parse for each in kinds.values()), env_value, LOGIN.search, BLOCKS.findall):
         at_once(read, value)
-    for read in (password_in, password_hashes, token_digests):
+    for read in (password_in, parse_password_hashes, parse_token_digests):
         at_once(read, value.encode())
     at_once(json_text, value, "Avro")

@@ -100,6 +100,6 @@ async def test_clients_renew_their_logins_under_load(valkey: Any) -> None:
     async with login_required(valkey.url, super_users="alice", connections_max_reauth_ms=2_000) as server:
         await server.engine.topics.create("orders", 1, {})
         await asyncio.to_thread(use, server)
-        logins = sum(server.metrics.api("SaslHandshake").by_error.values())
+        logins = sum(server.metrics.get_request_stats("SaslHandshake").by_error.values())
         assert logins >= server.metrics.connections_accepted + 4
         assert "session_expired" not in server.metrics.connections_closed

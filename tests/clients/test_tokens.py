@@ -74,7 +74,7 @@ async def test_clients_renew_their_tokens_under_load(valkey: Any, issuer: Issuer
             asyncio.to_thread(exchange, "kafka-python", token, "kafka-python", LOAD_S),
             asyncio.to_thread(exchange, "aiokafka", token, "aiokafka", LOAD_S),
         ) == ["", "", ""]
-        logins = sum(server.metrics.api("SaslHandshake").by_error.values())
+        logins = sum(server.metrics.get_request_stats("SaslHandshake").by_error.values())
         assert logins >= server.metrics.connections_accepted + 3
         assert server.metrics.connections_closed["session_expired"] >= 2
         assert server.broker.audit.counts["login_failed"] == 0

@@ -116,7 +116,7 @@ def _is_busy(app: RedBroker) -> bool:
 
 def _count(worker: Worker) -> None:
     """Count events that need slow or many clients, so that they have metrics."""
-    worker.metrics.closed("idle")
+    worker.metrics.count_closed("idle")
     worker.metrics.tls_handshakes["done"] = 1
     worker.metrics.topic("Orders").appended(1, 1)
     worker.broker.quotas.paused_s["produce"] = 1.0
