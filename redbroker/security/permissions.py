@@ -64,7 +64,7 @@ class Permission(enum.Enum):
 
         If possible, the message ends with the command that adds the permission.
         """
-        message = f"{principal} does not have the right {self}."
+        message = f"{principal} does not have the permission {self}."
         if len(name) > NAME_CHARACTERS_MAX or "*" in name:  # the command reads it as a prefix, or rejects it
             return message
         operation_name, type_name = (part.name.lower().replace("_", "-") for part in self.value)

@@ -180,13 +180,15 @@ def test_a_team_sees_nothing_of_others(shop: Teams) -> None:
     assert "b.mails" not in alice.error("queue describe a.mails")
     for line in ("describe {}", "jobs {}", "cancel {} x -y", "run {} x", "pause {}", "resume {}", "redrive {} -y"):
         there, missing = (alice.error(f"queue {line.format(name)}") for name in ("b.mails", "b.nothing"))
-        assert "User:alice does not have the right" in there and there == missing.replace("b.nothing", "b.mails")
+        assert "User:alice does not have the permission" in there and there == missing.replace("b.nothing", "b.mails")
 
 
 def test_each_right_opens_only_its_part(shop: Teams) -> None:
     def refused() -> dict[str, str]:
         lines = ("jobs b.mails", "cancel b.mails none -y", "run b.mails none", "resume b.mails")
-        found = {line.split()[0]: re.search(r"have the right (\w+ \w+)", carol(f"queue {line}").err) for line in lines}
+        found = {
+            line.split()[0]: re.search(r"have the permission (\w+ \w+)", carol(f"queue {line}").err) for line in lines
+        }
         return {command: right[1] for command, right in found.items() if right}
 
     admin = shop.user("admin")

@@ -76,7 +76,8 @@ class AppTopics:
                 declared = self._declared[name]
                 with contextlib.suppress(KafkaError):
                     await self._engine.topics.ensure(name, declared.new_partitions, declared.configs)
-            if "right Create" not in error.message:
+            # This process has built the message (`Permission.missing`), so the version of the worker does not matter.
+            if "permission Create" not in error.message:
                 raise
             message = f"A topic does not exist. If it is that of another team, they must create it. {error.message}"
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message) from None

@@ -33,7 +33,7 @@ def test_each_mechanism_logs_in_and_says_if_it_cannot(teams: Teams, mechanism: s
         name = () if mechanism == "OAUTHBEARER" else ("--user", "alice")
         return Commands(("--bootstrap-server", address, *name, *options))
 
-    assert "User:alice does not have the right Describe Topic" in alice(secret).error("consume b.x")
+    assert "User:alice does not have the permission Describe Topic" in alice(secret).error("consume b.x")
     wrong = alice("canary").error("topic list")
     assert "SASL_AUTHENTICATION_FAILED" in wrong and "canary" not in wrong
 

@@ -195,7 +195,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("line", REFUSED)
 def test_a_team_is_refused_elsewhere_with_the_right_that_it_lacks(shop: Teams, line: str) -> None:
-    assert f"User:alice does not have the right {REFUSED[line]}" in shop.user("alice").error(line)
+    assert f"User:alice does not have the permission {REFUSED[line]}" in shop.user("alice").error(line)
 
 
 def test_lists_have_only_what_a_team_may_see(shop: Teams) -> None:
@@ -233,7 +233,7 @@ def test_a_user_who_may_only_look_changes_nothing(shop: Teams) -> None:
         "user delete bob -y": "Alter Cluster",
         "acl remove bob -y": "Alter Cluster",
     }.items():
-        assert f"User:carol does not have the right {right}." in carol.error(line), line
+        assert f"User:carol does not have the permission {right}." in carol.error(line), line
     admin.out("topic delete b.done -y")
     admin.out("acl remove carol -y")
     admin.out("user delete carol -y")
@@ -288,7 +288,7 @@ def test_a_letter_for_the_topic_of_others_is_not_sent(shop: Teams) -> None:
     shop.bury("a.letters", "a.mail", 150)
     result = alice("dlq resend a.letters --all -y")
     assert (result.code, result.out) == (1, "resent 150 records: 150 to a.mail\n")
-    assert "1 record not sent" in result.err and "User:alice does not have the right" in result.err
+    assert "1 record not sent" in result.err and "User:alice does not have the permission" in result.err
     assert {"topic": "a.letters", "waiting": 1, "resent": 150} in shop.redis.json("dlq list")
     assert sorted(alice("consume a.mail").lines) == sorted(f"v{number}" for number in range(150))
 

@@ -182,7 +182,7 @@ def test_letters_are_not_sent_to_topics_that_the_visitor_may_not_write(guarded: 
     guarded.run(lambda connection: allow(connection, "orders.dlq", ResourceType.TOPIC, Operation.READ))
     wait_until(lambda: as_alice(guarded, "GET", "/dead-letters/orders.dlq").status_code == 200)
     sent = as_alice(guarded, "POST", "/dead-letters/orders.dlq/resend", {"letter-0:1": "on"}).text
-    assert "1 letter not sent: User:alice does not have the right Write Topic." in sent
+    assert "1 letter not sent: User:alice does not have the permission Write Topic." in sent
     assert not guarded.run(orders)
 
 
