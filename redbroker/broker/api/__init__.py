@@ -14,9 +14,9 @@ like this:
     async def delete_groups(request: Any, ctx: RequestContext) -> Any: ...
 
     @API.on_error
-    def error_response(request: Any, error: KafkaError, version: int) -> Any: ...
+    def build_error_response(request: Any, error: KafkaError, version: int) -> Any: ...
 
-If the response to a failed request is only an error code and a message, a module needs no `error_response`.
+If the response to a failed request is only an error code and a message, a module needs no `build_error_response`.
 `redbroker.wire.schema` describes the field tables. Field names are Kafka's, in snake_case.
 """
 
@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api_index import INDEX
-from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.admin import format_error_message
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.security.permissions import Permission
 from redbroker.wire import schema
@@ -51,7 +51,7 @@ ErrorFields = tuple[tuple[str, Any], ...]
 APIS: dict[int, Api] = {}
 """Every API whose module is imported, by its key."""
 
-NEVER = 1 << 15  # the first flexible version of an API that has none
+NEVER_FLEXIBLE = 1 << 15  # the first flexible version of an API that has none
 
 
 class Codec(NamedTuple):
@@ -67,13 +67,13 @@ class Api:
 
     * `low` and `high`: the implemented versions. `advertised`: the range in ApiVersions. It may begin lower, because
       some clients use the lowest version to detect features.
-    * `request_permission`: dispatch requires this right before it calls the handler. `resource_field`: the field of the
-      request with the name of the resource. Without it, the resource is the cluster.
+    * `request_permission`: dispatch requires this permission before it calls the handler. `resource_field`: the field
+      of the request with the name of the resource. Without it, the resource is the cluster.
     * `resource_permissions`: the handler requires these for each resource.
     * `delayable`: a request may wait for an event (Fetch, JoinGroup, SyncGroup). It is cancelled if its client
       disconnects. Requests of other APIs always run to their end.
     * `pipelined`: a request begins before the responses to earlier requests of this API are sent (Produce).
-    * `coordinator`: `plain_error` returns the codes that clients of a coordinator understand.
+    * `coordinator`: the default error response has the codes that clients of a coordinator understand.
     * `bulk`: requests contain records, which are not decoded.
     * `fallback`: the version of the response if the request's version is not implemented. Without it, the
       connection is closed. `plain_header`: flexible versions have the response header v0. Both: only ApiVersions.
@@ -127,7 +127,7 @@ class Api:
         self.name = name
         self.low, self.high = span(versions)
         self.advertised = span(advertised) if advertised else (self.low, self.high)
-        self.flexible = int(flexible.rstrip("+")) if flexible else NEVER
+        self.flexible = int(flexible.rstrip("+")) if flexible else NEVER_FLEXIBLE
         self.request = schema.parse(request, f"{name}Request")
         self.response = schema.parse(response, f"{name}Response")
         self.request_permission = request_permission
@@ -136,12 +136,14 @@ class Api:
         self.delayable = delayable
         self.pipelined = pipelined
         self.bulk = carries_records(self.request)
-        self.error_fields = error_fields(self.response)
+        self.error_fields = find_error_fields(self.response)
         self.fallback = fallback
         self.plain_header = plain_header
         self.coordinator = coordinator
         self.handler: Handler | None = None
-        self.error_response: ErrorResponse | None = self.plain_error if hasattr(self.Response, "error_code") else None
+        self.error_response: ErrorResponse | None = None
+        if hasattr(self.Response, "error_code"):
+            self.error_response = self.build_default_error_response
         self.doc = ""
         self._codecs: dict[int, Codec] = {}
 
@@ -161,35 +163,38 @@ class Api:
             raise ValueError(f"Two modules claim API key {self.key}: {APIS[self.key].name} and {self.name}.")
         self.handler = handler
         module = sys.modules.get(handler.__module__)
-        self.doc = ((module and module.__doc__) or "").strip().split("\n")[0]
+        module_doc = module.__doc__ if module else None
+        self.doc = (module_doc or "").strip().split("\n")[0]
         APIS[self.key] = self
         return handler
 
     def on_error(self, function: E) -> E:
         """Register `error_response(request, error, version)`, which returns the response if a request fails.
 
-        It replaces `plain_error`. It may return None if the client expects no response (acks=0).
+        It replaces `build_default_error_response`. It may return None if the client expects no response (acks=0).
         """
         self.error_response = function
         return function
 
-    def plain_error(self, request: Any, error: KafkaError, version: int) -> Any:
+    def build_default_error_response(self, request: Any, error: KafkaError, version: int) -> Any:
         """Return a response that has only the `error_code`, and the `error_message` if it has this field."""
-        response = self.Response(error_code=coordinator_error(error) if self.coordinator else error.code)
+        code = coordinator_error(error) if self.coordinator else error.code
+        response = self.Response(error_code=code)
         if hasattr(response, "error_message"):
-            response.error_message = short_message(error)
+            response.error_message = format_error_message(error)
         return response
 
     def codec(self, version: int) -> Codec:
-        """Return the request decoder and the response encoder of one implemented version."""
+        """Return the request decoder and the response encoder of one implemented version. Compile them on first use."""
         codec = self._codecs.get(version)
         if codec is None:
             flexible = version >= self.flexible
-            codec = self._codecs[version] = Codec(
+            codec = Codec(
                 schema.decoder(self.request, version, flexible),
                 schema.encoder(self.response, version, flexible),
                 flexible,
             )
+            self._codecs[version] = codec
         return codec
 
 
@@ -204,23 +209,25 @@ def carries_records(struct: schema.Struct) -> bool:
     )
 
 
-ERROR_CODES = frozenset({"error_code", "partition_error_code"})
+ERROR_FIELD_NAMES = frozenset({"error_code", "partition_error_code"})
 """The names of errors in responses. `topic_config_error_code` is none: the topic was created."""
 
 
-def error_fields(struct: schema.Struct) -> ErrorFields:
+def find_error_fields(struct: schema.Struct) -> ErrorFields:
     """Return the fields with error codes in the struct and in its lists of structs."""
     fields: list[tuple[str, Any]] = []
     for field in struct.fields:
-        if field.name in ERROR_CODES:
+        if field.name in ERROR_FIELD_NAMES:
             fields.append((field.name, ()))
-        elif field.struct is not None and field.array and (nested := error_fields(field.struct)):
-            fields.append((field.name, nested))
+        elif field.struct is not None and field.array:
+            nested_fields = find_error_fields(field.struct)
+            if nested_fields:
+                fields.append((field.name, nested_fields))
     return tuple(fields)
 
 
 def span(versions: str) -> tuple[int, int]:
-    """Return (0, 2) for `"0-2"`, and (3, 3) for `"3"`."""
+    """Return the lowest and the highest version of a range: (0, 2) for `"0-2"`, and (3, 3) for `"3"`."""
     low, _, high = versions.partition("-")
     return int(low), int(high or low)
 

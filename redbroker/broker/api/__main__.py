@@ -11,12 +11,12 @@ These are the APIs that a worker implements. `make docs` generates the tables fr
 
 - **versions**: in brackets are those that ApiVersions advertises, if they differ. Some clients use the lowest one to
   detect features, so there are a few that do not work.
-- **right**: what an ACL must allow, as in Kafka. An API with several permissions requires each of them for the resources of
-  its type.
+- **permission**: what an ACL must allow, as in Kafka. An API with several permissions requires each of them for the
+  resources of its type.
 - The keys from 21058 on are RedBroker's own, for [commands](../internals/decisions/0033-commands-with-a-login.md)
   and for [queues](../guides/queues.md). Other clients do not see them.
 
-| key | API | versions | right | description |
+| key | API | versions | permission | description |
 |---|---|---|---|---|
 """
 MISSING_HEAD = """
@@ -81,26 +81,28 @@ INDEX: Mapping[int, Entry] = {
 
 def table() -> str:
     """Return the generated part of docs/reference/protocol.md."""
-    present = "".join(row(api) for _, api in sorted(load().items()))
-    return HEAD + present + MISSING_HEAD + "".join(f"| {names} | {reason} |\n" for names, reason in MISSING.items())
+    api_rows = "".join(format_row(api) for _, api in sorted(load().items()))
+    missing_rows = "".join(f"| {names} | {reason} |\n" for names, reason in MISSING.items())
+    return HEAD + api_rows + MISSING_HEAD + missing_rows
 
 
 def index() -> str:
     """Return the source of redbroker/broker/api_index.py."""
-    entries = [
-        f'    {key}: Entry("{api.handler.__module__.rpartition(".")[2]}", {api.advertised[0]}, {api.advertised[1]}),\n'
-        for key, api in sorted(load().items())
-    ]
-    return INDEX_HEAD + "".join(entries) + "}\n"
+    lines = []
+    for key, api in sorted(load().items()):
+        module_name = api.handler.__module__.rpartition(".")[2]
+        low, high = api.advertised
+        lines.append(f'    {key}: Entry("{module_name}", {low}, {high}),\n')
+    return INDEX_HEAD + "".join(lines) + "}\n"
 
 
-def row(api: Api) -> str:
+def format_row(api: Api) -> str:
     """Return the row of one API. The first line of its module's docstring is the description."""
-    versions = written((api.low, api.high))
-    advertised = written(api.advertised)
-    permissions = (
-        [api.request_permission, *api.resource_permissions] if api.request_permission else api.resource_permissions
-    )
+    versions = format_version_range((api.low, api.high))
+    advertised = format_version_range(api.advertised)
+    permissions = list(api.resource_permissions)
+    if api.request_permission:
+        permissions.insert(0, api.request_permission)
     cells = [
         api.key,
         api.name,
@@ -111,9 +113,9 @@ def row(api: Api) -> str:
     return f"| {' | '.join(map(str, cells))} |\n"
 
 
-def written(span: tuple[int, int]) -> str:
+def format_version_range(version_range: tuple[int, int]) -> str:
     """Return `0-4`, or `3` for a single version."""
-    low, high = span
+    low, high = version_range
     return str(low) if low == high else f"{low}-{high}"
 
 

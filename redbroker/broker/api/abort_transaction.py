@@ -1,7 +1,7 @@
 """AbortTransaction: Aborts one transaction of a transactional id. Kafka does not have this API.
 
-InitProducerId aborts with the same right. But it would also abort a later transaction, which a person has not seen, and
-the audit log could not say that a person did it. `transaction` is the number in the report
+InitProducerId aborts with the same permission. But it would also abort a later transaction, which a person has not
+seen, and the audit log could not say that a person did it. `transaction` is the number in the report
 `transaction.abortable`.
 """
 
@@ -35,4 +35,6 @@ API = api(
 
 @API
 async def abort_transaction(request: Any, ctx: RequestContext) -> Any:
-    return API.Response(aborted=await ctx.cluster.abort_transaction(request.transactional_id, request.transaction))
+    """Abort the transaction with the number in the request, and return whether that has happened."""
+    aborted = await ctx.cluster.abort_transaction(request.transactional_id, request.transaction)
+    return API.Response(aborted=aborted)

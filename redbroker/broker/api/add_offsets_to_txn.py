@@ -10,7 +10,7 @@ from typing import Any
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.transaction_errors import transaction_error
+from redbroker.broker.requests.transaction_errors import translate_transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.transaction import ProducerEpoch
 from redbroker.security.permissions import Permission
@@ -38,14 +38,17 @@ API = api(
 
 @API
 async def add_offsets_to_txn(request: Any, ctx: RequestContext) -> Any:
+    """Add the group to the producer's transaction. The connection remembers this transaction for EndTxn."""
     ctx.require(Permission.READ_GROUP, request.group_id)
     check_group_id(request.group_id)
-    name = request.transactional_id
+    transactional_id = request.transactional_id
     producer = ProducerEpoch(request.producer_id, request.producer_epoch)
-    ctx.connection.know_transaction(name, await ctx.engine.transactions.add(name, producer, groups=[request.group_id]))
+    transaction_number = await ctx.engine.transactions.add(transactional_id, producer, groups=[request.group_id])
+    ctx.connection.know_transaction(transactional_id, transaction_number)
     return API.Response()
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return API.Response(error_code=transaction_error(error, API.name, version))
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return API.Response(error_code=translate_transaction_error(error, API.name, version))

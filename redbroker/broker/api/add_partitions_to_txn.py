@@ -15,8 +15,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics, with_partition
-from redbroker.broker.requests.transaction_errors import transaction_error
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics
+from redbroker.broker.requests.transaction_errors import translate_transaction_error
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import ONGOING, ProducerEpoch
 from redbroker.security.permissions import Permission
@@ -70,88 +70,100 @@ BATCHED_SINCE = 4
 
 @API
 async def add_partitions_to_txn(request: Any, ctx: RequestContext) -> Any:
+    """Add partitions to the transaction of a producer, or from v4 on to several transactions, one after the other."""
     if ctx.version >= BATCHED_SINCE:
         ctx.require(Permission.CLUSTER_ACTION_CLUSTER)
-        return Response(
-            results_by_transaction=[
-                TransactionResult(
-                    each.transactional_id,
-                    await add(
-                        each.transactional_id,
-                        each.producer_id,
-                        each.producer_epoch,
-                        each.topics,
-                        ctx,
-                        verify_only=each.verify_only,
-                    ),
-                )
-                for each in request.transactions
-            ]
-        )
-    name = request.v3_and_below_transactional_id
-    ctx.require(Permission.WRITE_TRANSACTIONAL_ID, name)
-    results = await add(
-        name, request.v3_and_below_producer_id, request.v3_and_below_producer_epoch, request.v3_and_below_topics, ctx
-    )
-    return Response(results_by_topic_v3_and_below=results)
+        transaction_results = []
+        for transaction in request.transactions:
+            producer = ProducerEpoch(transaction.producer_id, transaction.producer_epoch)
+            topic_results = await add_to_transaction(
+                transaction.transactional_id, producer, transaction.topics, ctx, verify_only=transaction.verify_only
+            )
+            transaction_results.append(TransactionResult(transaction.transactional_id, topic_results))
+        return Response(results_by_transaction=transaction_results)
+    transactional_id = request.v3_and_below_transactional_id
+    ctx.require(Permission.WRITE_TRANSACTIONAL_ID, transactional_id)
+    producer = ProducerEpoch(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
+    topic_results = await add_to_transaction(transactional_id, producer, request.v3_and_below_topics, ctx)
+    return Response(results_by_topic_v3_and_below=topic_results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
     if version >= BATCHED_SINCE:
         return Response(error_code=error.code)
-    code = transaction_error(error, API.name, version)
-    return Response(results_by_topic_v3_and_below=failed(request.v3_and_below_topics, code))
+    code = translate_transaction_error(error, API.name, version)
+    return Response(results_by_topic_v3_and_below=build_topic_results(request.v3_and_below_topics, code))
 
 
-def failed(topics: Sequence[Any], code: ErrorCode) -> list[Any]:
-    """Return the same error for every partition."""
-    return [TopicResult(each.name, [PartitionResult(index, code) for index in each.partitions]) for each in topics]
+def build_topic_results(requested_topics: Sequence[Any], code: ErrorCode) -> list[Any]:
+    """Return a result for each topic, in which every partition has this error code."""
+    topic_results = []
+    for topic in requested_topics:
+        results = [PartitionResult(index, code) for index in topic.partitions]
+        topic_results.append(TopicResult(topic.name, results))
+    return topic_results
 
 
-async def add(
-    name: str, producer_id: int, epoch: int, wanted: Sequence[Any], ctx: RequestContext, *, verify_only: bool = False
+async def add_to_transaction(
+    transactional_id: str,
+    producer: ProducerEpoch,
+    requested_topics: Sequence[Any],
+    ctx: RequestContext,
+    *,
+    verify_only: bool = False,
 ) -> list[Any]:
-    """Add partitions to one transaction, or only check them. Return the result of each."""
-    results = failed(wanted, ErrorCode.NONE)
+    """Add partitions to one transaction, and return the result of each topic. If one is rejected, none is added.
+
+    With `verify_only`, only check that they are in the transaction.
+    """
+    topic_results = build_topic_results(requested_topics, ErrorCode.NONE)
+    # From v4 on, the client is a broker, whose permission on the cluster includes all topics.
     permission = None if ctx.version >= BATCHED_SINCE else Permission.WRITE_TOPIC
-    topics = await find_topics(ctx, permission, [each.name for each in wanted])
-    partitions = []
-    for found, topic_result in zip(topics, results, strict=True):
+    topics = await find_topics(ctx, permission, [topic.name for topic in requested_topics])
+    valid_partitions = []
+    partition_results = []
+    for topic_or_error, topic_result in zip(topics, topic_results, strict=True):
         for result in topic_result.results_by_partition:
-            if isinstance(topic := with_partition(found, result.partition_index), ErrorCode):
+            partition_results.append(result)
+            topic = check_partition(topic_or_error, result.partition_index)
+            if isinstance(topic, ErrorCode):
                 result.partition_error_code = topic
             else:
-                partitions.append((topic, result.partition_index))
-    everything = [result for each in results for result in each.results_by_partition]
-    if len(partitions) < len(everything):
-        for result in everything:
-            result.partition_error_code = result.partition_error_code or ErrorCode.OPERATION_NOT_ATTEMPTED
-        return results
-    producer = ProducerEpoch(producer_id, epoch)
+                valid_partitions.append((topic, result.partition_index))
+    if len(valid_partitions) < len(partition_results):
+        for result in partition_results:
+            if not result.partition_error_code:
+                result.partition_error_code = ErrorCode.OPERATION_NOT_ATTEMPTED
+        return topic_results
     try:
         if verify_only:
-            await verify(name, producer, partitions, everything, ctx)
+            await verify_partitions(transactional_id, producer, valid_partitions, partition_results, ctx)
         else:
-            ctx.connection.know_transaction(name, await ctx.engine.transactions.add(name, producer, partitions))
+            transaction_number = await ctx.engine.transactions.add(transactional_id, producer, valid_partitions)
+            ctx.connection.know_transaction(transactional_id, transaction_number)
     except KafkaError as error:
-        return failed(wanted, transaction_error(error, API.name, ctx.version))
-    return results
+        return build_topic_results(requested_topics, translate_transaction_error(error, API.name, ctx.version))
+    return topic_results
 
 
-async def verify(
-    name: str,
+async def verify_partitions(
+    transactional_id: str,
     producer: ProducerEpoch,
     partitions: Sequence[tuple[Topic, int]],
     results: Sequence[Any],
     ctx: RequestContext,
 ) -> None:
-    """Set an error for each partition that is not in the open transaction."""
-    known = await ctx.engine.transactions.get(name)
-    if known is None or known.producer.id != producer.id:
+    """Set TRANSACTION_ABORTABLE in the result of each partition that is not in the open transaction.
+
+    Raise KafkaError if the transactional id does not belong to this producer and epoch.
+    """
+    transaction = await ctx.engine.transactions.get(transactional_id)
+    if transaction is None or transaction.producer.id != producer.id:
         raise KafkaError(ErrorCode.INVALID_PRODUCER_ID_MAPPING)
-    if known.producer != producer:
+    if transaction.producer != producer:
         raise KafkaError(ErrorCode.PRODUCER_FENCED)
-    for (topic, number), result in zip(partitions, results, strict=True):
-        if known.state != ONGOING or (topic.hex.decode(), number) not in known.partitions:
+    for (topic, partition_index), result in zip(partitions, results, strict=True):
+        if transaction.state != ONGOING or (topic.hex.decode(), partition_index) not in transaction.partitions:
             result.partition_error_code = ErrorCode.TRANSACTION_ABORTABLE

@@ -47,48 +47,54 @@ API = api(
 )
 Response = API.Response
 Result = API.response.struct("entries")
-Entity = API.response.struct("entries.entity")
+EntityPart = API.response.struct("entries.entity")
 
 
 @API
 async def alter_client_quotas(request: Any, ctx: RequestContext) -> Any:
+    """Store the changes of all valid entries together, and return one result for each entity."""
     changes: Changes = {}
     results: dict[frozenset[tuple[str, str | None]], Any] = {}
     for entry in request.entries:
-        names = {each.entity_type: each.entity_name for each in entry.entity}
-        key = frozenset(names.items())
+        names_by_type = {part.entity_type: part.entity_name for part in entry.entity}
+        entity_key = frozenset(names_by_type.items())
         try:
-            if key in results:
+            if entity_key in results:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains this entity more than once.")
-            results[key] = Result(entity=entities(names))
-            changes |= changes_of(names, entry.ops)
+            results[entity_key] = Result(entity=build_entity(names_by_type))
+            changes |= parse_changes(names_by_type, entry.ops)
         except KafkaError as error:
-            results[key] = rejected(names, error)
+            results[entity_key] = build_error_result(names_by_type, error)
     if changes and not request.validate_only:
         await ctx.cluster.security.change(quotas=pack_quotas(changes))
     return Response(entries=list(results.values()))
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    named = [{each.entity_type: each.entity_name for each in entry.entity} for entry in request.entries]
-    return Response(entries=[rejected(names, error) for names in named])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    results = []
+    for entry in request.entries:
+        names_by_type = {part.entity_type: part.entity_name for part in entry.entity}
+        results.append(build_error_result(names_by_type, error))
+    return Response(entries=results)
 
 
-def changes_of(names: dict[str, str | None], operations: Any) -> Changes:
+def parse_changes(names_by_type: dict[str, str | None], operations: Any) -> Changes:
     """Return the changed quotas of one entity; None removes one. Raise INVALID_REQUEST if one of them is not valid."""
-    entity = entity_of(names)
-    if len({each.key for each in operations}) < len(operations):
+    entity = entity_of(names_by_type)
+    if len({operation.key for operation in operations}) < len(operations):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains a quota of this entity more than once.")
-    for each in operations:
-        if not each.remove:
-            check_quota(entity, each.key, each.value)
-    return {(entity, each.key): None if each.remove else each.value for each in operations}
+    for operation in operations:
+        if not operation.remove:
+            check_quota(entity, operation.key, operation.value)
+    return {(entity, operation.key): None if operation.remove else operation.value for operation in operations}
 
 
-def entities(names: dict[str, str | None]) -> list[Any]:
-    return [Entity(kind, name) for kind, name in in_kafka_order(names)]
+def build_entity(names_by_type: dict[str, str | None]) -> list[Any]:
+    """Return an entity as the response contains it: the list of its types and names, in Kafka's order."""
+    return [EntityPart(entity_type, name) for entity_type, name in in_kafka_order(names_by_type)]
 
 
-def rejected(names: dict[str, str | None], error: KafkaError) -> Any:
-    return Result(error_code=error.code, error_message=error.message, entity=entities(names))
+def build_error_result(names_by_type: dict[str, str | None], error: KafkaError) -> Any:
+    return Result(error_code=error.code, error_message=error.message, entity=build_entity(names_by_type))

@@ -18,14 +18,14 @@ from typing import Any
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.config_resources import (
-    ALTER_PERMISSIONS,
-    Changes,
-    Current,
-    alter,
-    altered,
-    required_value,
+from redbroker.broker.requests.config_changes import (
+    ConfigChanges,
+    CurrentConfigs,
+    alter_resources,
+    build_alter_response,
+    require_value,
 )
+from redbroker.broker.requests.config_resources import ALTER_PERMISSIONS
 from redbroker.settings.kafka_configs.tables import OWN_DYNAMIC
 
 API = api(
@@ -56,24 +56,32 @@ API = api(
 
 @API
 async def alter_configs(request: Any, ctx: RequestContext) -> Any:
-    return await alter(request, API.response, replace_all, ctx)
+    """Replace the configs of each resource, and return its error, if any."""
+    return await alter_resources(request, API.response, plan_replacement, ctx)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return altered(request, API.response, [error] * len(request.resources))
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return build_alter_response(request, API.response, [error] * len(request.resources))
 
 
-def replace_all(resource: Any, current: Current) -> Changes:
-    """Set the configs in the request, and unset all others.
+def plan_replacement(resource: Any, current: CurrentConfigs) -> ConfigChanges:
+    """Return the changes that set the configs in the request, and unset all others.
 
     Clients may write back what they read. Therefore a broker's read-only configs are ignored if they do not change.
+    Those that are only dynamic in RedBroker (`OWN_DYNAMIC`) are never unset.
     """
-    wanted = {entry.name: required_value(entry.value, entry.name) for entry in resource.configs}
-    changed = {name: value for name, value in wanted.items() if not is_unchanged_constant(name, value, current)}
-    return Changes(changed, [name for name in current.own if name not in changed and name not in OWN_DYNAMIC])
+    requested = {entry.name: require_value(entry.value, entry.name) for entry in resource.configs}
+    to_set = {name: value for name, value in requested.items() if not is_unchanged_read_only(name, value, current)}
+    to_unset = [name for name in current.overrides if name not in to_set and name not in OWN_DYNAMIC]
+    return ConfigChanges(to_set, to_unset)
 
 
-def is_unchanged_constant(name: str, value: str, current: Current) -> bool:
-    config = current.table.get(name)
-    return config is not None and (not config.dynamic or name in OWN_DYNAMIC) and value == current.value(name)
+def is_unchanged_read_only(name: str, value: str, current: CurrentConfigs) -> bool:
+    """Return True if the config is read-only in Kafka, and already has this value."""
+    definition = current.definitions.get(name)
+    if definition is None:
+        return False
+    is_read_only_in_kafka = not definition.dynamic or name in OWN_DYNAMIC
+    return is_read_only_in_kafka and value == current.get_value(name)

@@ -13,7 +13,9 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import check_replicas, in_turns, invalid_assignment, refresh_topics, short_message
+from redbroker.broker.requests.admin import format_error_message, refresh_topics
+from redbroker.broker.requests.pacing import iterate_in_turns
+from redbroker.broker.requests.replica_assignments import build_assignment_error, check_replicas
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -54,50 +56,55 @@ MESSAGES_MAX = 1_000
 
 @API
 async def alter_partition_reassignments(request: Any, ctx: RequestContext) -> Any:
+    """Return for each partition whether it already has the requested replicas. Nothing is ever moved."""
     await refresh_topics(ctx)
     await ctx.broker.copies.refresh()
     response = Response(allow_replication_factor_change=request.allow_replication_factor_change)
-    errors = 0
-    async for topic in in_turns(request.topics):
+    error_count = 0
+    async for topic in iterate_in_turns(request.topics):
         results = []
-        async for wanted in in_turns(topic.partitions):
-            result = PartitionResult(wanted.partition_index)
+        async for reassignment in iterate_in_turns(topic.partitions):
+            result = PartitionResult(reassignment.partition_index)
             try:
-                check(topic.name, wanted, request.allow_replication_factor_change, ctx)
+                check_reassignment(topic.name, reassignment, request.allow_replication_factor_change, ctx)
             except KafkaError as error:
-                errors += 1
+                error_count += 1
                 result.error_code = error.code
-                result.error_message = short_message(error) if errors <= MESSAGES_MAX else None
+                result.error_message = format_error_message(error) if error_count <= MESSAGES_MAX else None
             results.append(result)
         response.responses.append(TopicResult(topic.name, results))
     return response
 
 
-def check(name: str, wanted: Any, factor_may_change: bool, ctx: RequestContext) -> None:
-    """Raise KafkaError unless the partition has the wanted replicas."""
-    topic = ctx.engine.topics.get(name)
-    index = wanted.partition_index
+def check_reassignment(topic_name: str, reassignment: Any, factor_may_change: bool, ctx: RequestContext) -> None:
+    """Raise KafkaError unless the partition already has exactly the requested replicas."""
+    topic = ctx.engine.topics.get(topic_name)
+    index = reassignment.partition_index
     workers = ctx.engine.workers
     if topic is None or not 0 <= index < topic.partitions:
-        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The partition {name[:249]}-{index} does not exist.")
-    if wanted.replicas is None:
+        message = f"The partition {topic_name[:249]}-{index} does not exist."
+        raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
+    if reassignment.replicas is None:
         raise KafkaError(ErrorCode.NO_REASSIGNMENT_IN_PROGRESS, "No partition reassignment is in progress.")
-    current = ctx.broker.copies.of(topic, index, workers.leader(name, index, ctx.session.listener).node_id).all
-    check_replicas(wanted.replicas, {*current, *(worker.node_id for worker in workers.live())})
-    if not factor_may_change and len(wanted.replicas) != len(current):
-        message = f"The replication factor would change from {len(current)} to {len(wanted.replicas)}."
+    leader = workers.leader(topic_name, index, ctx.session.listener)
+    current_replicas = ctx.broker.copies.of(topic, index, leader.node_id).all
+    live_node_ids = {worker.node_id for worker in workers.live()}
+    check_replicas(reassignment.replicas, {*current_replicas, *live_node_ids})
+    if not factor_may_change and len(reassignment.replicas) != len(current_replicas):
+        message = f"The replication factor would change from {len(current_replicas)} to {len(reassignment.replicas)}."
         raise KafkaError(ErrorCode.INVALID_REPLICATION_FACTOR, message)
-    if list(wanted.replicas) != current:
-        raise invalid_assignment(
-            f"The replicas stay {current}: every worker serves every partition, and Redis has the copies; fix: to"
-            " spread the load, start or stop workers. For more copies, add replicas to Redis."
+    if list(reassignment.replicas) != current_replicas:
+        raise build_assignment_error(
+            f"The replicas stay {current_replicas}: every worker serves every partition, and Redis has the copies;"
+            " fix: to spread the load, start or stop workers. For more copies, add replicas to Redis."
         )
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    results = [
-        TopicResult(topic.name, [PartitionResult(each.partition_index, error.code) for each in topic.partitions])
-        for topic in request.topics
-    ]
-    return Response(error_code=error.code, error_message=short_message(error), responses=results)
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    topic_results = []
+    for topic in request.topics:
+        results = [PartitionResult(partition.partition_index, error.code) for partition in topic.partitions]
+        topic_results.append(TopicResult(topic.name, results))
+    return Response(error_code=error.code, error_message=format_error_message(error), responses=topic_results)

@@ -15,8 +15,9 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import in_turns, refresh_topics
+from redbroker.broker.requests.admin import refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
+from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -51,41 +52,49 @@ NAME_LENGTH_MAX = 215
 
 @API
 async def alter_replica_log_dirs(request: Any, ctx: RequestContext) -> Any:
+    """Return for each partition whether this worker already has it in the requested directory. Nothing is moved."""
     await refresh_topics(ctx)
-    only = log_dir(ctx.settings)
+    only_directory = log_dir(ctx.settings)
     codes: dict[str, dict[int, ErrorCode]] = defaultdict(dict)
-    async for path, name, index in in_turns(moves(request)):
-        codes[name][index] = partition_error(name, index, path == only, ctx)
-    return response(codes)
+    async for path, topic_name, index in iterate_in_turns(iterate_moves(request)):
+        codes[topic_name][index] = check_move(topic_name, index, ctx, directory_exists=path == only_directory)
+    return build_response(codes)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
     codes: dict[str, dict[int, ErrorCode]] = defaultdict(dict)
-    for _, name, index in moves(request):
-        codes[name][index] = error.code
-    return response(codes)
+    for _, topic_name, index in iterate_moves(request):
+        codes[topic_name][index] = error.code
+    return build_response(codes)
 
 
-def moves(request: Any) -> Iterator[tuple[str, str, int]]:
-    """Yield the directory, the topic and the number of each partition."""
-    return ((to.path, topic.name, index) for to in request.dirs for topic in to.topics for index in topic.partitions)
+def iterate_moves(request: Any) -> Iterator[tuple[str, str, int]]:
+    """Yield the target directory, the topic name and the index of each partition in the request."""
+    for directory in request.dirs:
+        for topic in directory.topics:
+            for index in topic.partitions:
+                yield directory.path, topic.name, index
 
 
-def partition_error(name: str, index: int, directory_exists: bool, ctx: RequestContext) -> ErrorCode:
-    if len(name) + len(f"-{index}") > NAME_LENGTH_MAX:
+def check_move(topic_name: str, index: int, ctx: RequestContext, *, directory_exists: bool) -> ErrorCode:
+    """Return NONE if the directory exists and this worker leads the partition, and otherwise Kafka's error code."""
+    if len(topic_name) + len(f"-{index}") > NAME_LENGTH_MAX:
         return ErrorCode.INVALID_TOPIC_EXCEPTION
     if not directory_exists:
         return ErrorCode.LOG_DIR_NOT_FOUND
-    topic = ctx.engine.topics.get(name)
+    topic = ctx.engine.topics.get(topic_name)
     if topic is None or not 0 <= index < topic.partitions:
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    leads = ctx.engine.workers.leader(name, index).node_id == ctx.broker.node_id
-    return ErrorCode.NONE if leads else ErrorCode.REPLICA_NOT_AVAILABLE
+    is_leader = ctx.engine.workers.leader(topic_name, index).node_id == ctx.broker.node_id
+    return ErrorCode.NONE if is_leader else ErrorCode.REPLICA_NOT_AVAILABLE
 
 
-def response(codes: dict[str, dict[int, ErrorCode]]) -> Any:
-    """Return the response with these errors, by topic and partition."""
-    return Response(
-        results=[TopicResult(name, [PartitionResult(*each) for each in found.items()]) for name, found in codes.items()]
-    )
+def build_response(codes: dict[str, dict[int, ErrorCode]]) -> Any:
+    """Return the response with these error codes, which are given by topic name and partition."""
+    topic_results = []
+    for topic_name, codes_by_partition in codes.items():
+        results = [PartitionResult(index, code) for index, code in codes_by_partition.items()]
+        topic_results.append(TopicResult(topic_name, results))
+    return Response(results=topic_results)

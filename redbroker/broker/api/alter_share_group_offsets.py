@@ -14,9 +14,9 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.groups import require_group_type
-from redbroker.broker.requests.topic_lookup import find_topics, with_partition
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
@@ -59,32 +59,39 @@ PartitionResult = API.response.struct("responses.partitions")
 
 @API
 async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
+    """Set the start offsets of a share group in all partitions that exist, and return the error of each partition."""
     require_group_type(ctx, "share")
     check_group_id(request.group_id)
     response = Response()
     offsets: dict[tuple[Topic, int], int] = {}
-    results: dict[tuple[Topic, int], list[Any]] = {}
-    topics = await find_topics(ctx, Permission.READ_TOPIC, [each.topic_name for each in request.topics])
-    for wanted, topic in zip(request.topics, topics, strict=True):
-        found = TopicResult(wanted.topic_name)
-        response.responses.append(found)
-        if not isinstance(topic, ErrorCode):
-            found.topic_id = topic.id
-        for each in wanted.partitions:
-            result = PartitionResult(each.partition_index)
-            found.partitions.append(result)
-            if isinstance(known := with_partition(topic, each.partition_index), ErrorCode):
-                fail(result, KafkaError(known))
+    results_by_partition: dict[tuple[Topic, int], list[Any]] = {}  # a partition may occur more than once
+    topics = await find_topics(ctx, Permission.READ_TOPIC, [topic.topic_name for topic in request.topics])
+    for requested_topic, topic_or_error in zip(request.topics, topics, strict=True):
+        topic_result = TopicResult(requested_topic.topic_name)
+        response.responses.append(topic_result)
+        if not isinstance(topic_or_error, ErrorCode):
+            topic_result.topic_id = topic_or_error.id
+        for requested_partition in requested_topic.partitions:
+            index = requested_partition.partition_index
+            result = PartitionResult(index)
+            topic_result.partitions.append(result)
+            topic = check_partition(topic_or_error, index)
+            if isinstance(topic, ErrorCode):
+                set_error(result, KafkaError(topic))
             else:
-                offsets[known, each.partition_index] = each.start_offset
-                results.setdefault((known, each.partition_index), []).append(result)
-    errors = await ctx.cluster.move_share_offsets(request.group_id, offsets) if offsets else []
+                offsets[topic, index] = requested_partition.start_offset
+                results_by_partition.setdefault((topic, index), []).append(result)
+    if not offsets:
+        return response
+    errors = await ctx.cluster.move_share_offsets(request.group_id, offsets)
     for partition, error in zip(offsets, errors, strict=True):
         if error:
-            for result in results[partition]:
-                fail(result, error)
+            for result in results_by_partition[partition]:
+                set_error(result, error)
     return response
 
 
-def fail(result: Any, error: KafkaError) -> None:
-    result.error_code, result.error_message = coordinator_error(error), short_message(error)
+def set_error(result: Any, error: KafkaError) -> None:
+    """Write an error into the result of one partition."""
+    result.error_code = coordinator_error(error)
+    result.error_message = format_error_message(error)

@@ -1,7 +1,7 @@
 """AlterUserScramCredentials: Creates, changes and deletes users (KIP-554).
 
 * The client salts and hashes the password. The worker derives two keys from the result, and stores only these.
-* Only a super user may change a super user. Kafka allows it to each client with the right Alter on the cluster.
+* Only a super user may change a super user. Kafka allows it to each client with the permission Alter on the cluster.
 * A request that names a user twice does not change this user, even if it names different mechanisms, as in Kafka.
 """
 
@@ -52,30 +52,39 @@ Fields = dict[str, str | None]
 
 @API
 async def alter_user_scram_credentials(request: Any, ctx: RequestContext) -> Any:
+    """Store the changes of all users without an error together, and return one result for each user."""
     security = ctx.engine.security
     await security.load()
-    changes: dict[str, Fields] = {}
-    errors: dict[str, KafkaError] = {}
-    entries = [(deletion, True) for deletion in request.deletions] + [(each, False) for each in request.upsertions]
-    for entry, deletes in entries:
-        if entry.name in errors:
+    changes_by_user: dict[str, Fields] = {}
+    errors_by_user: dict[str, KafkaError] = {}
+    entries = [(entry, "delete") for entry in request.deletions]
+    entries += [(entry, "upsert") for entry in request.upsertions]
+    for entry, action in entries:
+        if entry.name in errors_by_user:
             continue
         try:
-            if changes.pop(entry.name, None):
+            if entry.name in changes_by_user:
+                del changes_by_user[entry.name]
                 raise KafkaError(ErrorCode.DUPLICATE_RESOURCE, "A request can change each user only once.")
-            mechanism = mechanism_of(entry, ctx)
-            changes[entry.name] = deletion(security.users, mechanism, entry) if deletes else upsertion(mechanism, entry)
+            mechanism = check_entry(entry, ctx)
+            if action == "delete":
+                changes_by_user[entry.name] = plan_deletion(security.users, mechanism, entry)
+            else:
+                changes_by_user[entry.name] = plan_upsertion(mechanism, entry)
         except KafkaError as error:
-            errors[entry.name] = error
-    if changes:
-        await ctx.cluster.security.change(
-            users={field: value for each in changes.values() for field, value in each.items()}
-        )
-    return Response(results=[Result(user=name) for name in changes] + [rejected(*each) for each in errors.items()])
+            errors_by_user[entry.name] = error
+    if changes_by_user:
+        changed_fields: Fields = {}
+        for user_fields in changes_by_user.values():
+            changed_fields |= user_fields
+        await ctx.cluster.security.change(users=changed_fields)
+    results = [Result(user=name) for name in changes_by_user]
+    results += [build_error_result(name, error) for name, error in errors_by_user.items()]
+    return Response(results=results)
 
 
-def mechanism_of(entry: Any, ctx: RequestContext) -> Mechanism:
-    """Return the mechanism of an entry. Raise KafkaError if the client may not change this user."""
+def check_entry(entry: Any, ctx: RequestContext) -> Mechanism:
+    """Return the mechanism of an entry. Raise KafkaError if it is invalid, or the client may not change this user."""
     if not entry.name:
         raise KafkaError(ErrorCode.UNACCEPTABLE_CREDENTIAL, name_problem(entry.name))
     if entry.mechanism not in list(Mechanism):
@@ -85,16 +94,16 @@ def mechanism_of(entry: Any, ctx: RequestContext) -> Mechanism:
     return Mechanism(entry.mechanism)
 
 
-def deletion(users: Users, mechanism: Mechanism, entry: Any) -> Fields:
-    """Return the fields of a deletion."""
+def plan_deletion(users: Users, mechanism: Mechanism, entry: Any) -> Fields:
+    """Return the change that deletes a user's password for a mechanism. Raise KafkaError if there is none."""
     field = field_of(mechanism, entry.name)
     if field not in users:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"The user has no password for {mechanism.sasl_name}.")
     return {field: None}
 
 
-def upsertion(mechanism: Mechanism, entry: Any) -> Fields:
-    """Return the fields of a new or changed user."""
+def plan_upsertion(mechanism: Mechanism, entry: Any) -> Fields:
+    """Return the change that stores a user's new credential. Raise UNACCEPTABLE_CREDENTIAL if it is invalid."""
     problem = name_problem(entry.name)
     if not ITERATIONS_MIN <= entry.iterations <= ITERATIONS_MAX:
         problem = f"The iterations must be between {ITERATIONS_MIN} and {ITERATIONS_MAX}."
@@ -102,17 +111,19 @@ def upsertion(mechanism: Mechanism, entry: Any) -> Fields:
         problem = "The salt or the salted password has a wrong length."
     if problem:
         raise KafkaError(ErrorCode.UNACCEPTABLE_CREDENTIAL, problem)
-    salted = bytes(entry.salted_password)
+    salted_password = bytes(entry.salted_password)
     salt = bytes(entry.salt)
-    return {field_of(mechanism, entry.name): from_salted_password(mechanism, salted, entry.iterations, salt).pack()}
+    credential = from_salted_password(mechanism, salted_password, entry.iterations, salt)
+    return {field_of(mechanism, entry.name): credential.pack()}
 
 
-def rejected(name: str, error: KafkaError) -> Any:
+def build_error_result(name: str, error: KafkaError) -> Any:
     """Return the result of a user that is not changed."""
     return Result(user=name, error_code=error.code, error_message=error.message)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
     names = dict.fromkeys(entry.name for entry in (*request.deletions, *request.upsertions))
-    return Response(results=[rejected(name, error) for name in names])
+    return Response(results=[build_error_result(name, error) for name in names])

@@ -63,34 +63,39 @@ Finalized = API.response.struct("finalized_features")
 ZERO_LEVEL_SINCE = 4
 
 OWN_KEYS = 21_058
+"""The first key of RedBroker's own APIs. It is "RB" in ASCII."""
 OWN_SOFTWARE = "redbroker"
-"""The first key of RedBroker's own APIs, which is "RB" in ASCII, and the client that uses them."""
+"""The name of the client software that uses RedBroker's own APIs."""
 UNKNOWN_NODE = -1
 SOFTWARE_SINCE = 3
-SOFTWARE = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")  # Kafka's own pattern
+SOFTWARE_PATTERN = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")  # Kafka's own pattern
 
 
-def key_table(*, own: bool = False) -> list[Any]:
-    """Return the advertised versions of every API of Kafka, and with `own` also of RedBroker."""
-    return [Key(key, each.low, each.high) for key, each in INDEX.items() if own or key < OWN_KEYS]
+def list_api_keys(*, include_own_apis: bool = False) -> list[Any]:
+    """Return the advertised versions of every API of Kafka, and with `include_own_apis` also of RedBroker."""
+    return [Key(key, entry.low, entry.high) for key, entry in INDEX.items() if include_own_apis or key < OWN_KEYS]
 
 
 @functools.cache
-def encoded(version: int, levels: Levels, own: bool) -> bytes:
+def encode_response(version: int, levels: Levels, include_own_apis: bool) -> bytes:
     """Return the encoded response. It is cached for each version and level of features."""
     body: list[Any] = []
-    API.codec(version).encode(Response(api_keys=key_table(own=own), **features(version, levels)), body.append)
+    api_keys = list_api_keys(include_own_apis=include_own_apis)
+    response = Response(api_keys=api_keys, **build_feature_fields(version, levels))
+    API.codec(version).encode(response, body.append)
     return b"".join(body)
 
 
-def features(version: int, levels: Levels) -> dict[str, Any]:
-    """Return the response's fields about features.
+def build_feature_fields(version: int, levels: Levels) -> dict[str, Any]:
+    """Return the response's fields about features. `levels` are those that all workers support.
 
-    Clients use the response with the highest epoch. So it grows with each level.
+    Clients use the response with the highest epoch. So the epoch is the sum of the levels, and grows with each.
     """
-    lowest = 0 if version >= ZERO_LEVEL_SINCE else 1
+    lowest_level = 0 if version >= ZERO_LEVEL_SINCE else 1
     return {
-        "supported_features": [Supported(name=name, min_version=lowest, max_version=level) for name, level in FEATURES],
+        "supported_features": [
+            Supported(name=name, min_version=lowest_level, max_version=level) for name, level in FEATURES
+        ],
         "finalized_features_epoch": sum(level for _, level in levels),
         "finalized_features": [
             Finalized(name=name, min_version_level=level, max_version_level=level) for name, level in levels if level
@@ -100,13 +105,15 @@ def features(version: int, levels: Levels) -> dict[str, Any]:
 
 @API
 async def api_versions(request: Any, ctx: RequestContext) -> bytes:
+    """Check the client's software name and the node that it expects, and return the response, already encoded."""
     if ctx.version >= SOFTWARE_SINCE:
-        for text in (request.client_software_name, request.client_software_version):
-            if not SOFTWARE.fullmatch(text):
+        for value in (request.client_software_name, request.client_software_version):
+            if not SOFTWARE_PATTERN.fullmatch(value):
                 raise KafkaError(ErrorCode.INVALID_REQUEST, "The client software name or version is malformed.")
     check_destination(request.cluster_id, request.node_id, ctx)
     levels = ctx.engine.workers.levels()
-    return encoded(ctx.version, levels, request.client_software_name == OWN_SOFTWARE)
+    is_own_client = request.client_software_name == OWN_SOFTWARE
+    return encode_response(ctx.version, levels, include_own_apis=is_own_client)
 
 
 def check_destination(cluster_id: str | None, node_id: int, ctx: RequestContext) -> None:
@@ -115,16 +122,17 @@ def check_destination(cluster_id: str | None, node_id: int, ctx: RequestContext)
         return
     if cluster_id is None or node_id == UNKNOWN_NODE:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The cluster id and the node id must both be set, or neither.")
-    actual = ctx.broker.node_id
-    if cluster_id != ctx.engine.cluster_id or actual not in (node_id, UNKNOWN_NODE):
+    actual_node_id = ctx.broker.node_id
+    if cluster_id != ctx.engine.cluster_id or actual_node_id not in (node_id, UNKNOWN_NODE):
         raise KafkaError(
             ErrorCode.REBOOTSTRAP_REQUIRED,
             f"The client expects node {node_id} of cluster {cluster_id[:100]!r} at this address, but this is node"
-            f" {actual} of cluster {ctx.engine.cluster_id!r}.",
+            f" {actual_node_id} of cluster {ctx.engine.cluster_id!r}.",
         )
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    keys = key_table() if error.code is ErrorCode.UNSUPPORTED_VERSION else []
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the error. With UNSUPPORTED_VERSION, also list the supported versions, so that the client can retry."""
+    keys = list_api_keys() if error.code is ErrorCode.UNSUPPORTED_VERSION else []
     return Response(error_code=error.code, api_keys=keys)

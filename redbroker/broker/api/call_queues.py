@@ -1,7 +1,7 @@
 """CallQueues: Delays, schedules, cancels and ends jobs of the SDK, and has their results. Kafka does not have this API.
 
 * `Calls` in `redbroker/jobs/store.py` lists the calls, with their arguments and limits. Another one is
-  UNSUPPORTED_VERSION. `broker/requests/queue_calls.py` has the permissions of each.
+  UNSUPPORTED_VERSION. `broker/requests/queue_permissions.py` has the permissions of each.
 * The calls of a request run at the same time. Each has its own error, and none waits for an event.
 * Those that can read much take turns. When they have used the bytes or the time of a request, the others do not begin.
   They are THROTTLING_QUOTA_EXCEEDED, and the client sends them again.
@@ -22,8 +22,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.quotas import Timed
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.queue_calls import LOADING, run
+from redbroker.broker.requests.admin import format_error_message
+from redbroker.broker.requests.queue_calls import LOADING_CALLS, run_call
 from redbroker.engine.log.log import values
 from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, JSON_BYTES_MAX
 from redbroker.security.permissions import ERRORS, Permission
@@ -62,41 +62,52 @@ API = api(
 )
 Result = API.response.struct("results")
 
-FEW = ("read", "acknowledge", "copied")
-FEW_AT_ONCE = 8
+LIMITED_CALLS = ("read", "acknowledge", "copied")
+LIMITED_AT_ONCE = 8
+"""So many of the `LIMITED_CALLS` of one request run at the same time."""
 RESPONSE_BYTES = 4 << 20
+"""When the results have more bytes, no further call begins that has waited for its turn."""
 TURNS_S = 0.1
+"""Calls that wait for their turn can begin for so long after the first of them."""
 
 
 @API
 async def call_queues(request: Any, ctx: RequestContext) -> Any:
-    if len(request.calls) > CALLS_MAX or sum(len(each.arguments) for each in request.calls) > JSON_BYTES_MAX:
+    """Run the calls of a request concurrently, and return the result or the error of each, in their order."""
+    if len(request.calls) > CALLS_MAX or sum(len(call.arguments) for call in request.calls) > JSON_BYTES_MAX:
         limits = f"{CALLS_MAX} calls, with {JSON_BYTES_MAX:,} bytes of arguments"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
-    turns = dict.fromkeys(LOADING, asyncio.Semaphore(1)) | dict.fromkeys(FEW, asyncio.Semaphore(FEW_AT_ONCE))
+    # Calls that can read much take turns. All calls of one group share one semaphore.
+    semaphores = dict.fromkeys(LOADING_CALLS, asyncio.Semaphore(1))
+    semaphores |= dict.fromkeys(LIMITED_CALLS, asyncio.Semaphore(LIMITED_AT_ONCE))
     quotas = ctx.broker.quotas
-    nbytes = 0
-    end_s = math.inf
-    is_over_quota = any(each.call in CONSUMING for each in request.calls) and quotas.exceeded(CONSUMER_BYTES, ctx)
+    response_bytes = 0
+    deadline_s = math.inf
+    has_consuming_call = any(call.call in CONSUMING for call in request.calls)
+    is_over_quota = has_consuming_call and quotas.exceeded(CONSUMER_BYTES, ctx)
 
-    async def result(call: Any) -> Any:
-        nonlocal nbytes, end_s
-        async with turns.get(call.call) or nullcontext():
-            if call.call in turns:
-                if nbytes > RESPONSE_BYTES or monotonic() > end_s or (is_over_quota and call.call in CONSUMING):
+    async def run_in_turn(call: Any) -> Any:
+        """Run one call and return its `Result`. A call that takes turns is rejected if a limit is used up by then."""
+        nonlocal response_bytes, deadline_s
+        async with semaphores.get(call.call) or nullcontext():
+            if call.call in semaphores:
+                is_request_used_up = response_bytes > RESPONSE_BYTES or monotonic() > deadline_s
+                if is_request_used_up or (is_over_quota and call.call in CONSUMING):
                     return Result(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
-                end_s = min(end_s, monotonic() + TURNS_S)
-            timed = Timed(running := run(call, ctx))  # dispatch measures only the task of the request
+                deadline_s = min(deadline_s, monotonic() + TURNS_S)
+            running_call = run_call(call, ctx)
+            timed_call = Timed(running_call)  # dispatch measures only the task of the request
             try:
-                json = await (timed if quotas.active else running)
+                json = await (timed_call if quotas.active else running_call)
             except KafkaError as error:
-                if error.code in ERRORS.values():
+                if error.code in ERRORS.values():  # the client lacks a permission
                     ctx.slow_down()
-                return Result(error.code, short_message(error))
+                return Result(error.code, format_error_message(error))
             finally:
                 if quotas.active:
-                    quotas.use(REQUEST_TIME, timed.seconds * 100, ctx)
-            nbytes += len(json)
+                    quotas.use(REQUEST_TIME, timed_call.seconds * 100, ctx)  # this quota is in percent of a second
+            response_bytes += len(json)
             return Result(json=json)
 
-    return API.Response(results=await values(map(result, request.calls)))
+    results = await values(map(run_in_turn, request.calls))
+    return API.Response(results=results)

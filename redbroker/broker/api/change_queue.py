@@ -15,8 +15,8 @@ from redbroker.admin.queues import PERMISSIONS, permissions_for
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.queue_calls import require
-from redbroker.broker.requests.queue_quotas import turn
+from redbroker.broker.requests.queue_permissions import require_queue_permissions
+from redbroker.broker.requests.queue_quotas import take_turn
 from redbroker.engine.loads import count_load
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
@@ -45,16 +45,21 @@ API = api(
     """,
 )
 QUOTAS = {"cancel": CONSUMER_BYTES, "empty": CONSUMER_BYTES, "run": PRODUCER_BYTES}
+"""The changes that load jobs, and the quota for which these count."""
 
 
 @API
 async def change_queue(request: Any, ctx: RequestContext) -> Any:
+    """Check the permissions, wait for a turn if the change loads jobs, make the change, and return its outcome."""
     if request.change not in PERMISSIONS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
     await ctx.engine.topics.reload()
     for permission, name in permissions_for(request.change, request.queue, ctx.engine.topics.all()):
         ctx.require(permission, name)
-    async with turn(request.change, QUOTAS[request.change], ctx) if request.change in QUOTAS else nullcontext():
-        require(ctx, PERMISSIONS[request.change], request.queue)  # also after the wait
+    quota = QUOTAS.get(request.change)
+    turn = take_turn(request.change, quota, ctx) if quota else nullcontext()
+    async with turn:
+        require_queue_permissions(ctx, PERMISSIONS[request.change], request.queue)  # also after the wait
         count_load(len(request.job))
-        return API.Response(outcome=await ctx.cluster.change_queue(request.queue, request.change, request.job))
+        outcome = await ctx.cluster.change_queue(request.queue, request.change, request.job)
+        return API.Response(outcome=outcome)

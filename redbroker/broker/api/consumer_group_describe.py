@@ -15,7 +15,12 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.group_descriptions import assignment_of, error_response, groups_response, require_group
+from redbroker.broker.requests.group_descriptions import (
+    build_assignment,
+    build_describe_error_response,
+    build_describe_response,
+    require_group,
+)
 from redbroker.machines.assignors import NONE
 from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.security.permissions import Permission
@@ -63,7 +68,7 @@ API = api(
             authorized_operations      i32    0+  =-2147483648
     """,
 )
-Described = API.response.struct("groups")
+GroupEntry = API.response.struct("groups")
 Member = API.response.struct("groups.members")
 
 CLASSIC_MEMBER = 0
@@ -72,47 +77,48 @@ CONSUMER_MEMBER = 1
 
 @API
 async def consumer_group_describe(request: Any, ctx: RequestContext) -> Any:
-    return await groups_response(request, API.response, ctx, described_group, nbytes)
+    return await build_describe_response(request, API.response, ctx, describe_group, estimate_bytes)
 
 
-API.on_error(partial(error_response, API.response))
+API.on_error(partial(build_describe_error_response, API.response))
 
 
-def described_group(name: str, group: ConsumerGroup, ctx: RequestContext) -> Any:
+def describe_group(name: str, group: ConsumerGroup, ctx: RequestContext) -> Any:
+    """Return the entry of a group. Raise KafkaError if it is no consumer group, or the client may not see a topic."""
     require_group(name, group, "consumer", ctx)
-    topic_names = {known.id: topic for topic, known in group.topics.items()}
-    return Described(
+    topic_names = {topic.id: topic_name for topic_name, topic in group.topics.items()}
+    members = []
+    for member in group.members.values():
+        target = group.target.get(member.id, NONE)
+        member_entry = Member(
+            member_id=member.id,
+            instance_id=member.instance_id,
+            rack_id=member.rack_id,
+            member_epoch=member.epoch,
+            client_id=member.client_id,
+            client_host=f"/{member.client_host}",
+            subscribed_topic_names=list(member.topics),
+            subscribed_topic_regex=member.pattern or None,
+            assignment=build_assignment(API.response, "groups.members.assignment", member.assigned, topic_names),
+            target_assignment=build_assignment(API.response, "groups.members.target_assignment", target, topic_names),
+            member_type=CLASSIC_MEMBER if member.classic else CONSUMER_MEMBER,
+        )
+        members.append(member_entry)
+    return GroupEntry(
         group_id=name,
         group_state=group.state,
         group_epoch=group.epoch,
         assignment_epoch=group.target_epoch,
         assignor_name=group.assignor,
-        members=[
-            Member(
-                member_id=member.id,
-                instance_id=member.instance_id,
-                rack_id=member.rack_id,
-                member_epoch=member.epoch,
-                client_id=member.client_id,
-                client_host=f"/{member.client_host}",
-                subscribed_topic_names=list(member.topics),
-                subscribed_topic_regex=member.pattern or None,
-                assignment=assignment_of(API.response, "groups.members.assignment", member.assigned, topic_names),
-                target_assignment=assignment_of(
-                    API.response, "groups.members.target_assignment", group.target.get(member.id, NONE), topic_names
-                ),
-                member_type=CLASSIC_MEMBER if member.classic else CONSUMER_MEMBER,
-            )
-            for member in group.members.values()
-        ],
+        members=members,
     )
 
 
-def nbytes(described: Any) -> int:
+def estimate_bytes(entry: Any) -> int:
     """Return the approximate size of a group in the response."""
-    total = 100
-    for member in described.members:
-        total += 200 + sum(10 + len(name) for name in member.subscribed_topic_names)
+    total_bytes = 100
+    for member in entry.members:
+        total_bytes += 200 + sum(10 + len(name) for name in member.subscribed_topic_names)
         for assignment in (member.assignment, member.target_assignment):
-            total += sum(30 + 4 * len(each.partitions) for each in assignment.topic_partitions)
-    return total
+            total_bytes += sum(30 + 4 * len(topic.partitions) for topic in assignment.topic_partitions)
+    return total_bytes

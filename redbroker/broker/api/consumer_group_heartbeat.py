@@ -23,8 +23,8 @@ from uuid import uuid4
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.group_descriptions import assignment_of
-from redbroker.broker.requests.groups import invalid_ids
+from redbroker.broker.requests.group_descriptions import build_assignment
+from redbroker.broker.requests.groups import find_id_problem
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.security.permissions import Permission
@@ -73,32 +73,35 @@ CLIENT_CREATES_ID_SINCE = 1
 
 @API
 async def consumer_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
+    """Check the heartbeat and apply it to the group. Return the member's epoch, and its partitions if it needs them."""
     for name in request.subscribed_topic_names or ():
         ctx.require(Permission.DESCRIBE_TOPIC, name)
-    if message := invalid_field(request, ctx.version, ctx.settings):
+    if message := find_field_problem(request, ctx.version, ctx.settings):
         raise KafkaError(ErrorCode.INVALID_REQUEST, message)
-    result = await ctx.engine.groups.consumer_heartbeat(request.group_id, event_of(request, ctx))
+    event = build_heartbeat_event(request, ctx)
+    result = await ctx.engine.groups.consumer_heartbeat(request.group_id, event)
+    group_settings = ctx.engine.groups.settings_of(request.group_id)
     return Response(
-        member_id=response_member_id(result.member_id, result.member_epoch, ctx.version),
+        member_id=choose_response_member_id(result.member_id, result.member_epoch, ctx.version),
         member_epoch=result.member_epoch,
-        heartbeat_interval_ms=interval_ms(ctx.engine.groups.settings_of(request.group_id), result.reconciled),
-        assignment=None if result.assigned is None else assignment_of(API.response, "assignment", result.assigned),
+        heartbeat_interval_ms=choose_interval_ms(group_settings, result.reconciled),
+        assignment=None if result.assigned is None else build_assignment(API.response, "assignment", result.assigned),
     )
 
 
-def invalid_field(request: Any, version: int, settings: Settings) -> str | None:
+def find_field_problem(request: Any, version: int, settings: Settings) -> str | None:
     """Return an error message if a field of the request is invalid."""
-    epoch = request.member_epoch
-    if message := invalid_ids(request):
+    is_joining = request.member_epoch == 0
+    if message := find_id_problem(request):
         return message
-    if not request.member_id and (version >= CLIENT_CREATES_ID_SINCE or epoch != 0):
+    if not request.member_id and (version >= CLIENT_CREATES_ID_SINCE or not is_joining):
         return "The member id is missing."
     if sum(map(len, request.subscribed_topic_names or ())) > settings.group_member_bytes_max:
         return "The topic names exceed group_member_bytes_max."
-    return invalid_join(request) if epoch == 0 else None
+    return find_join_problem(request) if is_joining else None
 
 
-def invalid_join(request: Any) -> str | None:
+def find_join_problem(request: Any) -> str | None:
     """Return an error message if the request of a new member is incomplete."""
     if request.rebalance_timeout_ms < 0:
         return "A member that joins must set the rebalance timeout."
@@ -109,41 +112,45 @@ def invalid_join(request: Any) -> str | None:
     return None
 
 
-def event_of(request: Any, ctx: RequestContext) -> ConsumerHeartbeat:
+def build_heartbeat_event(request: Any, ctx: RequestContext) -> ConsumerHeartbeat:
     """Return the event for the group's state machine."""
-    names = request.subscribed_topic_names
-    owned = request.topic_partitions
+    topic_names = request.subscribed_topic_names
+    owned_partitions = request.topic_partitions
     return ConsumerHeartbeat(
         member_id=request.member_id or str(uuid4()),
         member_epoch=request.member_epoch,
         instance_id=request.instance_id,
         rack_id=request.rack_id,
         rebalance_timeout_ms=request.rebalance_timeout_ms,
-        topics=None if names is None else tuple(names),
+        topics=None if topic_names is None else tuple(topic_names),
         pattern=request.subscribed_topic_regex,
         assignor=request.server_assignor,
-        owned=None if owned is None else owned_partitions(owned),
+        owned=None if owned_partitions is None else parse_owned_partitions(owned_partitions),
         client_id=ctx.client_id or "",
         client_host=ctx.session.host,
         principal=ctx.session.principal if ctx.broker.authorizer.rules is not None else "",
     )
 
 
-def owned_partitions(topic_partitions: Any) -> Partitions:
-    return frozenset((each.topic_id.hex, number) for each in topic_partitions for number in each.partitions)
+def parse_owned_partitions(topic_partitions: Any) -> Partitions:
+    """Return the partitions that a member reports, as pairs of a topic id in hex and a partition index."""
+    return frozenset((topic.topic_id.hex, index) for topic in topic_partitions for index in topic.partitions)
 
 
-def response_member_id(member_id: str, epoch: int, version: int) -> str | None:
+def choose_response_member_id(member_id: str, epoch: int, version: int) -> str | None:
     """Return the member's id, or None if the client created it and librdkafka would read it wrongly.
 
     librdkafka (at least until 2.16) reads the id up to the next zero byte, which should be the first byte of the epoch.
     In groups that were classic before, this byte may not be zero.
     """
-    return member_id if version < CLIENT_CREATES_ID_SINCE or 0 <= epoch < 1 << 24 else None
+    epoch_begins_with_zero_byte = 0 <= epoch < 1 << 24
+    if version < CLIENT_CREATES_ID_SINCE or epoch_begins_with_zero_byte:
+        return member_id
+    return None
 
 
-def interval_ms(settings: Settings, reconciled: bool) -> int:
-    """Return the time until the member's next heartbeat."""
+def choose_interval_ms(settings: Settings, reconciled: bool) -> int:
+    """Return the time until the member's next heartbeat. It is shorter while the member lacks its target partitions."""
     if reconciled:
         return settings.group_consumer_heartbeat_interval_ms
     return min(settings.group_consumer_settle_interval_ms, settings.group_consumer_heartbeat_interval_ms)

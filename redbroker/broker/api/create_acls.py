@@ -11,7 +11,7 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.api.describe_acls import current_rules
+from redbroker.broker.api.describe_acls import load_acl_rules
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.permissions import Permission
@@ -45,33 +45,42 @@ Result = API.response.struct("results")
 
 @API
 async def create_acls(request: Any, ctx: RequestContext) -> Any:
-    await current_rules(ctx)
-    acls = [parsed(each) for each in request.creations]
-    created = {each for each in acls if isinstance(each, AclBinding)}
-    await ctx.cluster.security.change(acls={acl.pack(): "" for acl in sorted(created)})
-    return Response(results=[Result() if isinstance(each, AclBinding) else rejected(each) for each in acls])
+    """Store all valid ACLs together, and return a result for each ACL of the request."""
+    await load_acl_rules(ctx)  # raises if ACLs are off
+    valid_acls = set()
+    results = []
+    for creation in request.creations:
+        acl = parse_acl(creation)
+        if isinstance(acl, AclBinding):
+            valid_acls.add(acl)
+            results.append(Result())
+        else:
+            results.append(build_error_result(acl))
+    await ctx.cluster.security.change(acls={acl.pack(): "" for acl in sorted(valid_acls)})
+    return Response(results=results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(results=[rejected(error) for _ in request.creations])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(results=[build_error_result(error) for _ in request.creations])
 
 
-def rejected(error: KafkaError) -> Any:
+def build_error_result(error: KafkaError) -> Any:
     return Result(error.code, error.message)
 
 
-def parsed(wanted: Any) -> AclBinding | KafkaError:
+def parse_acl(creation: Any) -> AclBinding | KafkaError:
     """Return the ACL of a request, or the error that rejects it."""
     try:
         acl = AclBinding(
-            ResourceType(wanted.resource_type),
-            PatternType(wanted.resource_pattern_type),
-            wanted.resource_name,
-            wanted.principal,
-            wanted.host,
-            Operation(wanted.operation),
-            PermissionType(wanted.permission_type),
+            resource_type=ResourceType(creation.resource_type),
+            pattern_type=PatternType(creation.resource_pattern_type),
+            name=creation.resource_name,
+            principal=creation.principal,
+            host=creation.host,
+            operation=Operation(creation.operation),
+            permission=PermissionType(creation.permission_type),
         )
         mistake = acl.mistake()
     except ValueError as error:  # for example: 99 is not a valid ResourceType

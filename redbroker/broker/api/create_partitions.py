@@ -15,15 +15,9 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import (
-    check_assignments,
-    existing_topic,
-    for_each,
-    invalid_assignment,
-    refresh_topics,
-    repeated,
-    short_message,
-)
+from redbroker.broker.requests.admin import find_duplicates, format_error_message, get_existing_topic, refresh_topics
+from redbroker.broker.requests.pacing import map_concurrently
+from redbroker.broker.requests.replica_assignments import build_assignment_error, check_assignments
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -56,46 +50,53 @@ QUOTA_ERROR_SINCE = 3
 
 @API
 async def create_partitions(request: Any, ctx: RequestContext) -> Any:
+    """Add partitions to the topics concurrently, and return one result for each distinct name."""
     await refresh_topics(ctx)
-    duplicates = repeated(topic.name for topic in request.topics)
+    duplicate_names = find_duplicates(topic.name for topic in request.topics)
 
-    async def create(wanted: Any) -> Any:
-        if wanted.name in duplicates:
+    async def grow_topic(requested_topic: Any) -> Any:
+        if requested_topic.name in duplicate_names:
             raise KafkaError(ErrorCode.INVALID_REQUEST, "Duplicate topic name.")
-        await add_partitions(wanted, request.validate_only, ctx)
-        return Result(name=wanted.name)
+        await add_partitions(requested_topic, request.validate_only, ctx)
+        return Result(name=requested_topic.name)
 
-    distinct = list({topic.name: topic for topic in request.topics}.values())
-    return Response(results=await for_each(distinct, create, rejected))
+    distinct_topics = list({topic.name: topic for topic in request.topics}.values())
+    results = await map_concurrently(distinct_topics, grow_topic, on_error=build_error_result)
+    return Response(results=results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(results=[rejected(topic, error) for topic in request.topics])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(results=[build_error_result(topic, error) for topic in request.topics])
 
 
-def rejected(wanted: Any, error: KafkaError) -> Any:
-    return Result(name=wanted.name, error_code=error.code, error_message=short_message(error))
+def build_error_result(requested_topic: Any, error: KafkaError) -> Any:
+    return Result(name=requested_topic.name, error_code=error.code, error_message=format_error_message(error))
 
 
-async def add_partitions(wanted: Any, validate_only: bool, ctx: RequestContext) -> None:
-    """Add partitions until the topic has `wanted.count` of them, or raise KafkaError."""
-    ctx.require(Permission.ALTER_TOPIC, wanted.name)
-    topic = existing_topic(ctx, wanted.name)
-    added = wanted.count - topic.partitions
-    if added == 0:
+async def add_partitions(requested_topic: Any, validate_only: bool, ctx: RequestContext) -> None:
+    """Add partitions until the topic has the requested count, or raise KafkaError. They count for the client's quota.
+
+    With `validate_only`, the topic does not change.
+    """
+    ctx.require(Permission.ALTER_TOPIC, requested_topic.name)
+    topic = get_existing_topic(ctx, requested_topic.name)
+    added_count = requested_topic.count - topic.partitions
+    if added_count == 0:
         raise KafkaError(ErrorCode.INVALID_PARTITIONS, f"Topic already has {topic.partitions} partition(s).")
-    if added < 0:
+    if added_count < 0:
         raise KafkaError(
             ErrorCode.INVALID_PARTITIONS,
             f"The topic {topic.name} currently has {topic.partitions} partition(s);"
-            f" {wanted.count} would not be an increase.",
+            f" {requested_topic.count} would not be an increase.",
         )
-    if wanted.assignments is not None:
-        if len(wanted.assignments) != added:
-            raise invalid_assignment(
-                f"The request adds {added} partition(s), but it contains {len(wanted.assignments)} assignment(s)."
+    if requested_topic.assignments is not None:
+        if len(requested_topic.assignments) != added_count:
+            raise build_assignment_error(
+                f"The request adds {added_count} partition(s),"
+                f" but it contains {len(requested_topic.assignments)} assignment(s)."
             )
-        check_assignments([assignment.broker_ids for assignment in wanted.assignments], ctx.engine.workers)
-    ctx.broker.quotas.change_partitions(added, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
-    await ctx.cluster.add_partitions(topic.name, wanted.count, validate_only=validate_only)
+        check_assignments([assignment.broker_ids for assignment in requested_topic.assignments], ctx.engine.workers)
+    ctx.broker.quotas.change_partitions(added_count, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
+    await ctx.cluster.add_partitions(topic.name, requested_topic.count, validate_only=validate_only)

@@ -20,16 +20,10 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import (
-    check_assignments,
-    for_each,
-    invalid_assignment,
-    refresh_topics,
-    refuse_internal,
-    repeated,
-    short_message,
-)
-from redbroker.broker.requests.config_resources import topic_configs
+from redbroker.broker.requests.admin import find_duplicates, format_error_message, refresh_topics, reject_internal_topic
+from redbroker.broker.requests.config_resources import describe_topic_configs
+from redbroker.broker.requests.pacing import map_concurrently
+from redbroker.broker.requests.replica_assignments import build_assignment_error, check_assignments
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
 
@@ -74,7 +68,7 @@ API = api(
 Response = API.Response
 Result = API.response.struct("topics")
 ResultConfig = API.response.struct("topics.configs")
-DEFAULT = -1
+USE_DEFAULT = -1
 QUOTA_ERROR_SINCE = 6
 USUAL_REPLICATION_FACTOR = 3
 """The replication factor that tools and tutorials use. It is always valid."""
@@ -82,62 +76,83 @@ USUAL_REPLICATION_FACTOR = 3
 
 @API
 async def create_topics(request: Any, ctx: RequestContext) -> Any:
+    """Create the topics concurrently, and return one result for each distinct name."""
     await refresh_topics(ctx)
-    duplicates = repeated(topic.name for topic in request.topics)
-    rejects = ctx.version >= QUOTA_ERROR_SINCE
+    duplicate_names = find_duplicates(topic.name for topic in request.topics)
+    rejects_over_quota = ctx.version >= QUOTA_ERROR_SINCE
 
-    async def create(wanted: Any) -> Any:
-        if wanted.name in duplicates:
+    async def create_and_describe(requested_topic: Any) -> Any:
+        if requested_topic.name in duplicate_names:
             raise KafkaError(ErrorCode.INVALID_REQUEST, "Duplicate topic name.")
-        return created(await create_topic(wanted, request.validate_only, ctx, rejects=rejects), ctx)
+        topic = await create_topic(
+            requested_topic, ctx, validate_only=request.validate_only, rejects_over_quota=rejects_over_quota
+        )
+        return build_success_result(topic, ctx)
 
-    distinct = list({topic.name: topic for topic in request.topics}.values())
-    return Response(topics=await for_each(distinct, create, rejected))
+    distinct_topics = list({topic.name: topic for topic in request.topics}.values())
+    results = await map_concurrently(distinct_topics, create_and_describe, on_error=build_error_result)
+    return Response(topics=results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(topics=[rejected(topic, error) for topic in request.topics])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(topics=[build_error_result(topic, error) for topic in request.topics])
 
 
-async def create_topic(wanted: Any, validate_only: bool, ctx: RequestContext, *, rejects: bool) -> Topic:
-    """Create a topic, or raise KafkaError. `rejects`: an exceeded quota is an error, and not only a delay."""
+async def create_topic(
+    requested_topic: Any, ctx: RequestContext, *, validate_only: bool, rejects_over_quota: bool
+) -> Topic:
+    """Create and return a topic, or raise KafkaError. With `validate_only`, nothing is stored.
+
+    Its partitions count for the client's quota. With `rejects_over_quota`, an exceeded quota is an error, and not only
+    a delay.
+    """
     if not ctx.allows(Permission.CREATE_CLUSTER, quiet=True):
-        ctx.require(Permission.CREATE_TOPIC, wanted.name)
-    if ctx.engine.topics.get(wanted.name):
-        raise KafkaError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{wanted.name}' already exists.")
-    refuse_internal(wanted.name, ErrorCode.INVALID_TOPIC_EXCEPTION, ctx)
-    configs = {entry.name: entry.value for entry in wanted.configs}
-    if unset := [name for name, value in configs.items() if value is None]:
-        raise KafkaError(ErrorCode.INVALID_CONFIG, f"Null value not supported for topic configs: {unset[0][:249]}")
-    partitions = assigned_partitions(wanted, ctx) if wanted.assignments else requested_partitions(wanted, ctx)
-    count = partitions or ctx.engine.settings.num_partitions
-    ctx.broker.quotas.change_partitions(count, ctx, rejects=rejects)
-    return await ctx.cluster.create_topic(wanted.name, partitions, configs, validate_only=validate_only)
+        ctx.require(Permission.CREATE_TOPIC, requested_topic.name)
+    if ctx.engine.topics.get(requested_topic.name):
+        raise KafkaError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{requested_topic.name}' already exists.")
+    reject_internal_topic(requested_topic.name, ErrorCode.INVALID_TOPIC_EXCEPTION, ctx)
+    configs = {entry.name: entry.value for entry in requested_topic.configs}
+    if null_names := [name for name, value in configs.items() if value is None]:
+        message = f"Null value not supported for topic configs: {null_names[0][:249]}"
+        raise KafkaError(ErrorCode.INVALID_CONFIG, message)
+    partitions: int | None  # None means the default
+    if requested_topic.assignments:
+        partitions = count_assigned_partitions(requested_topic, ctx)
+    else:
+        partitions = check_requested_counts(requested_topic, ctx)
+    effective_partitions = partitions or ctx.engine.settings.num_partitions
+    ctx.broker.quotas.change_partitions(effective_partitions, ctx, rejects=rejects_over_quota)
+    return await ctx.cluster.create_topic(requested_topic.name, partitions, configs, validate_only=validate_only)
 
 
-def assigned_partitions(wanted: Any, ctx: RequestContext) -> int:
-    """Return the number of partitions in a manual assignment."""
-    if wanted.replication_factor != DEFAULT or wanted.num_partitions != DEFAULT:
+def count_assigned_partitions(requested_topic: Any, ctx: RequestContext) -> int:
+    """Return the number of partitions in a manual assignment. Raise KafkaError if Kafka would reject it."""
+    if requested_topic.replication_factor != USE_DEFAULT or requested_topic.num_partitions != USE_DEFAULT:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
             "With a manual partition assignment, the replication factor and the number of partitions must be -1.",
         )
-    if {each.partition_index for each in wanted.assignments} != set(range(len(wanted.assignments))):
-        raise invalid_assignment("The assigned partitions must be 0, 1, 2 and so on, each of them once.")
-    check_assignments([each.broker_ids for each in wanted.assignments], ctx.engine.workers)
-    return len(wanted.assignments)
+    indexes = {assignment.partition_index for assignment in requested_topic.assignments}
+    if indexes != set(range(len(requested_topic.assignments))):
+        raise build_assignment_error("The assigned partitions must be 0, 1, 2 and so on, each of them once.")
+    check_assignments([assignment.broker_ids for assignment in requested_topic.assignments], ctx.engine.workers)
+    return len(requested_topic.assignments)
 
 
-def requested_partitions(wanted: Any, ctx: RequestContext) -> int | None:
-    """Return the requested number of partitions. None means the default."""
-    factor = wanted.replication_factor
-    if factor < DEFAULT or factor == 0:
+def check_requested_counts(requested_topic: Any, ctx: RequestContext) -> int | None:
+    """Return the requested number of partitions, or None for the default.
+
+    Raise KafkaError if this number or the replication factor is invalid.
+    """
+    factor = requested_topic.replication_factor
+    if factor < USE_DEFAULT or factor == 0:
         raise KafkaError(
             ErrorCode.INVALID_REPLICATION_FACTOR,
             "Replication factor must be larger than 0, or -1 to use the default value.",
         )
-    if wanted.num_partitions < DEFAULT or wanted.num_partitions == 0:
+    if requested_topic.num_partitions < USE_DEFAULT or requested_topic.num_partitions == 0:
         raise KafkaError(ErrorCode.INVALID_PARTITIONS, "Number of partitions was set to an invalid non-positive value.")
     copies = ctx.engine.durability.replication_factor
     factor_max = max(USUAL_REPLICATION_FACTOR, copies, len(ctx.engine.workers.live()))
@@ -146,10 +161,11 @@ def requested_partitions(wanted: Any, ctx: RequestContext) -> int | None:
             ErrorCode.INVALID_REPLICATION_FACTOR,
             f"Replication factor {factor} is not possible. Redis keeps {copies} copies. Use {factor_max} or less.",
         )
-    return None if wanted.num_partitions == DEFAULT else int(wanted.num_partitions)
+    return None if requested_topic.num_partitions == USE_DEFAULT else int(requested_topic.num_partitions)
 
 
-def created(topic: Topic, ctx: RequestContext) -> Any:
+def build_success_result(topic: Topic, ctx: RequestContext) -> Any:
+    """Return the result of a created topic. It has counts and configs only if the client may describe its configs."""
     result = Result(name=topic.name, topic_id=topic.id, error_message=None)
     if not ctx.allows(Permission.DESCRIBE_CONFIGS_TOPIC, topic.name, quiet=True):
         result.topic_config_error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
@@ -157,11 +173,11 @@ def created(topic: Topic, ctx: RequestContext) -> Any:
     result.num_partitions = topic.partitions
     result.replication_factor = ctx.engine.durability.replication_factor
     result.configs = [
-        ResultConfig(name=each.name, value=each.value, read_only=each.read_only, config_source=each.source)
-        for each in topic_configs(topic.configs, ctx)
+        ResultConfig(name=config.name, value=config.value, read_only=config.read_only, config_source=config.source)
+        for config in describe_topic_configs(topic.configs, ctx)
     ]
     return result
 
 
-def rejected(wanted: Any, error: KafkaError) -> Any:
-    return Result(name=wanted.name, error_code=error.code, error_message=short_message(error))
+def build_error_result(requested_topic: Any, error: KafkaError) -> Any:
+    return Result(name=requested_topic.name, error_code=error.code, error_message=format_error_message(error))

@@ -13,7 +13,7 @@ import anyio.lowlevel
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.api.describe_acls import current_rules, filter_of
+from redbroker.broker.api.describe_acls import load_acl_rules, parse_filter
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.acls import AclBinding
 from redbroker.security.permissions import Permission
@@ -53,9 +53,7 @@ API = api(
 )
 Response = API.Response
 Result = API.response.struct("filter_results")
-
-
-Removed = API.response.struct("filter_results.matching_acls")
+AclEntry = API.response.struct("filter_results.matching_acls")
 
 MATCHES_MAX = 100_000
 """The number of ACLs in the response, with repetitions."""
@@ -63,37 +61,43 @@ MATCHES_MAX = 100_000
 
 @API
 async def delete_acls(request: Any, ctx: RequestContext) -> Any:
-    acls = (await current_rules(ctx)).acls
+    """Remove the ACLs that the filters select, and return them by filter. If they are too many, raise instead."""
+    rules = await load_acl_rules(ctx)
+    acls = rules.acls
     results = []
-    matches = 0
-    removed: set[AclBinding] = set()
-    for each in request.filters:
-        wanted = filter_of(each)
-        if wanted is None:
-            results.append(rejected(KafkaError(ErrorCode.INVALID_REQUEST, "The filter contains an unknown number.")))
+    match_count = 0
+    acls_to_remove: set[AclBinding] = set()
+    for requested_filter in request.filters:
+        acl_filter = parse_filter(requested_filter)
+        if acl_filter is None:
+            error = KafkaError(ErrorCode.INVALID_REQUEST, "The filter contains an unknown number.")
+            results.append(build_error_result(error))
             continue
-        found = [acl for acl in acls if wanted.matches(acl)]
-        matches += len(found)
-        if matches > MATCHES_MAX:
+        matching_acls = [acl for acl in acls if acl_filter.matches(acl)]
+        match_count += len(matching_acls)
+        if match_count > MATCHES_MAX:
             raise KafkaError(ErrorCode.POLICY_VIOLATION, f"One request can remove at most {MATCHES_MAX} ACLs.")
-        removed.update(found)
-        results.append(Result(error_message=None, matching_acls=[removed_acl(acl) for acl in sorted(found)]))
+        acls_to_remove.update(matching_acls)
+        entries = [build_acl_entry(acl) for acl in sorted(matching_acls)]
+        results.append(Result(error_message=None, matching_acls=entries))
         await anyio.lowlevel.checkpoint()  # many filters and many ACLs would block the loop
-    await ctx.cluster.security.change(acls={acl.pack(): None for acl in sorted(removed)})
+    await ctx.cluster.security.change(acls={acl.pack(): None for acl in sorted(acls_to_remove)})
     return Response(filter_results=results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(filter_results=[rejected(error) for _ in request.filters])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(filter_results=[build_error_result(error) for _ in request.filters])
 
 
-def rejected(error: KafkaError) -> Any:
+def build_error_result(error: KafkaError) -> Any:
     return Result(error.code, error.message)
 
 
-def removed_acl(acl: AclBinding) -> Any:
-    return Removed(
+def build_acl_entry(acl: AclBinding) -> Any:
+    """Return a removed ACL as the response contains it."""
+    return AclEntry(
         error_message=None,
         resource_type=acl.resource_type,
         resource_name=acl.name,

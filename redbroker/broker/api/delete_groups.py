@@ -11,8 +11,8 @@ from typing import Any
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.groups import rejected_groups
+from redbroker.broker.requests.admin import format_error_message
+from redbroker.broker.requests.groups import find_rejected_groups
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.security.permissions import Permission
 
@@ -39,17 +39,22 @@ Result = API.response.struct("results")
 
 @API
 async def delete_groups(request: Any, ctx: RequestContext) -> Any:
+    """Delete the groups that the client may delete, and return one result for each distinct name."""
     names = list(dict.fromkeys(request.groups_names))
-    errors: dict[str, KafkaError | None] = {**(await rejected_groups(ctx, Permission.DELETE_GROUP, names))}
-    accepted = [name for name in names if name not in errors]
-    errors |= zip(accepted, await ctx.cluster.delete_groups(accepted), strict=True)
-    return Response(results=[result(name, errors[name]) for name in names])
+    errors: dict[str, KafkaError | None] = {}
+    errors |= await find_rejected_groups(ctx, Permission.DELETE_GROUP, names)
+    accepted_names = [name for name in names if name not in errors]
+    deletion_errors = await ctx.cluster.delete_groups(accepted_names)
+    errors |= zip(accepted_names, deletion_errors, strict=True)
+    return Response(results=[build_result(name, errors[name]) for name in names])
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(results=[result(name, error) for name in dict.fromkeys(request.groups_names)])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(results=[build_result(name, error) for name in dict.fromkeys(request.groups_names)])
 
 
-def result(name: str, error: KafkaError | None) -> Any:
-    return Result(name, coordinator_error(error), short_message(error)) if error else Result(name)
+def build_result(name: str, error: KafkaError | None) -> Any:
+    """Return the result of one group: a success if `error` is None."""
+    return Result(name, coordinator_error(error), format_error_message(error)) if error else Result(name)

@@ -14,8 +14,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import refresh_topics, repeated
-from redbroker.broker.requests.topic_lookup import known_topic, with_partition
+from redbroker.broker.requests.admin import find_duplicates, refresh_topics
+from redbroker.broker.requests.topic_lookup import check_partition, find_cached_topic
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
 
@@ -47,51 +47,63 @@ Response = API.Response
 TopicResult = API.response.struct("topics")
 PartitionResult = API.response.struct("topics.partitions")
 
+HIGH_WATERMARK = -1
+"""In a request, this offset means all records."""
+UNKNOWN_OFFSET = -1
+
 
 @API
 async def delete_records(request: Any, ctx: RequestContext) -> Any:
+    """Delete the records before the requested offsets. Return the new log start offset or error of each partition."""
     await refresh_topics(ctx)
-    duplicates = repeated((topic.name, each.partition_index) for topic in request.topics for each in topic.partitions)
+    duplicates = find_duplicates(
+        (topic.name, partition.partition_index) for topic in request.topics for partition in topic.partitions
+    )
     response = Response()
     deletions: list[tuple[Topic, int, int]] = []
     results: list[Any] = []  # in the order of `deletions`
-    for wanted in request.topics:
-        found = known_topic(ctx, Permission.DELETE_TOPIC, wanted.name)
-        topic_result = TopicResult(name=wanted.name)
+    for requested_topic in request.topics:
+        topic_or_error = find_cached_topic(ctx, Permission.DELETE_TOPIC, requested_topic.name)
+        topic_result = TopicResult(name=requested_topic.name)
         response.topics.append(topic_result)
-        for each in wanted.partitions:
-            result = PartitionResult(partition_index=each.partition_index)
+        for partition in requested_topic.partitions:
+            result = PartitionResult(partition_index=partition.partition_index)
             topic_result.partitions.append(result)
-            topic = with_partition(found, each.partition_index)
-            duplicate = (wanted.name, each.partition_index) in duplicates
-            if duplicate and topic is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                fail(result, ErrorCode.INVALID_REQUEST)
+            topic = check_partition(topic_or_error, partition.partition_index)
+            is_duplicate = (requested_topic.name, partition.partition_index) in duplicates
+            if is_duplicate and topic is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+                set_error(result, ErrorCode.INVALID_REQUEST)
             elif isinstance(topic, ErrorCode):
-                fail(result, topic)
+                set_error(result, topic)
             elif topic.compacted and not topic.deleting:
-                fail(result, ErrorCode.POLICY_VIOLATION)
-            elif each.offset < -1:
-                fail(result, ErrorCode.OFFSET_OUT_OF_RANGE)
+                set_error(result, ErrorCode.POLICY_VIOLATION)
+            elif partition.offset < HIGH_WATERMARK:
+                set_error(result, ErrorCode.OFFSET_OUT_OF_RANGE)
             else:
-                deletions.append((topic, each.partition_index, each.offset))
+                deletions.append((topic, partition.partition_index, partition.offset))
                 results.append(result)
-    for result, log_start_offset in zip(results, await ctx.cluster.trim(deletions), strict=True):
+    log_start_offsets = await ctx.cluster.trim(deletions)
+    for result, log_start_offset in zip(results, log_start_offsets, strict=True):
         if isinstance(log_start_offset, KafkaError):
-            fail(result, log_start_offset.code)
+            set_error(result, log_start_offset.code)
         else:
             result.low_watermark = log_start_offset
     return response
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    topics = [
-        TopicResult(topic.name, [PartitionResult(each.partition_index, -1, error.code) for each in topic.partitions])
-        for topic in request.topics
-    ]
-    return Response(topics=topics)
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    topic_results = []
+    for topic in request.topics:
+        results = [
+            PartitionResult(partition.partition_index, UNKNOWN_OFFSET, error.code) for partition in topic.partitions
+        ]
+        topic_results.append(TopicResult(topic.name, results))
+    return Response(topics=topic_results)
 
 
-def fail(result: Any, error_code: ErrorCode) -> None:
-    result.low_watermark = -1
+def set_error(result: Any, error_code: ErrorCode) -> None:
+    """Write an error into the result of one partition."""
+    result.low_watermark = UNKNOWN_OFFSET
     result.error_code = error_code

@@ -13,7 +13,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.metadata.topic import Topic
@@ -47,24 +47,31 @@ API = api(
 
 Response = API.Response
 TopicResult = API.response.struct("responses")
-NOTHING = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The group has no offsets in this topic.")
+NO_OFFSETS = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The group has no offsets in this topic.")
 
 
 @API
 async def delete_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
+    """Delete the offsets of a share group in the requested topics, log that, and return the result of each topic."""
     check_group_id(request.group_id)
-    names = list(dict.fromkeys(each.topic_name for each in request.topics))
+    names = list(dict.fromkeys(topic.topic_name for topic in request.topics))
     topics = await find_topics(ctx, Permission.READ_TOPIC, names)
-    known = [topic for topic in topics if not isinstance(topic, ErrorCode)]
-    async with ctx.trying("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in known)):
-        read = await ctx.engine.share_offsets.forget(request.group_id, known) if known else ()
-    if read:
-        await ctx.changed("delete offsets", group=request.group_id, topics=" ".join(topic.name for topic in read))
-    return Response(responses=[result(name, topic, read) for name, topic in zip(names, topics, strict=True)])
+    existing_topics = [topic for topic in topics if not isinstance(topic, ErrorCode)]
+    existing_names = " ".join(topic.name for topic in existing_topics)
+    cleared_topics: Collection[Topic] = ()  # those in which the group had offsets
+    async with ctx.trying("delete offsets", group=request.group_id, topics=existing_names):
+        if existing_topics:
+            cleared_topics = await ctx.engine.share_offsets.forget(request.group_id, existing_topics)
+    if cleared_topics:
+        cleared_names = " ".join(topic.name for topic in cleared_topics)
+        await ctx.changed("delete offsets", group=request.group_id, topics=cleared_names)
+    results = [build_result(name, topic, cleared_topics) for name, topic in zip(names, topics, strict=True)]
+    return Response(responses=results)
 
 
-def result(name: str, topic: Topic | ErrorCode, read: Collection[Topic]) -> Any:
-    if not isinstance(topic, ErrorCode) and topic in read:
+def build_result(name: str, topic: Topic | ErrorCode, cleared_topics: Collection[Topic]) -> Any:
+    """Return the result of one topic. It is a success only if the group had offsets in it, which are now deleted."""
+    if not isinstance(topic, ErrorCode) and topic in cleared_topics:
         return TopicResult(name, topic.id)
-    error = KafkaError(topic) if isinstance(topic, ErrorCode) else NOTHING
-    return TopicResult(name, error_code=coordinator_error(error), error_message=short_message(error))
+    error = KafkaError(topic) if isinstance(topic, ErrorCode) else NO_OFFSETS
+    return TopicResult(name, error_code=coordinator_error(error), error_message=format_error_message(error))

@@ -15,7 +15,9 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import existing_topic, for_each, refresh_topics, repeated, short_message
+from redbroker.broker.requests.admin import find_duplicates, format_error_message, get_existing_topic, refresh_topics
+from redbroker.broker.requests.pacing import map_concurrently
+from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
 from redbroker.wire.schema import NULL_UUID
 
@@ -43,59 +45,88 @@ API = api(
 )
 Response = API.Response
 Result = API.response.struct("responses")
-Wanted = API.request.struct("topics")
+RequestedTopic = API.request.struct("topics")
 QUOTA_ERROR_SINCE = 5
+IDS_SINCE = 6
 
 
 @API
 async def delete_topics(request: Any, ctx: RequestContext) -> Any:
+    """Delete the topics concurrently, and return the result of each."""
     await refresh_topics(ctx)
-    wanted = wanted_topics(request, ctx.version)
-    duplicates = repeated(identity(topic, ctx) for topic in wanted)
-    results = await for_each(wanted, lambda topic: delete_topic(topic, duplicates, ctx), rejected)
+    requested_topics = list_requested_topics(request, ctx.version)
+    duplicates = find_duplicates(identify_topic(topic, ctx) for topic in requested_topics)
+    results = await map_concurrently(
+        requested_topics, lambda topic: delete_topic(topic, duplicates, ctx), on_error=build_error_result
+    )
     return Response(responses=results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(responses=[rejected(topic, error) for topic in wanted_topics(request, version)])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(responses=[build_error_result(topic, error) for topic in list_requested_topics(request, version)])
 
 
-def wanted_topics(request: Any, version: int) -> list[Any]:
+def list_requested_topics(request: Any, version: int) -> list[Any]:
     """Return the topics of a request as v6 contains them."""
-    return list(request.topics) if version >= 6 else [Wanted(name=name) for name in request.topic_names]
+    if version >= IDS_SINCE:
+        return list(request.topics)
+    return [RequestedTopic(name=name) for name in request.topic_names]
 
 
-def identity(wanted: Any, ctx: RequestContext) -> object:
-    """Return a value that is the same for the name and the id of a topic."""
-    topic = ctx.engine.topics.get(wanted.name) if wanted.name is not None else ctx.engine.topics.by_id(wanted.topic_id)
-    return topic.id if topic else (wanted.name, wanted.topic_id)
+def find_requested_topic(requested_topic: Any, ctx: RequestContext) -> Topic | None:
+    """Return the cached topic with the requested name, or with the requested id if there is no name."""
+    if requested_topic.name is None:
+        return ctx.engine.topics.by_id(requested_topic.topic_id)
+    return ctx.engine.topics.get(requested_topic.name)
 
 
-async def delete_topic(wanted: Any, duplicates: set[Hashable], ctx: RequestContext) -> Any:
-    """Delete a topic, or raise KafkaError. `duplicates`: each `identity` that the request has more than once."""
-    if wanted.name is None and wanted.topic_id == NULL_UUID:
+def identify_topic(requested_topic: Any, ctx: RequestContext) -> object:
+    """Return a key for finding duplicates. It is the same for the name and the id of an existing topic."""
+    topic = find_requested_topic(requested_topic, ctx)
+    return topic.id if topic else (requested_topic.name, requested_topic.topic_id)
+
+
+async def delete_topic(requested_topic: Any, duplicates: set[Hashable], ctx: RequestContext) -> Any:
+    """Delete a topic and return its result, or raise KafkaError. Its partitions count for the client's quota.
+
+    `duplicates` are the keys from `identify_topic` that the request has more than once.
+    """
+    if requested_topic.name is None and requested_topic.topic_id == NULL_UUID:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "Neither topic name nor id were specified.")
-    if wanted.name is not None and wanted.topic_id != NULL_UUID:
+    if requested_topic.name is not None and requested_topic.topic_id != NULL_UUID:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "You may not specify both topic name and topic id.")
-    topics = ctx.engine.topics
-    topic = topics.by_id(wanted.topic_id) if wanted.name is None else topics.get(wanted.name)
-    name = topic.name if topic else wanted.name
-    may_know = name is not None and topic is None and ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True)
-    if name is not None and not may_know and not ctx.allows(Permission.DELETE_CLUSTER, quiet=True):
-        if wanted.name is not None:
-            ctx.require(Permission.DELETE_TOPIC, name)
-        elif not ctx.allows(Permission.DELETE_TOPIC, name):
-            raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)  # the client may not know the name
-    if identity(wanted, ctx) in duplicates:
+    topic = find_requested_topic(requested_topic, ctx)
+    name = topic.name if topic else requested_topic.name
+    if name is not None:
+        require_delete_permission(name, ctx, exists=topic is not None, by_id=requested_topic.name is None)
+    if identify_topic(requested_topic, ctx) in duplicates:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains this topic more than once.")
     if name is None:
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID)
-    topic = existing_topic(ctx, name)
+    topic = get_existing_topic(ctx, name)
     ctx.broker.quotas.change_partitions(topic.partitions, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
     await ctx.cluster.delete_topic(topic.name)
     return Result(name=topic.name, topic_id=topic.id)
 
 
-def rejected(wanted: Any, error: KafkaError) -> Any:
-    return Result(name=wanted.name, topic_id=wanted.topic_id, error_code=error.code, error_message=short_message(error))
+def require_delete_permission(name: str, ctx: RequestContext, *, exists: bool, by_id: bool) -> None:
+    """Raise TOPIC_AUTHORIZATION_FAILED unless the client may delete the topic, or may learn that it does not exist."""
+    if not exists and ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True):
+        return
+    if ctx.allows(Permission.DELETE_CLUSTER, quiet=True):
+        return
+    if not by_id:
+        ctx.require(Permission.DELETE_TOPIC, name)
+    elif not ctx.allows(Permission.DELETE_TOPIC, name):
+        raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)  # without a message: the client may not know the name
+
+
+def build_error_result(requested_topic: Any, error: KafkaError) -> Any:
+    return Result(
+        name=requested_topic.name,
+        topic_id=requested_topic.topic_id,
+        error_code=error.code,
+        error_message=format_error_message(error),
+    )

@@ -54,16 +54,21 @@ AclResult = API.response.struct("resources.acls")
 
 @API
 async def describe_acls(request: Any, ctx: RequestContext) -> Any:
-    acls = (await current_rules(ctx)).acls
-    wanted = filter_of(request)
-    resources: dict[tuple[int, str, int], list[Any]] = {}
-    for acl in sorted(filter(wanted.matches, acls)) if wanted else ():
+    """Return the ACLs that match the filter of the request, sorted and grouped by resource."""
+    rules = await load_acl_rules(ctx)
+    acl_filter = parse_filter(request)
+    if acl_filter is None:
+        return Response()
+    entries_by_resource: dict[tuple[int, str, int], list[Any]] = {}
+    for acl in sorted(filter(acl_filter.matches, rules.acls)):
+        resource = (acl.resource_type, acl.name, acl.pattern_type)
         entry = AclResult(acl.principal, acl.host, acl.operation, acl.permission)
-        resources.setdefault((acl.resource_type, acl.name, acl.pattern_type), []).append(entry)
-    return Response(resources=[ResourceResult(*resource, acls=entries) for resource, entries in resources.items()])
+        entries_by_resource.setdefault(resource, []).append(entry)
+    resources = [ResourceResult(*resource, acls=entries) for resource, entries in entries_by_resource.items()]
+    return Response(resources=resources)
 
 
-async def current_rules(ctx: RequestContext) -> AclRules:
+async def load_acl_rules(ctx: RequestContext) -> AclRules:
     """Return all ACLs, with the changes of other workers. Raise SECURITY_DISABLED if there is no authorizer."""
     rules = ctx.broker.authorizer.rules
     if rules is None:
@@ -73,17 +78,17 @@ async def current_rules(ctx: RequestContext) -> AclRules:
     return rules
 
 
-def filter_of(wanted: Any) -> AclFilter | None:
-    """Return the filter of a request, or None if it contains a number without a meaning."""
+def parse_filter(fields: Any) -> AclFilter | None:
+    """Return the filter that these fields of a request describe, or None if one is a number without a meaning."""
     try:
         return AclFilter(
-            ResourceType(wanted.resource_type_filter),
-            PatternType(wanted.pattern_type_filter),
-            wanted.resource_name_filter,
-            wanted.principal_filter,
-            wanted.host_filter,
-            Operation(wanted.operation),
-            PermissionType(wanted.permission_type),
+            resource_type=ResourceType(fields.resource_type_filter),
+            pattern_type=PatternType(fields.pattern_type_filter),
+            name=fields.resource_name_filter,
+            principal=fields.principal_filter,
+            host=fields.host_filter,
+            operation=Operation(fields.operation),
+            permission=PermissionType(fields.permission_type),
         )
     except ValueError:
         return None

@@ -14,7 +14,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.config_resources import invalid
+from redbroker.broker.requests.config_resources import build_request_error
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import KINDS, in_kafka_order, names_of, unpack_quotas
 
@@ -48,7 +48,7 @@ API = api(
 
 Response = API.Response
 Entry = API.response.struct("entries")
-Entity = API.response.struct("entries.entity")
+EntityPart = API.response.struct("entries.entity")
 Value = API.response.struct("entries.values")
 
 EXACT, DEFAULT, ANY = range(3)
@@ -58,46 +58,57 @@ Filter = dict[str, tuple[int, str | None]]
 
 @API
 async def describe_client_quotas(request: Any, ctx: RequestContext) -> Any:
-    wanted = checked(request.components)
+    """Return each entity that matches the filter of the request, with its quotas."""
+    quota_filter = parse_filter(request.components)
     entries = []
     for entity, values in unpack_quotas(ctx.engine.security.quotas).items():
-        names = names_of(entity)
-        if matches(names, wanted, request.strict):
+        names_by_type = names_of(entity)
+        if matches_filter(names_by_type, quota_filter, request.strict):
             quotas = [Value(key, value) for key, value in in_kafka_order(values)]
-            entries.append(Entry([Entity(kind, name) for kind, name in in_kafka_order(names)], quotas))
+            entity_parts = [EntityPart(entity_type, name) for entity_type, name in in_kafka_order(names_by_type)]
+            entries.append(Entry(entity_parts, quotas))
     return Response(entries=entries)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
     return Response(error_code=error.code, error_message=error.message, entries=None)
 
 
-def checked(components: Any) -> Filter:
-    """Return the components by type, or raise an error as Kafka does."""
-    wanted: Filter = {}
-    for each in components:
-        kind = each.entity_type[:100]
-        if not kind:
-            raise invalid("Invalid empty entity type.")
-        if kind in wanted:
-            raise invalid(f"Entity type {kind} cannot appear more than once in the filter.")
-        if kind not in KINDS:
-            raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"Unsupported entity type {kind}")
-        if each.match_type not in (EXACT, DEFAULT, ANY):
-            raise invalid(f"Unknown match type {each.match_type}")
-        if (each.match_type == EXACT) == (each.match is None):
-            raise invalid("Only the exact match type has a match string, and it must not be null.")
-        wanted[kind] = each.match_type, each.match
-    if "ip" in wanted and len(wanted) > 1:
-        raise invalid("The IP filter component cannot be used with a user or client-id component.")
-    return wanted
+def parse_filter(components: Any) -> Filter:
+    """Return the match type and the name of each component, by entity type. Raise KafkaError where Kafka does."""
+    quota_filter: Filter = {}
+    for component in components:
+        entity_type = component.entity_type[:100]
+        if not entity_type:
+            raise build_request_error("Invalid empty entity type.")
+        if entity_type in quota_filter:
+            raise build_request_error(f"Entity type {entity_type} cannot appear more than once in the filter.")
+        if entity_type not in KINDS:
+            raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"Unsupported entity type {entity_type}")
+        if component.match_type not in (EXACT, DEFAULT, ANY):
+            raise build_request_error(f"Unknown match type {component.match_type}")
+        needs_match_string = component.match_type == EXACT
+        has_match_string = component.match is not None
+        if needs_match_string != has_match_string:
+            raise build_request_error("Only the exact match type has a match string, and it must not be null.")
+        quota_filter[entity_type] = component.match_type, component.match
+    if "ip" in quota_filter and len(quota_filter) > 1:
+        raise build_request_error("The IP filter component cannot be used with a user or client-id component.")
+    return quota_filter
 
 
-def matches(names: dict[str, str | None], wanted: Filter, strict: bool) -> bool:
-    """Return True if an entity matches all components of the filter."""
-    if strict and names.keys() != wanted.keys():
+def matches_filter(names_by_type: dict[str, str | None], quota_filter: Filter, strict: bool) -> bool:
+    """Return True if an entity matches all components of the filter. With `strict`, it must have no other types.
+
+    The name None is the default, both in the entity and in the filter.
+    """
+    if strict and names_by_type.keys() != quota_filter.keys():
         return False
-    return all(
-        kind in names and (match_type == ANY or names[kind] == name) for kind, (match_type, name) in wanted.items()
-    )
+    for entity_type, (match_type, name) in quota_filter.items():
+        if entity_type not in names_by_type:
+            return False
+        if match_type != ANY and names_by_type[entity_type] != name:
+            return False
+    return True

@@ -14,7 +14,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.admin import format_error_message
 
 API = api(
     key=60,
@@ -50,6 +50,7 @@ CONTROLLERS = 2
 
 @API
 async def describe_cluster(request: Any, ctx: RequestContext) -> Any:
+    """Return the cluster id, and the live workers with their addresses for the client's listener."""
     if request.endpoint_type == CONTROLLERS:
         raise KafkaError(
             ErrorCode.MISMATCHED_ENDPOINT_TYPE,
@@ -73,5 +74,8 @@ async def describe_cluster(request: Any, ctx: RequestContext) -> Any:
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code, error_message=short_message(error), endpoint_type=request.endpoint_type)
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(
+        error_code=error.code, error_message=format_error_message(error), endpoint_type=request.endpoint_type
+    )

@@ -5,7 +5,7 @@
   once, with the keys of both.
 * An unknown topic is UNKNOWN_TOPIC_OR_PARTITION. An unknown worker or resource type is INVALID_REQUEST.
 * The broker "" means the defaults of the cluster. It has min.insync.replicas and the configs that clients have set.
-* v1 adds the source and synonyms (all places that set the value, the strongest first), v3 the type and the
+* v1 adds the source and synonyms (all sources that set the value, the strongest first), v3 the type and the
   documentation, v4 is flexible.
 """
 
@@ -18,8 +18,12 @@ from anyio.lowlevel import checkpoint
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import refresh_topics, short_message
-from redbroker.broker.requests.config_resources import DESCRIBE_PERMISSIONS, describe, require_config_right
+from redbroker.broker.requests.admin import format_error_message, refresh_topics
+from redbroker.broker.requests.config_resources import (
+    DESCRIBE_PERMISSIONS,
+    describe_resource,
+    require_config_permission,
+)
 from redbroker.settings.kafka_configs.types import ConfigType, Described
 
 API = api(
@@ -59,61 +63,76 @@ API = api(
 )
 Response = API.Response
 Result = API.response.struct("results")
-ResultConfig = API.response.struct("results.configs")
+ConfigEntry = API.response.struct("results.configs")
 Synonym = API.response.struct("results.configs.synonyms")
-SECRET = (ConfigType.PASSWORD, ConfigType.UNKNOWN)
+SECRET_TYPES = (ConfigType.PASSWORD, ConfigType.UNKNOWN)
 """Types whose values are not returned. An unknown config may be a password."""
 
 
 @API
 async def describe_configs(request: Any, ctx: RequestContext) -> Any:
+    """Return the configs of each distinct resource. If one occurs twice, it has the requested keys of both."""
     await refresh_topics(ctx)
-    wanted: dict[tuple[int, str], set[str] | None] = {}
+    keys_by_resource: dict[tuple[int, str], set[str] | None] = {}  # None means all configs
     for resource in request.resources:
         resource_id = resource.resource_type, resource.resource_name
         keys = set(resource.configuration_keys) if resource.configuration_keys else None
-        earlier = wanted.get(resource_id, set())
-        wanted[resource_id] = None if keys is None or earlier is None else earlier | keys
+        earlier_keys = keys_by_resource.get(resource_id, set())
+        keys_by_resource[resource_id] = None if keys is None or earlier_keys is None else earlier_keys | keys
     response = Response()
-    for (resource_type, name), keys in wanted.items():
-        response.results.append(result(resource_type, name, keys, request, ctx))
+    for (resource_type, name), keys in keys_by_resource.items():
+        response.results.append(build_resource_result(resource_type, name, keys, request, ctx))
         await checkpoint()  # thousands of topics take seconds, so other requests must run in between
     return response
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(results=[rejected(each.resource_type, each.resource_name, error) for each in request.resources])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(
+        results=[
+            build_error_result(resource.resource_type, resource.resource_name, error) for resource in request.resources
+        ]
+    )
 
 
-def result(resource_type: int, name: str, keys: set[str] | None, request: Any, ctx: RequestContext) -> Any:
-    """Return one resource with the configs in `keys`. None means all."""
+def build_resource_result(
+    resource_type: int, name: str, keys: set[str] | None, request: Any, ctx: RequestContext
+) -> Any:
+    """Return the result of one resource: its configs in `keys` (all if that is None), or its error."""
     try:
-        require_config_right(ctx, DESCRIBE_PERMISSIONS, resource_type, name)
-        described = describe(resource_type, name, ctx)
+        require_config_permission(ctx, DESCRIBE_PERMISSIONS, resource_type, name)
+        configs = describe_resource(resource_type, name, ctx)
     except KafkaError as error:
-        return rejected(resource_type, name, error)
-    configs = [result_config(each, request) for each in described if keys is None or each.name in keys]
-    return Result(error_message=None, resource_type=resource_type, resource_name=name, configs=configs)
+        return build_error_result(resource_type, name, error)
+    entries = [build_config_entry(config, request) for config in configs if keys is None or config.name in keys]
+    return Result(error_message=None, resource_type=resource_type, resource_name=name, configs=entries)
 
 
-def result_config(config: Described, request: Any) -> Any:
-    secret = config.type in SECRET
-    return ResultConfig(
+def build_config_entry(config: Described, request: Any) -> Any:
+    """Return a config as the response contains it. The values of a secret and of its synonyms are null."""
+    is_secret = config.type in SECRET_TYPES
+    synonyms = []
+    if request.include_synonyms:
+        for synonym in config.synonyms:
+            value = None if is_secret else synonym.value
+            synonyms.append(Synonym(synonym.name, value, synonym.source))
+    return ConfigEntry(
         name=config.name,
-        value=None if secret else config.value,
+        value=None if is_secret else config.value,
         read_only=config.read_only,
         config_source=config.source,
-        is_sensitive=secret,
-        synonyms=[Synonym(each.name, None if secret else each.value, each.source) for each in config.synonyms]
-        if request.include_synonyms
-        else [],
+        is_sensitive=is_secret,
+        synonyms=synonyms,
         config_type=config.type,
         documentation=config.documentation if request.include_documentation else None,
     )
 
 
-def rejected(resource_type: int, name: str, error: KafkaError) -> Any:
+def build_error_result(resource_type: int, name: str, error: KafkaError) -> Any:
     return Result(
-        error_code=error.code, error_message=short_message(error), resource_type=resource_type, resource_name=name
+        error_code=error.code,
+        error_message=format_error_message(error),
+        resource_type=resource_type,
+        resource_name=name,
     )

@@ -16,8 +16,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.group_descriptions import described_groups, require_group
+from redbroker.broker.requests.admin import format_error_message
+from redbroker.broker.requests.group_descriptions import build_group_entries, require_group
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.security.permissions import Permission
 
@@ -51,7 +51,7 @@ API = api(
     """,
 )
 Response = API.Response
-Described = API.response.struct("groups")
+GroupEntry = API.response.struct("groups")
 Member = API.response.struct("groups.members")
 
 NOT_FOUND_SINCE = 6
@@ -61,27 +61,37 @@ DEAD = "Dead"
 
 @API
 async def describe_groups(request: Any, ctx: RequestContext) -> Any:
-    groups = await described_groups(
-        request.groups, ctx, described_group, rejected, nbytes, operations=request.include_authorized_operations
+    groups = await build_group_entries(
+        request.groups,
+        ctx,
+        describe=describe_group,
+        build_error_entry=build_error_entry,
+        estimate_bytes=estimate_bytes,
+        include_operations=request.include_authorized_operations,
     )
     return Response(groups=groups)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(groups=[rejected(name, error) for name in dict.fromkeys(request.groups)])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(groups=[build_error_entry(name, error) for name in dict.fromkeys(request.groups)])
 
 
-def described_group(name: str, group: Any, ctx: RequestContext) -> Any:
+def describe_group(name: str, group: Any, ctx: RequestContext) -> Any:
+    """Return the entry of a classic group. Only a stable group has a protocol, subscriptions and assignments in it.
+
+    If there is no such group, return the state Dead, or from v6 on raise GROUP_ID_NOT_FOUND.
+    """
     try:
         require_group(name, group, "classic", ctx)
     except KafkaError:
         if ctx.version >= NOT_FOUND_SINCE:
             raise
-        return Described(group_id=name, group_state=DEAD)
-    stable = group.state == STABLE
-    protocol = group.protocol if stable and group.protocol else ""
-    return Described(
+        return GroupEntry(group_id=name, group_state=DEAD)
+    is_stable = group.state == STABLE
+    protocol = group.protocol if is_stable and group.protocol else ""
+    return GroupEntry(
         group_id=name,
         group_state=group.state,
         protocol_type=group.protocol_type,
@@ -92,23 +102,24 @@ def described_group(name: str, group: Any, ctx: RequestContext) -> Any:
                 group_instance_id=member.instance_id,
                 client_id=member.client_id,
                 client_host=f"/{member.client_host}",
-                member_metadata=dict(member.protocols).get(protocol, b"") if stable else b"",
-                member_assignment=member.assignment if stable else b"",
+                member_metadata=dict(member.protocols).get(protocol, b"") if is_stable else b"",
+                member_assignment=member.assignment if is_stable else b"",
             )
             for member in group.members.values()
         ],
     )
 
 
-def rejected(name: str, error: KafkaError) -> Any:
-    return Described(
+def build_error_entry(name: str, error: KafkaError) -> Any:
+    """Return the entry of a group that cannot be described. An unknown group also has the state Dead."""
+    return GroupEntry(
         error_code=coordinator_error(error),
-        error_message=short_message(error),
+        error_message=format_error_message(error),
         group_id=name,
         group_state=DEAD if error.code == ErrorCode.GROUP_ID_NOT_FOUND else "",
     )
 
 
-def nbytes(described: Any) -> int:
+def estimate_bytes(entry: Any) -> int:
     """Return the approximate size of a group in the response."""
-    return 100 + sum(100 + len(each.member_metadata) + len(each.member_assignment) for each in described.members)
+    return 100 + sum(100 + len(member.member_metadata) + len(member.member_assignment) for member in entry.members)

@@ -13,14 +13,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import CHUNK, refresh_topics
+from redbroker.broker.requests.admin import refresh_topics
 from redbroker.broker.requests.config_resources import log_dir
+from redbroker.broker.requests.pacing import PARTITIONS_PER_CALL
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
 
@@ -58,49 +60,73 @@ Result = API.response.struct("results")
 TopicResult = API.response.struct("results.topics")
 PartitionResult = API.response.struct("results.topics.partitions")
 TOPIC_DELETED = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
-UNKNOWN = -1
+UNKNOWN_BYTES = -1
+MEMORY_SINCE = 4
 
 
 @API
 async def describe_log_dirs(request: Any, ctx: RequestContext) -> Any:
+    """Return the only log directory, with the size of each requested partition that this worker leads."""
     await refresh_topics(ctx)
-    sizes: dict[str, list[Any]] = defaultdict(list)
+    results_by_topic: dict[str, list[Any]] = defaultdict(list)
     result = Result(log_dir=log_dir(ctx.settings))
-    for chunk in split_into_chunks(led_partitions(request, ctx), CHUNK):
-        for (topic, partition), bounds in zip(chunk, await ctx.engine.log.bounds(chunk), strict=True):
+    for chunk in split_into_chunks(list_led_partitions(request, ctx), PARTITIONS_PER_CALL):
+        chunk_bounds = await ctx.engine.log.bounds(chunk)
+        for (topic, partition), bounds in zip(chunk, chunk_bounds, strict=True):
             if not isinstance(bounds, KafkaError):
-                sizes[topic.name].append(PartitionResult(partition_index=partition, partition_size=bounds.nbytes))
+                results_by_topic[topic.name].append(
+                    PartitionResult(partition_index=partition, partition_size=bounds.nbytes)
+                )
             elif bounds.code not in TOPIC_DELETED:
                 result.error_code = ErrorCode.KAFKA_STORAGE_ERROR
-    result.topics = [TopicResult(name=name, partitions=partitions) for name, partitions in sizes.items()]
-    if ctx.version >= 4:
-        result.total_bytes, result.usable_bytes = await memory(ctx)
+    result.topics = [TopicResult(name=name, partitions=partitions) for name, partitions in results_by_topic.items()]
+    if ctx.version >= MEMORY_SINCE:
+        result.total_bytes, result.usable_bytes = await load_memory_bytes(ctx)
     return Response(results=[result])
 
 
-def led_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic, int]]:
-    """Return the wanted partitions that exist and that this worker leads, each once."""
+def list_led_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic, int]]:
+    """Return the requested partitions that exist and that this worker leads, each once. Null topics mean all."""
     topics = ctx.engine.topics
+    requested: list[tuple[Topic, Iterable[int]]] = []
     if request.topics is None:
-        wanted = ((topic, range(topic.partitions)) for topic in topics.all().values())
+        requested = [(topic, range(topic.partitions)) for topic in topics.all().values()]
     else:
-        wanted = ((topic, each.partitions) for each in request.topics if (topic := topics.get(each.topic)))
+        for requested_topic in request.topics:
+            topic = topics.get(requested_topic.topic)
+            if topic:
+                requested.append((topic, requested_topic.partitions))
+    existing_partitions = {}
+    for topic, indexes in requested:
+        for index in indexes:
+            if 0 <= index < topic.partitions:
+                existing_partitions[topic.name, index] = (topic, index)
     node_id = ctx.broker.node_id
-    leader = ctx.engine.workers.leader
-    distinct = {
-        (topic.name, partition): (topic, partition)
-        for topic, partitions in wanted
-        for partition in partitions
-        if 0 <= partition < topic.partitions
-    }
-    return [each for (name, partition), each in distinct.items() if leader(name, partition).node_id == node_id]
+    workers = ctx.engine.workers
+    return [
+        (topic, index)
+        for topic, index in existing_partitions.values()
+        if workers.leader(topic.name, index).node_id == node_id
+    ]
 
 
-async def memory(ctx: RequestContext) -> tuple[int, int]:
-    """Return the total and usable bytes of all masters, or `UNKNOWN` if a master has no limit or does not answer."""
-    infos = [master.info if master else {} for master in (await ctx.engine.status.masters()).values()]
-    masters = [(int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))) for info in infos]
-    if not masters or not all(limit for _, limit in masters):
-        return UNKNOWN, UNKNOWN
-    evictable = sum(ctx.engine.pressure.evictable.values())
-    return sum(limit for _, limit in masters), evictable + sum(max(0, limit - used) for used, limit in masters)
+async def load_memory_bytes(ctx: RequestContext) -> tuple[int, int]:
+    """Return the total and the usable bytes of all Redis masters. What Redis can evict counts as usable.
+
+    Both are `UNKNOWN_BYTES` if a master has no limit or does not reply.
+    """
+    masters = await ctx.engine.status.masters()
+    if not masters:
+        return UNKNOWN_BYTES, UNKNOWN_BYTES
+    total_bytes = 0
+    free_bytes = 0
+    for master in masters.values():
+        info = master.info if master else {}
+        used_bytes = int(info.get("used_memory", 0))
+        limit_bytes = int(info.get("maxmemory", 0))
+        if not limit_bytes:
+            return UNKNOWN_BYTES, UNKNOWN_BYTES
+        total_bytes += limit_bytes
+        free_bytes += max(0, limit_bytes - used_bytes)
+    evictable_bytes = sum(ctx.engine.pressure.evictable.values())
+    return total_bytes, free_bytes + evictable_bytes

@@ -1,15 +1,15 @@
 """DescribeQuorum: Returns the voters as Kafka returns its controllers. Without voters, it returns the Redis master.
 
 * The worker asks all voters. Clients expect exactly the topic `__cluster_metadata` with partition 0.
-* Node ids of voters begin after `VOTER_IDS`, apart from those of workers. Voter 2 is node 10002.
+* Node ids of voters begin after `VOTER_ID_BASE`, apart from those of workers. Voter 2 is node 10002.
 * The leader epoch is the term. An offset is the version of the state that a voter has, or -1 if it does not reply. The
   high watermark is the version that a majority has.
 * While no voter leads, the error is NOT_LEADER_OR_FOLLOWER, and clients retry. A command of `redbroker cluster` causes
   this for about a second.
 * `redbroker cluster` adds and removes voters. AddRaftVoter is missing, because Kafka's tool needs the folder of a Kafka
   controller for it.
-* Without voters, the master that stores the list of topics is the only voter, with the node id `VOTER_IDS`. Its offset
-  grows with each change of topics or configs. While it does not reply, no voter leads.
+* Without voters, the master that stores the list of topics is the only voter, with the node id `VOTER_ID_BASE`. Its
+  offset grows with each change of topics or configs. While it does not reply, no voter leads.
 * v1 adds timestamps: when a voter last replied to the leader, and until when it had the newest state. v2 adds messages,
   and the addresses of the voters. These speak the protocol of Redis.
 """
@@ -22,7 +22,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
+from redbroker.broker.requests.admin import format_error_message
 from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.report import QuorumReport
 from redbroker.security.permissions import Permission
@@ -78,79 +78,88 @@ Voter = API.response.struct("topics.partitions.current_voters")
 Node = API.response.struct("nodes")
 Listener = API.response.struct("nodes.listeners")
 
-METADATA = ("__cluster_metadata", 0)
-VOTER_IDS = 10_000
+METADATA_TOPIC = "__cluster_metadata"
+METADATA_PARTITION = 0
+VOTER_ID_BASE = 10_000
 LISTENER = "VOTER"
-UNKNOWN = -1
+UNKNOWN_OFFSET = -1
 
 
 @API
 async def describe_quorum(request: Any, ctx: RequestContext) -> Any:
-    wanted = [(topic.topic_name, each.partition_index) for topic in request.topics for each in topic.partitions]
-    if wanted != [METADATA]:
-        return rejected(request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Only __cluster_metadata-0 has voters.")
+    """Ask the voters for their state, and return it as that of Kafka's metadata partition."""
+    requested_partitions = [
+        (topic.topic_name, partition.partition_index) for topic in request.topics for partition in topic.partitions
+    ]
+    if requested_partitions != [(METADATA_TOPIC, METADATA_PARTITION)]:
+        return build_partition_errors(
+            request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Only __cluster_metadata-0 has voters."
+        )
     report = await ctx.engine.storage.ask_voters(ctx.settings.storage_timeout_ms / 1000)
     if report is None:
-        return await only_master(request, ctx)
+        return await describe_master_as_voter(request, ctx)
     leader = report.leader
     if leader is None or leader not in report.voters:  # it has just failed, or a command leads
-        return rejected(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, "No voter leads now.")
-    nodes = [
-        Node(VOTER_IDS + voter, [Listener(LISTENER, *read_address(at))]) for voter, at in report.state.voters.items()
-    ]
-    return Response(topics=[TopicResult(METADATA[0], [described(report, leader)])], nodes=nodes)
+        return build_partition_errors(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, "No voter leads now.")
+    nodes = []
+    for voter_id, address in report.state.voters.items():
+        host, port = read_address(address)
+        nodes.append(Node(VOTER_ID_BASE + voter_id, [Listener(LISTENER, host, port)]))
+    partition_result = build_partition_result(report, leader)
+    return Response(topics=[TopicResult(METADATA_TOPIC, [partition_result])], nodes=nodes)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
     return Response(error_code=error.code, error_message=error.message)
 
 
-async def only_master(request: Any, ctx: RequestContext) -> Any:
-    """Return the response of a cluster without voters."""
+async def describe_master_as_voter(request: Any, ctx: RequestContext) -> Any:
+    """Return the response of a cluster without voters: the Redis master that stores the topics is the only voter."""
     try:
-        master, version = await ctx.engine.topics.stored_version()
+        master_address, version = await ctx.engine.topics.stored_version()
     except KafkaError as error:
-        return rejected(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, short_message(error))
+        return build_partition_errors(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, format_error_message(error))
     now_ms = int(time() * 1000)
-    voter = Voter(VOTER_IDS, log_end_offset=version, last_fetch_timestamp=now_ms, last_caught_up_timestamp=now_ms)
-    partition = PartitionResult(leader_id=VOTER_IDS, leader_epoch=0, high_watermark=version, current_voters=[voter])
-    node = Node(VOTER_IDS, [Listener("REDIS", *master)])
-    return Response(topics=[TopicResult(METADATA[0], [partition])], nodes=[node])
+    voter = Voter(VOTER_ID_BASE, log_end_offset=version, last_fetch_timestamp=now_ms, last_caught_up_timestamp=now_ms)
+    partition = PartitionResult(leader_id=VOTER_ID_BASE, leader_epoch=0, high_watermark=version, current_voters=[voter])
+    node = Node(VOTER_ID_BASE, [Listener("REDIS", *master_address)])
+    return Response(topics=[TopicResult(METADATA_TOPIC, [partition])], nodes=[node])
 
 
-def described(report: QuorumReport, leader: int) -> Any:
-    """Return the only partition."""
+def build_partition_result(report: QuorumReport, leader: int) -> Any:
+    """Return the result of the metadata partition: the leader, and how current the state of each voter is.
+
+    Offsets are versions of the voters' state. The high watermark is the newest version that a majority has.
+    """
     now_ms = int(time() * 1000)
-    newest = max(each.entry for each in report.voters.values())
+    newest_entry = max(voter_status.entry for voter_status in report.voters.values())
     voters = []
     versions = []
-    for voter in report.state.voters:
-        state = Voter(VOTER_IDS + voter, log_end_offset=UNKNOWN)
-        if status := report.voters.get(voter):
-            state.log_end_offset = status.entry.version
-            state.last_fetch_timestamp = now_ms if voter == leader else now_ms - status.silent_ms
-            if status.entry == newest:
-                state.last_caught_up_timestamp = state.last_fetch_timestamp
-        voters.append(state)
-        versions.append(state.log_end_offset)
+    for voter_id in report.state.voters:
+        voter = Voter(VOTER_ID_BASE + voter_id, log_end_offset=UNKNOWN_OFFSET)
+        if status := report.voters.get(voter_id):
+            voter.log_end_offset = status.entry.version
+            voter.last_fetch_timestamp = now_ms if voter_id == leader else now_ms - status.silent_ms
+            if status.entry == newest_entry:
+                voter.last_caught_up_timestamp = voter.last_fetch_timestamp
+        voters.append(voter)
+        versions.append(voter.log_end_offset)
     majority = len(versions) // 2 + 1
     return PartitionResult(
-        partition_index=METADATA[1],
-        leader_id=VOTER_IDS + leader,
+        partition_index=METADATA_PARTITION,
+        leader_id=VOTER_ID_BASE + leader,
         leader_epoch=report.term,
         high_watermark=sorted(versions, reverse=True)[majority - 1],
         current_voters=voters,
     )
 
 
-def rejected(request: Any, code: ErrorCode, message: str) -> Any:
-    """Return an error for each requested partition."""
-    return Response(
-        topics=[
-            TopicResult(
-                topic.topic_name, [PartitionResult(each.partition_index, code, message) for each in topic.partitions]
-            )
-            for topic in request.topics
-        ]
-    )
+def build_partition_errors(request: Any, code: ErrorCode, message: str) -> Any:
+    """Return a response in which each requested partition has this error."""
+    topic_results = []
+    for topic in request.topics:
+        results = [PartitionResult(partition.partition_index, code, message) for partition in topic.partitions]
+        topic_results.append(TopicResult(topic.topic_name, results))
+    return Response(topics=topic_results)

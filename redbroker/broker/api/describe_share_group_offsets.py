@@ -14,7 +14,8 @@ from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import for_each, short_message
+from redbroker.broker.requests.admin import format_error_message
+from redbroker.broker.requests.pacing import map_concurrently
 from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.engine.groups.lag import Lag
@@ -60,50 +61,61 @@ GroupResult = API.response.struct("groups")
 TopicResult = API.response.struct("groups.topics")
 PartitionResult = API.response.struct("groups.topics.partitions")
 
+NO_OFFSET = -1
+
 
 @API
 async def describe_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
-    return Response(groups=await for_each(request.groups, lambda group: described(group, ctx), rejected))
+    results = await map_concurrently(
+        request.groups, lambda group: describe_group(group, ctx), on_error=build_error_result
+    )
+    return Response(groups=results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(groups=[rejected(group, error) for group in request.groups])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(groups=[build_error_result(group, error) for group in request.groups])
 
 
-def rejected(group: Any, error: KafkaError) -> Any:
-    return GroupResult(group.group_id, error_code=coordinator_error(error), error_message=short_message(error))
+def build_error_result(group: Any, error: KafkaError) -> Any:
+    return GroupResult(group.group_id, error_code=coordinator_error(error), error_message=format_error_message(error))
 
 
-async def described(group: Any, ctx: RequestContext) -> Any:
-    """Return how far a group has read the wanted topics, or raise the error of the group."""
+async def describe_group(group: Any, ctx: RequestContext) -> Any:
+    """Return how far a group has read the requested topics, or raise the error of the group."""
     ctx.require(Permission.DESCRIBE_GROUP, group.group_id)
-    [found] = map(raised, await ctx.engine.lags.read([group.group_id]))
-    lags = found.partitions if isinstance(found.group, ShareGroup) else {}
-    wanted: dict[str, list[int]] = {}
-    if group.topics is None:
-        for each in lags:
-            if each.topic in wanted or ctx.allows(Permission.DESCRIBE_TOPIC, each.topic, quiet=True):
-                wanted.setdefault(each.topic, []).append(each.partition)
+    [group_lag_or_error] = await ctx.engine.lags.read([group.group_id])
+    group_lag = raised(group_lag_or_error)
+    lags = group_lag.partitions if isinstance(group_lag.group, ShareGroup) else {}
+    indexes_by_topic: dict[str, list[int]] = {}
+    if group.topics is None:  # all that the group has read, and the client may describe
+        for partition in lags:
+            name = partition.topic
+            if name in indexes_by_topic or ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True):
+                indexes_by_topic.setdefault(name, []).append(partition.partition)
     else:
-        wanted = {each.topic_name: list(dict.fromkeys(each.partitions)) for each in group.topics}
-    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, list(wanted))
-    results = [
-        TopicResult(
-            name,
-            NULL_UUID if isinstance(topic, ErrorCode) else topic.id,
-            [partition_result(number, topic, lags.get(TopicPartition(name, number))) for number in numbers],
-        )
-        for topic, (name, numbers) in zip(topics, wanted.items(), strict=True)
-    ]
-    return GroupResult(group.group_id, results)
+        indexes_by_topic = {topic.topic_name: list(dict.fromkeys(topic.partitions)) for topic in group.topics}
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, list(indexes_by_topic))
+    topic_results = []
+    for topic, (name, indexes) in zip(topics, indexes_by_topic.items(), strict=True):
+        topic_id = NULL_UUID if isinstance(topic, ErrorCode) else topic.id
+        results = [build_partition_result(index, topic, lags.get(TopicPartition(name, index))) for index in indexes]
+        topic_results.append(TopicResult(name, topic_id, results))
+    return GroupResult(group.group_id, topic_results)
 
 
-def partition_result(number: int, topic: Topic | ErrorCode, lag: Lag | KafkaError | None) -> Any:
+def build_partition_result(index: int, topic: Topic | ErrorCode, lag: Lag | KafkaError | None) -> Any:
+    """Return the start offset and the lag of a group in one partition, or the error of the topic or of `lag`.
+
+    An unknown topic is no error. If the group has not read the partition, the offset is -1.
+    """
     if isinstance(topic, ErrorCode) and topic not in UNKNOWN:
         lag = KafkaError(topic)
     if isinstance(lag, KafkaError):
-        return PartitionResult(number, -1, error_code=coordinator_error(lag), error_message=short_message(lag))
+        return PartitionResult(
+            index, NO_OFFSET, error_code=coordinator_error(lag), error_message=format_error_message(lag)
+        )
     if lag is None or lag.committed.offset < 0:
-        return PartitionResult(number, -1)
-    return PartitionResult(number, lag.committed.offset, lag.committed.leader_epoch, lag.offsets)
+        return PartitionResult(index, NO_OFFSET)
+    return PartitionResult(index, lag.committed.offset, lag.committed.leader_epoch, lag.offsets)

@@ -7,7 +7,7 @@
 * A cursor with a negative partition, or with a topic that is not in the request, is INVALID_REQUEST. The response has
   no field for an error of the whole request, so each topic contains it.
 * The replicas are those that Metadata returns. With voters, a copy that has failed can be an eligible leader replica
-  (`broker/copies.py`).
+  (`broker/state/copies.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import INTERNAL_TOPICS, in_turns, refresh_topics
+from redbroker.broker.requests.admin import INTERNAL_TOPICS, refresh_topics
+from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.engine.metadata.topic import Topic, check_name
 from redbroker.security.permissions import Permission
 
@@ -70,42 +71,52 @@ PARTITIONS_MAX = 2_000
 
 @API
 async def describe_topic_partitions(request: Any, ctx: RequestContext) -> Any:
+    """Return one page of topics and partitions, from the request's cursor on, and the cursor of the next page."""
     await refresh_topics(ctx)
     cursor = request.cursor
     topics = ctx.engine.topics
-    all_topics = not request.topics
-    wanted = topics.all() if all_topics else {topic.name for topic in request.topics}
-    if cursor and (cursor.partition_index < 0 or not (all_topics or cursor.topic_name in wanted)):
-        raise KafkaError(ErrorCode.INVALID_REQUEST, "The cursor contains no partition of the requested topics.")
+    lists_all_topics = not request.topics
+    names = topics.all() if lists_all_topics else {topic.name for topic in request.topics}
+    if cursor:
+        is_cursor_topic_requested = lists_all_topics or cursor.topic_name in names
+        if cursor.partition_index < 0 or not is_cursor_topic_requested:
+            raise KafkaError(ErrorCode.INVALID_REQUEST, "The cursor contains no partition of the requested topics.")
     response = Response()
-    remaining = max(1, min(PARTITIONS_MAX, request.response_partition_limit))
-    async for name in in_turns(sorted(name for name in wanted if not cursor or name >= cursor.topic_name)):
-        allowed = ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=all_topics)
-        topic = topics.get(name) if allowed else None
-        if topic is None:
-            if not all_topics:
-                response.topics.append(unknown_topic(name, ctx) if allowed else unauthorized_topic(name))
+    remaining_partitions = max(1, min(PARTITIONS_MAX, request.response_partition_limit))
+    names_from_cursor = sorted(name for name in names if not cursor or name >= cursor.topic_name)
+    async for name in iterate_in_turns(names_from_cursor):
+        # In a list of all topics, those that the client may not describe are omitted without an error.
+        if not ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=lists_all_topics):
+            if not lists_all_topics:
+                response.topics.append(build_unauthorized_result(name))
             continue
-        first = cursor.partition_index if cursor and cursor.topic_name == name else 0
-        if remaining == 0:
-            response.next_cursor = Cursor(topic_name=name, partition_index=first)
+        topic = topics.get(name)
+        if topic is None:
+            if not lists_all_topics:
+                response.topics.append(build_unknown_topic_result(name, ctx))
+            continue
+        first_index = cursor.partition_index if cursor and cursor.topic_name == name else 0
+        if remaining_partitions == 0:
+            response.next_cursor = Cursor(topic_name=name, partition_index=first_index)
             break
-        partitions = range(first, min(topic.partitions, first + remaining))
-        response.topics.append(await describe(topic, partitions, ctx))
-        remaining -= len(partitions)
-        if first + len(partitions) < topic.partitions:
-            response.next_cursor = Cursor(topic_name=name, partition_index=first + len(partitions))
+        indexes = range(first_index, min(topic.partitions, first_index + remaining_partitions))
+        response.topics.append(await describe_topic(topic, indexes, ctx))
+        remaining_partitions -= len(indexes)
+        next_index = first_index + len(indexes)
+        if next_index < topic.partitions:
+            response.next_cursor = Cursor(topic_name=name, partition_index=next_index)
             break
     return response
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
     return Response(topics=[TopicResult(name=topic.name, error_code=error.code) for topic in request.topics])
 
 
-async def describe(topic: Topic, partitions: Sequence[int], ctx: RequestContext) -> Any:
-    """Return a topic with some of its partitions."""
+async def describe_topic(topic: Topic, partitions: Sequence[int], ctx: RequestContext) -> Any:
+    """Return the result of a topic, with the leader, the leader epoch and the replicas of these partitions."""
     (epochs,) = await ctx.broker.leader_epochs.of([topic])
     await ctx.broker.copies.refresh()
     result = TopicResult(
@@ -115,12 +126,12 @@ async def describe(topic: Topic, partitions: Sequence[int], ctx: RequestContext)
         topic_authorized_operations=ctx.authorized_operations(ResourceType.TOPIC, topic.name),
     )
     for partition in partitions:
-        leader = ctx.engine.workers.leader(topic.name, partition, ctx.session.listener).node_id
-        replicas = ctx.broker.copies.of(topic, partition, leader)
+        leader_id = ctx.engine.workers.leader(topic.name, partition, ctx.session.listener).node_id
+        replicas = ctx.broker.copies.of(topic, partition, leader_id)
         result.partitions.append(
             PartitionResult(
                 partition_index=partition,
-                leader_id=leader,
+                leader_id=leader_id,
                 leader_epoch=epochs[partition],
                 replica_nodes=replicas.all,
                 isr_nodes=replicas.in_sync,
@@ -131,7 +142,8 @@ async def describe(topic: Topic, partitions: Sequence[int], ctx: RequestContext)
     return result
 
 
-def unknown_topic(name: str, ctx: RequestContext) -> Any:
+def build_unknown_topic_result(name: str, ctx: RequestContext) -> Any:
+    """Return the result of a topic that does not exist. Its error says whether the name is invalid or only unknown."""
     try:
         check_name(name)
     except KafkaError as error:
@@ -143,5 +155,5 @@ def unknown_topic(name: str, ctx: RequestContext) -> Any:
     )
 
 
-def unauthorized_topic(name: str) -> Any:
+def build_unauthorized_result(name: str) -> Any:
     return TopicResult(name=name, error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)

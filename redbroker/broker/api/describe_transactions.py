@@ -7,14 +7,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import for_each
-from redbroker.broker.requests.transaction_errors import transaction_error
+from redbroker.broker.requests.pacing import map_concurrently
+from redbroker.broker.requests.transaction_errors import translate_transaction_error
 from redbroker.machines.transaction import Transaction
 from redbroker.security.permissions import Permission
 
@@ -43,7 +44,7 @@ API = api(
     """,
 )
 Response = API.Response
-State = API.response.struct("transaction_states")
+TransactionEntry = API.response.struct("transaction_states")
 TopicResult = API.response.struct("transaction_states.topics")
 
 OFFSETS_TOPIC = "__consumer_offsets"
@@ -51,39 +52,51 @@ OFFSETS_TOPIC = "__consumer_offsets"
 
 @API
 async def describe_transactions(request: Any, ctx: RequestContext) -> Any:
-    async def describe(name: str) -> Any:
-        try:
-            ctx.require(Permission.DESCRIBE_TRANSACTIONAL_ID, name)
-            known = await ctx.engine.transactions.get(name)
-            if known is None:
-                raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND)
-        except KafkaError as error:
-            return State(transaction_error(error, API.name, ctx.version), name)
-        return State(
-            ErrorCode.NONE,
-            name,
-            known.state,
-            known.timeout_ms,
-            known.started_ms,
-            *known.producer,
-            topics=topics_of(known, ctx),
-        )
-
-    return Response(transaction_states=await for_each(list(dict.fromkeys(request.transactional_ids)), describe))
+    """Load the last transaction of each distinct transactional id concurrently, and return them."""
+    transactional_ids = list(dict.fromkeys(request.transactional_ids))
+    entries = await map_concurrently(transactional_ids, partial(describe_transaction, ctx=ctx))
+    return Response(transaction_states=entries)
 
 
-def topics_of(transaction: Transaction, ctx: RequestContext) -> list[Any]:
-    """Return the partitions of an open transaction, by topic. Topics that the client may not describe are omitted."""
-    by_name: dict[str, list[int]] = {}
+async def describe_transaction(transactional_id: str, ctx: RequestContext) -> Any:
+    """Return the entry of one transactional id: its last transaction, or its error."""
+    try:
+        ctx.require(Permission.DESCRIBE_TRANSACTIONAL_ID, transactional_id)
+        transaction = await ctx.engine.transactions.get(transactional_id)
+        if transaction is None:
+            raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND)
+    except KafkaError as error:
+        return TransactionEntry(translate_transaction_error(error, API.name, ctx.version), transactional_id)
+    return TransactionEntry(
+        error_code=ErrorCode.NONE,
+        transactional_id=transactional_id,
+        transaction_state=transaction.state,
+        transaction_timeout_ms=transaction.timeout_ms,
+        transaction_start_time_ms=transaction.started_ms,
+        producer_id=transaction.producer.id,
+        producer_epoch=transaction.producer.epoch,
+        topics=build_topic_results(transaction, ctx),
+    )
+
+
+def build_topic_results(transaction: Transaction, ctx: RequestContext) -> list[Any]:
+    """Return the partitions of an open transaction, by topic. Topics that the client may not describe are omitted.
+
+    If the transaction commits offsets of groups, they appear as partition 0 of `__consumer_offsets`.
+    """
+    partitions_by_topic: dict[str, list[int]] = {}
     for topic_id, partition in sorted(transaction.partitions):
         topic = ctx.engine.topics.by_id(UUID(topic_id))
         if topic is not None and ctx.allows(Permission.DESCRIBE_TOPIC, topic.name, quiet=True):
-            by_name.setdefault(topic.name, []).append(partition)
+            partitions_by_topic.setdefault(topic.name, []).append(partition)
     if transaction.groups and ctx.allows(Permission.DESCRIBE_TOPIC, OFFSETS_TOPIC, quiet=True):
-        by_name[OFFSETS_TOPIC] = [0]
-    return [TopicResult(name, partitions) for name, partitions in by_name.items()]
+        partitions_by_topic[OFFSETS_TOPIC] = [0]
+    return [TopicResult(name, partitions) for name, partitions in partitions_by_topic.items()]
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(transaction_states=[State(error.code, name) for name in dict.fromkeys(request.transactional_ids)])
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(
+        transaction_states=[TransactionEntry(error.code, name) for name in dict.fromkeys(request.transactional_ids)]
+    )

@@ -45,18 +45,19 @@ Info = API.response.struct("results.credential_infos")
 
 @API
 async def describe_user_scram_credentials(request: Any, ctx: RequestContext) -> Any:
-    found = users_of(ctx.engine.security.users)
-    requested = Counter(user.name for user in request.users or ()) or dict.fromkeys(found, 1)
-    return Response(results=[result_of(name, count, found.get(name)) for name, count in requested.items()])
+    """Return one result for each requested user, or for all users if the request names none."""
+    credentials_by_user = users_of(ctx.engine.security.users)
+    names = [user.name for user in request.users] if request.users else list(credentials_by_user)
+    results = [build_result(name, count, credentials_by_user.get(name)) for name, count in Counter(names).items()]
+    return Response(results=results)
 
 
-def result_of(name: str, count: int, credentials: dict[Mechanism, ScramCredential] | None) -> Any:
-    """Return the result of one user. `count` is how often the request names it."""
-    if count > 1:
-        error = ErrorCode.DUPLICATE_RESOURCE, f"The request names the user {name} more than once."
-    elif credentials is None:
-        error = ErrorCode.RESOURCE_NOT_FOUND, f"There is no user {name}."
-    else:
-        infos = [Info(mechanism, credential.iterations) for mechanism, credential in credentials.items()]
-        return Result(user=name, credential_infos=infos)
-    return Result(user=name, error_code=error[0], error_message=error[1])
+def build_result(name: str, occurrences: int, credentials: dict[Mechanism, ScramCredential] | None) -> Any:
+    """Return the mechanisms and iterations of one user, or an error if it is unknown or occurs twice in the request."""
+    if occurrences > 1:
+        message = f"The request names the user {name} more than once."
+        return Result(user=name, error_code=ErrorCode.DUPLICATE_RESOURCE, error_message=message)
+    if credentials is None:
+        return Result(user=name, error_code=ErrorCode.RESOURCE_NOT_FOUND, error_message=f"There is no user {name}.")
+    infos = [Info(mechanism, credential.iterations) for mechanism, credential in credentials.items()]
+    return Result(user=name, credential_infos=infos)

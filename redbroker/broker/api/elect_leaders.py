@@ -49,32 +49,39 @@ UNCLEAN = 1
 
 @API
 async def elect_leaders(request: Any, ctx: RequestContext) -> Any:
+    """Return ELECTION_NOT_NEEDED for each requested partition that exists. No leader changes."""
     if request.election_type not in (PREFERRED, UNCLEAN):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"{request.election_type} is not an election type.")
     await refresh_topics(ctx)
-    return Response(replica_election_results=results(request, lambda name, index: partition_error(name, index, ctx)))
+    results = build_topic_results(request, lambda name, index: get_election_code(name, index, ctx))
+    return Response(replica_election_results=results)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=error.code, replica_election_results=results(request, lambda name, index: error.code))
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    results = build_topic_results(request, lambda name, index: error.code)
+    return Response(error_code=error.code, replica_election_results=results)
 
 
-def results(request: Any, error_of: Callable[[str, int], ErrorCode]) -> list[Any]:
-    """Return a result for each partition. Without messages, the response to a large request stays small."""
-    return [
-        TopicResult(
-            topic=wanted.topic,
-            partition_result=[
-                PartitionResult(partition_id=index, error_code=error_of(wanted.topic, index), error_message=None)
-                for index in wanted.partitions
-            ],
-        )
-        for wanted in request.topic_partitions or ()
-    ]
+def build_topic_results(request: Any, get_code: Callable[[str, int], ErrorCode]) -> list[Any]:
+    """Return the result of each topic. `get_code` returns the error code for a topic name and a partition.
+
+    Without messages, the response to a large request stays small.
+    """
+    topic_results = []
+    for requested_topic in request.topic_partitions or ():
+        name = requested_topic.topic
+        results = [
+            PartitionResult(partition_id=index, error_code=get_code(name, index), error_message=None)
+            for index in requested_topic.partitions
+        ]
+        topic_results.append(TopicResult(topic=name, partition_result=results))
+    return topic_results
 
 
-def partition_error(name: str, index: int, ctx: RequestContext) -> ErrorCode:
+def get_election_code(name: str, index: int, ctx: RequestContext) -> ErrorCode:
+    """Return ELECTION_NOT_NEEDED if the partition exists, and otherwise UNKNOWN_TOPIC_OR_PARTITION."""
     topic = ctx.engine.topics.get(name)
     if topic is None or not 0 <= index < topic.partitions:
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION

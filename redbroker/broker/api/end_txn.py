@@ -15,7 +15,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.transaction_errors import transaction_error
+from redbroker.broker.requests.transaction_errors import translate_transaction_error
 from redbroker.machines.transaction import ProducerEpoch
 from redbroker.security.permissions import Permission
 
@@ -40,30 +40,45 @@ API = api(
     """,
 )
 
-BUMPS_SINCE = 5
-UNKNOWN = 0
+BUMPS_EPOCH_SINCE = 5
+NO_KNOWN_TRANSACTION = 0
 AWAITED_MAX = 10
 """With more partitions, the client does not wait for the markers. Its next transaction waits for them."""
 
 
 @API
 async def end_txn(request: Any, ctx: RequestContext) -> Any:
-    name = request.transactional_id
+    """Commit or abort the open transaction, and return the producer id and epoch for the next one.
+
+    Before v5, only the transaction whose number this connection knows can be ended. After CONCURRENT_TRANSACTIONS, the
+    connection learns the current number, so that the client's retry can succeed.
+    """
+    transactional_id = request.transactional_id
     producer = ProducerEpoch(request.producer_id, request.producer_epoch)
     transactions = ctx.engine.transactions
-    bumps = ctx.version >= BUMPS_SINCE
-    number = None if bumps else ctx.connection.known_transactions.get(name, UNKNOWN)
+    bumps_epoch = ctx.version >= BUMPS_EPOCH_SINCE
+    known_number = None  # with a new epoch for each transaction, a late request cannot end a later one
+    if not bumps_epoch:
+        known_number = ctx.connection.known_transactions.get(transactional_id, NO_KNOWN_TRANSACTION)
     try:
-        changed = await transactions.end(
-            name, producer, commit=request.committed, bumps=bumps, number=number, awaited_max=AWAITED_MAX
+        next_producer = await transactions.end(
+            transactional_id,
+            producer,
+            commit=request.committed,
+            bumps=bumps_epoch,
+            number=known_number,
+            awaited_max=AWAITED_MAX,
         )
     except KafkaError as error:
-        if error.code is ErrorCode.CONCURRENT_TRANSACTIONS and (known := await transactions.get(name)) is not None:
-            ctx.connection.know_transaction(name, known.number)
+        if error.code is ErrorCode.CONCURRENT_TRANSACTIONS:
+            transaction = await transactions.get(transactional_id)
+            if transaction is not None:
+                ctx.connection.know_transaction(transactional_id, transaction.number)
         raise
-    return API.Response(producer_id=changed.id, producer_epoch=changed.epoch)
+    return API.Response(producer_id=next_producer.id, producer_epoch=next_producer.epoch)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return API.Response(error_code=transaction_error(error, API.name, version))
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return API.Response(error_code=translate_transaction_error(error, API.name, version))

@@ -3,8 +3,8 @@
 * The response is sent if there are `min_bytes`, if a partition has an error, after `max_wait_ms`, or if the worker
   drains. An append ends the wait at once. Settings limit the duration and the size.
 * If ACLs have changed during the wait, the permissions are checked again.
-* A batch is returned whole, even if the wanted offset is inside it. Its bytes are those from the producer, except for
-  base offset and leader epoch, which are not part of the CRC.
+* A batch is returned whole, even if the requested offset is inside it. Its bytes are those from the producer, except
+  for base offset and leader epoch, which are not part of the CRC.
 * `max_bytes` limits all partitions together. Only the first partition with records may exceed it, by one batch. A
   batch above `partition_max_bytes` is returned alone.
 * If the client exceeds its quota, the response has a throttle time, and no partitions, as in Kafka.
@@ -124,6 +124,7 @@ Node = API.response.struct("node_endpoints")
 SESSIONS_SINCE = 7
 IDS_SINCE = 13
 READ_COMMITTED = 1
+UNKNOWN_OFFSET = -1
 READ_TOPIC = Permission.READ_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
 EXPECTED_ERRORS = frozenset(
@@ -145,17 +146,22 @@ EXPECTED_ERRORS = frozenset(
 """Clients expect these errors from Fetch. After another one, for example a timeout, the Java consumer raises."""
 UNREACHABLE = frozenset({ErrorCode.REQUEST_TIMED_OUT, ErrorCode.NOT_LEADER_OR_FOLLOWER})
 """The Redis master of the partition is unreachable or failing over."""
-WAITING = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.TOPIC_AUTHORIZATION_FAILED})
+STILL_WAITING_ERRORS = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.TOPIC_AUTHORIZATION_FAILED})
 """With these errors, the request still waits for records of others, because many clients repeat it at once."""
 EXPLAINED_ERRORS = frozenset({ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.FENCED_LEADER_EPOCH})
 """With these errors, the response contains what the client would ask for next."""
 
 Outcome = ReadResult | KafkaError
 Reading = tuple[WantedPartition, Topic, Read]
+"""A partition of the request, its topic, and what to read from it. It is a plain tuple for speed."""
 
 
 @API
 async def fetch(request: Any, ctx: RequestContext) -> Any:
+    """Read the partitions of the fetch session, wait if there are too few records, and return the response.
+
+    The bytes count for the client's quota. Above it, the response has no partitions.
+    """
     session = ctx.opened or ctx.broker.fetch_sessions.open(request, ctx.version, ctx.session.principal)
     if session.error:
         ctx.error_code = session.error
@@ -165,105 +171,137 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
         if quotas.exceeded(CONSUMER_BYTES, ctx):
             return Response(session_id=session.session_id)
         request.max_bytes = quotas.fetch_bytes(request.max_bytes, ctx)
+
+    # Each partition either gets a result with its error now, or is read.
     results: dict[WantedPartition, Any] = {}
     readings: list[Reading] = []
     by_id = ctx.version >= IDS_SINCE
     committed = request.isolation_level == READ_COMMITTED
-    keys = [wanted.topic_id if by_id else wanted.topic for wanted in session.partitions]
-    topics = await find_topics(ctx, READ_TOPIC, keys)
-    for wanted, topic in zip(session.partitions, topics, strict=True):
-        if not isinstance(topic, Topic) or not 0 <= wanted.partition < topic.partitions:
-            error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if isinstance(topic, Topic) else topic
-            results[wanted] = rejected(wanted, KafkaError(error_code), request)
-            continue
-        readings.append((wanted, topic, read_of(wanted, topic, committed)))
-    readings = await without_diverged(readings, results, request, ctx)
-    codes = {result.error_code for result in results.values()}
-    at_once = bool(codes - WAITING) or not session.partitions
-    outcomes = await read_enough([read for _, _, read in readings], request, ctx, at_once=at_once)
+    topic_keys = [partition.topic_id if by_id else partition.topic for partition in session.partitions]
+    topics = await find_topics(ctx, READ_TOPIC, topic_keys)
+    for partition, topic in zip(session.partitions, topics, strict=True):
+        if not isinstance(topic, Topic):
+            results[partition] = build_error_result(partition, KafkaError(topic), request)
+        elif not 0 <= partition.partition < topic.partitions:
+            results[partition] = build_error_result(
+                partition, KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION), request
+            )
+        else:
+            readings.append((partition, topic, read_of(partition, topic, committed)))
+    readings = await drop_diverged(readings, results, request, ctx)
+
+    early_codes = {result.error_code for result in results.values()}
+    skip_wait = bool(early_codes - STILL_WAITING_ERRORS) or not session.partitions
+    reads = [read for _, _, read in readings]
+    outcomes = await read_until_enough(reads, request, ctx, skip_wait=skip_wait)
     if quotas.active:
         if quotas.exceeded(CONSUMER_BYTES, ctx):  # other requests have used it during the wait
             return Response(session_id=session.session_id)
-        quotas.use(CONSUMER_BYTES, sum(each.nbytes for each in outcomes if isinstance(each, ReadResult)), ctx)
-    for (wanted, topic, _), outcome in zip(readings, outcomes, strict=True):
+        read_bytes = sum(outcome.nbytes for outcome in outcomes if isinstance(outcome, ReadResult))
+        quotas.use(CONSUMER_BYTES, read_bytes, ctx)
+
+    for (partition, topic, _), outcome in zip(readings, outcomes, strict=True):
         if isinstance(outcome, KafkaError):
             outcome = outdated(outcome, ctx.engine.topics, by_id)
         elif outcome.nbytes:
             count_read(ctx.broker, topic, outcome)
-        results[wanted] = partition_result(wanted, outcome, request)
-    nodes = await explain_errors(readings, results, ctx)
-    ctx.error_code = next((result.error_code for result in results.values() if result.error_code), ErrorCode.NONE)
-    return response(session, [(wanted, results[wanted]) for wanted in session.partitions], nodes)
+        results[partition] = partition_result(partition, outcome, request)
+    leader_nodes = await add_error_details(readings, results, ctx)
+    error_codes = (result.error_code for result in results.values() if result.error_code)
+    ctx.error_code = next(error_codes, ErrorCode.NONE)
+    ordered_results = [(partition, results[partition]) for partition in session.partitions]
+    return response(session, ordered_results, leader_nodes)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole. Before v7, each partition has the error."""
     if version >= SESSIONS_SINCE:  # the client then begins a new session
         return Response(error_code=error.code)
-    return Response(
-        responses=[
-            TopicResult(
-                topic=topic.topic,
-                topic_id=topic.topic_id,
-                partitions=[
-                    PartitionResult(wanted.partition, error.code, -1, records=b"") for wanted in topic.partitions
-                ],
-            )
-            for topic in request.topics
+    topic_results = []
+    for topic in request.topics:
+        results = [
+            PartitionResult(partition.partition, error.code, high_watermark=UNKNOWN_OFFSET, records=b"")
+            for partition in topic.partitions
         ]
-    )
+        topic_results.append(TopicResult(topic=topic.topic, topic_id=topic.topic_id, partitions=results))
+    return Response(responses=topic_results)
 
 
-def read_of(wanted: WantedPartition, topic: Topic, committed: bool) -> Read:
-    """Return what to read from a partition."""
-    offset = wanted.fetch_offset
-    max_bytes = max(1, wanted.max_bytes)
-    return Read(topic, wanted.partition, offset, max_bytes, wanted.current_leader_epoch, committed, True)
+def read_of(partition: WantedPartition, topic: Topic, committed: bool) -> Read:
+    """Return the `Read` for a partition of the request. With `committed`, it ends at the last stable offset."""
+    offset = partition.fetch_offset
+    max_bytes = max(1, partition.max_bytes)
+    return Read(topic, partition.partition, offset, max_bytes, partition.current_leader_epoch, committed, recent=True)
 
 
-async def read_enough(reads: Sequence[Read], request: Any, ctx: RequestContext, *, at_once: bool) -> Sequence[Outcome]:
-    """Read until there are enough bytes, and return the results of the last read. `at_once` means not to wait.
+async def read_until_enough(
+    reads: Sequence[Read], request: Any, ctx: RequestContext, *, skip_wait: bool
+) -> Sequence[Outcome]:
+    """Read and wait until there are `min_bytes`, and return the last outcome of each read. `skip_wait` reads only once.
 
-    If a Redis master does not answer, the wait continues until its end, because many clients retry at once.
+    The wait also ends after `max_wait_ms`, if the response is full, if a read fails, if the client loses a permission,
+    and if the worker drains. If a Redis master is unreachable, it continues, because many clients retry at once.
     """
     log = ctx.engine.log
     settings = ctx.settings
     max_bytes = min(max(1, request.max_bytes), settings.fetch_bytes_max)  # 0 still means one batch
     min_bytes = min(request.min_bytes, max_bytes)
-    deadline = monotonic() + min(max(0, request.max_wait_ms), settings.fetch_wait_ms_max) / 1000
-    outcomes = await read(reads, max_bytes, ctx, allow_cached=not at_once and monotonic() < deadline)
-    while not at_once:
-        results = {index: each for index, each in enumerate(outcomes) if not isinstance(each, KafkaError)}
-        errors = [each for each in outcomes if isinstance(each, KafkaError)] if len(results) < len(reads) else ()
-        failed = any(error.code not in UNREACHABLE for error in errors)
-        nbytes = sum(result.nbytes for result in results.values())
-        full = nbytes > 0 and any(result.more for result in results.values())
-        remaining_s = deadline - monotonic()
-        if nbytes >= min_bytes or full or failed or remaining_s <= 0:
+    wait_ms = min(max(0, request.max_wait_ms), settings.fetch_wait_ms_max)
+    deadline_s = monotonic() + wait_ms / 1000
+    can_wait = not skip_wait and monotonic() < deadline_s
+    outcomes = await read_once(reads, max_bytes, ctx, allow_cached=can_wait)
+    if skip_wait:
+        return outcomes
+    while True:
+        results_by_index = {}
+        has_failed = False
+        read_bytes = 0
+        for index, outcome in enumerate(outcomes):
+            if not isinstance(outcome, KafkaError):
+                results_by_index[index] = outcome
+                read_bytes += outcome.nbytes
+            elif outcome.code not in UNREACHABLE:
+                has_failed = True
+        is_full = read_bytes > 0 and any(result.more for result in results_by_index.values())
+        remaining_s = deadline_s - monotonic()
+        if read_bytes >= min_bytes or is_full or has_failed or remaining_s <= 0:
             return outcomes
-        waiting = [(reads[index], result) for index, result in results.items()]
+
+        watched_reads = [(reads[index], result) for index, result in results_by_index.items()]
         try:
-            changed = await ctx.delay(log.wait(waiting, min_bytes - nbytes, remaining_s))
+            changed_positions = await ctx.delay(log.wait(watched_reads, min_bytes - read_bytes, remaining_s))
         except Draining:
             return outcomes
-        if ctx.permissions_changed:
-            denied = [index for index, read in enumerate(reads) if not ctx.allows(READ_TOPIC, read.topic.name)]
-            if denied:
-                for index in denied:
-                    outcomes[index] = KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-                return outcomes
+        if ctx.permissions_changed and reject_denied_reads(reads, outcomes, ctx):
+            return outcomes
+
         # Only partitions with new records are read again. At the end of the wait, and if there were records before, all
         # partitions are, because `max_bytes` limits them together.
-        indexes = list(results)
-        again = [indexes[place] for place in changed] if changed and not nbytes else range(len(reads))
+        indexes_to_read: Sequence[int]
+        if changed_positions and not read_bytes:
+            watched_indexes = list(results_by_index)
+            indexes_to_read = [watched_indexes[position] for position in changed_positions]
+        else:
+            indexes_to_read = range(len(reads))
+        next_reads = [reads[index] for index in indexes_to_read]
         # Records in memory that were not enough are not enough again: ask Redis, otherwise this loop would never pause.
-        new = await read([reads[index] for index in again], max_bytes, ctx, after_wait=not nbytes)
-        for index, outcome in zip(again, new, strict=True):
+        new_outcomes = await read_once(next_reads, max_bytes, ctx, after_wait=not read_bytes)
+        for index, outcome in zip(indexes_to_read, new_outcomes, strict=True):
             outcomes[index] = outcome
-    return outcomes
 
 
-async def read(
+def reject_denied_reads(reads: Sequence[Read], outcomes: list[Outcome], ctx: RequestContext) -> bool:
+    """Replace the outcome of each read whose topic the client may not read by an error. Return True if there is one."""
+    any_denied = False
+    for index, read in enumerate(reads):
+        if not ctx.allows(READ_TOPIC, read.topic.name):
+            outcomes[index] = KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+            any_denied = True
+    return any_denied
+
+
+async def read_once(
     reads: Sequence[Read],
     max_bytes: int,
     ctx: RequestContext,
@@ -271,14 +309,19 @@ async def read(
     allow_cached: bool = False,
     after_wait: bool = False,
 ) -> list[Outcome]:
-    """Read once. Requests at the same time share the memory that unread responses leave. Each gets at least a batch."""
+    """Read the partitions without waiting for new records, and return the outcome of each read.
+
+    Requests that read at the same time share the memory that unread responses leave, so this can return less than
+    `max_bytes`. Each request gets at least one batch.
+    """
     broker = ctx.broker
     broker.reading += 1
     try:
-        share = max(1, (broker.budget.bytes_max - broker.budget.unread_bytes) // broker.reading)
+        free_bytes = broker.budget.bytes_max - broker.budget.unread_bytes
+        fair_share_bytes = max(1, free_bytes // broker.reading)
         return await ctx.engine.log.read(
             reads,
-            max_bytes=min(max_bytes, share),
+            max_bytes=min(max_bytes, fair_share_bytes),
             allow_cached=allow_cached,
             after_wait=after_wait,
             allow_arriving=True,
@@ -288,21 +331,22 @@ async def read(
 
 
 def count_read(broker: Broker, topic: Topic, result: ReadResult) -> None:
-    """Count the records that a client receives."""
+    """Add the bytes and the records that a client receives to the metrics of the topic."""
     stats = broker.metrics.topic(topic.name)
     stats.bytes_out += result.nbytes
-    stats.records_out += sum([each.records for each in result.slices])
-    stats.records_out += count_records([each.batch for each in result.batches])
+    stats.records_out += sum([log_slice.records for log_slice in result.slices])
+    stats.records_out += count_records([stored.batch for stored in result.batches])
 
 
-def partition_result(wanted: WantedPartition, outcome: Outcome, request: Any) -> Any:
+def partition_result(partition: WantedPartition, outcome: Outcome, request: Any) -> Any:
+    """Return the result of one partition for the response: its batches and offsets, or its error."""
     if isinstance(outcome, KafkaError):
-        return rejected(wanted, outcome, request)
-    records: list[Any] = [each.batches for each in outcome.slices]
+        return build_error_result(partition, outcome, request)
+    records: list[Any] = [log_slice.batches for log_slice in outcome.slices]
     for batch, base_offset, _, leader_epoch in outcome.batches:
         records += with_offset(batch, base_offset, leader_epoch)
     return PartitionResult(
-        wanted.partition,
+        partition.partition,
         ErrorCode.NONE,
         outcome.high_watermark,
         outcome.last_stable_offset,
@@ -312,62 +356,78 @@ def partition_result(wanted: WantedPartition, outcome: Outcome, request: Any) ->
     )
 
 
-def rejected(wanted: WantedPartition, error: KafkaError, request: Any) -> Any:
-    """Return the result of a partition with an error. Its offsets are -1 (unknown)."""
+def build_error_result(partition: WantedPartition, error: KafkaError, request: Any) -> Any:
+    """Return the result of a partition without records, and with unknown offsets.
+
+    An error that clients do not expect from Fetch becomes NOT_LEADER_OR_FOLLOWER if it is retriable, and otherwise
+    UNKNOWN_SERVER_ERROR.
+    """
     code = error.code
     if code not in EXPECTED_ERRORS:
         code = ErrorCode.NOT_LEADER_OR_FOLLOWER if error.retriable else ErrorCode.UNKNOWN_SERVER_ERROR
     return PartitionResult(
-        wanted.partition,
+        partition.partition,
         code,
-        -1,
+        high_watermark=UNKNOWN_OFFSET,
         aborted_transactions=() if request.isolation_level == READ_COMMITTED else None,
         records=b"",
     )
 
 
-async def without_diverged(
+async def drop_diverged(
     readings: list[Reading], results: dict[WantedPartition, Any], request: Any, ctx: RequestContext
 ) -> list[Reading]:
-    """Return the partitions that are left to read. Add a result for those that lost records the client has read.
+    """Return the readings without those whose log has lost records that the client has already read.
 
-    The others are read in the leader epoch of this check. Otherwise records could be lost while the client waits.
+    This is checked for partitions with a `last_fetched_epoch`. Those that have diverged, or whose check fails, get
+    their entry in `results`. The others are read in the leader epoch of this check. Otherwise records could be lost
+    while the client waits.
     """
-    checked = [(wanted, topic) for wanted, topic, _ in readings if wanted.last_fetched_epoch >= 0]
-    if not checked:
+    partitions_to_check = [(partition, topic) for partition, topic, _ in readings if partition.last_fetched_epoch >= 0]
+    if not partitions_to_check:
         return readings
-    fetched_epochs = [(topic, wanted.partition, wanted.last_fetched_epoch) for wanted, topic in checked]
-    ends = await ctx.engine.log.epoch_end(fetched_epochs, fail_fast=True)
-    current_epochs: dict[WantedPartition, int] = {}
-    for (wanted, _), end in zip(checked, ends, strict=True):
-        if isinstance(end, KafkaError):
-            results[wanted] = rejected(wanted, outdated(end, ctx.engine.topics, ctx.version >= IDS_SINCE), request)
-        elif end.epoch < 0:
-            results[wanted] = rejected(wanted, KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE), request)
-        elif end.epoch < wanted.last_fetched_epoch or end.end_offset < wanted.fetch_offset:
-            results[wanted] = rejected(wanted, KafkaError(ErrorCode.NONE), request)
-            results[wanted].diverging_epoch = Diverging(epoch=end.epoch, end_offset=end.end_offset)
-        elif wanted.current_leader_epoch < 0:
-            current_epochs[wanted] = end.leader_epoch
-    return [
-        (wanted, topic, read._replace(leader_epoch=current_epochs.get(wanted, read.leader_epoch)))
-        for wanted, topic, read in readings
-        if wanted not in results
+    fetched_epochs = [
+        (topic, partition.partition, partition.last_fetched_epoch) for partition, topic in partitions_to_check
     ]
+    epoch_ends = await ctx.engine.log.epoch_end(fetched_epochs, fail_fast=True)
+    current_epochs: dict[WantedPartition, int] = {}
+    for (partition, _), epoch_end in zip(partitions_to_check, epoch_ends, strict=True):
+        if isinstance(epoch_end, KafkaError):
+            error = outdated(epoch_end, ctx.engine.topics, by_id=ctx.version >= IDS_SINCE)
+            results[partition] = build_error_result(partition, error, request)
+        elif epoch_end.epoch < 0:  # the log does not know the client's epoch
+            results[partition] = build_error_result(partition, KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE), request)
+        elif epoch_end.epoch < partition.last_fetched_epoch or epoch_end.end_offset < partition.fetch_offset:
+            results[partition] = build_error_result(partition, KafkaError(ErrorCode.NONE), request)
+            results[partition].diverging_epoch = Diverging(epoch=epoch_end.epoch, end_offset=epoch_end.end_offset)
+        elif partition.current_leader_epoch < 0:  # the client has sent no epoch to check
+            current_epochs[partition] = epoch_end.leader_epoch
+    remaining_readings = []
+    for partition, topic, read in readings:
+        if partition not in results:
+            leader_epoch = current_epochs.get(partition, read.leader_epoch)
+            remaining_readings.append((partition, topic, read._replace(leader_epoch=leader_epoch)))
+    return remaining_readings
 
 
-async def explain_errors(
+async def add_error_details(
     readings: Sequence[Reading], results: dict[WantedPartition, Any], ctx: RequestContext
 ) -> list[Any]:
-    """Add the log's range or the current leader to errors. Return the addresses of these leaders."""
-    explained = [
-        (results[wanted], topic) for wanted, topic, _ in readings if results[wanted].error_code in EXPLAINED_ERRORS
+    """Add the log's offsets to results with OFFSET_OUT_OF_RANGE, and the leader to those with FENCED_LEADER_EPOCH.
+
+    Return the addresses of these leaders. All this saves the client a request.
+    """
+    failed_results = [
+        (results[partition], topic)
+        for partition, topic, _ in readings
+        if results[partition].error_code in EXPLAINED_ERRORS
     ]
-    if not explained:
+    if not failed_results:
         return []
     nodes = {}
-    partitions = [(topic, result.partition_index) for result, topic in explained]
-    for (result, topic), bounds in zip(explained, await ctx.engine.log.bounds(partitions, fail_fast=True), strict=True):
+    partitions = [(topic, result.partition_index) for result, topic in failed_results]
+    all_bounds = await ctx.engine.log.bounds(partitions, fail_fast=True)
+    for (result, topic), bounds in zip(failed_results, all_bounds, strict=True):
         if isinstance(bounds, KafkaError):
             continue
         if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE:
@@ -383,12 +443,19 @@ async def explain_errors(
 
 
 def response(session: FetchContext, results: Results, nodes: Sequence[Any] = ()) -> Any:
-    """Return the response with the results that the session lets through, grouped by topic."""
-    topics: dict[str | int, Any] = {}
-    for wanted, result in session.filter(results):
-        key = wanted.topic or wanted.topic_id.int  # the hash of a UUID is slow
-        topic = topics.get(key)
-        if topic is None:
-            topic = topics[key] = TopicResult(topic=wanted.topic, topic_id=wanted.topic_id, partitions=[])
-        topic.partitions.append(result)
-    return Response(0, session.error, session.session_id, list(topics.values()), nodes)
+    """Return the response with the results grouped by topic. A fetch session omits partitions that have no news."""
+    topic_results: dict[str | int, Any] = {}
+    for partition, result in session.filter(results):
+        key = partition.topic or partition.topic_id.int  # the hash of a UUID is slow
+        topic_result = topic_results.get(key)
+        if topic_result is None:
+            topic_result = TopicResult(topic=partition.topic, topic_id=partition.topic_id, partitions=[])
+            topic_results[key] = topic_result
+        topic_result.partitions.append(result)
+    return Response(
+        throttle_time_ms=0,
+        error_code=session.error,
+        session_id=session.session_id,
+        responses=list(topic_results.values()),
+        node_endpoints=nodes,
+    )

@@ -17,7 +17,7 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import in_turns
+from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -60,33 +60,39 @@ NO_NODE = {"node_id": -1, "host": "", "port": -1}
 
 @API
 async def find_coordinator(request: Any, ctx: RequestContext) -> Any:
+    """Return the coordinator of the request's key, or from v4 on of each of its keys."""
     if ctx.version >= KEYS_SINCE:
-        keys = in_turns(request.coordinator_keys)
-        return Response(coordinators=[Coordinator(key=key, **find(key, request.key_type, ctx)) async for key in keys])
-    return Response(**find(request.key, request.key_type, ctx))
+        coordinators = []
+        async for key in iterate_in_turns(request.coordinator_keys):
+            fields = look_up_coordinator(key, request.key_type, ctx)
+            coordinators.append(Coordinator(key=key, **fields))
+        return Response(coordinators=coordinators)
+    return Response(**look_up_coordinator(request.key, request.key_type, ctx))
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    fields = error_fields(error)
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    fields = build_error_fields(error)
     if version >= KEYS_SINCE:
         return Response(coordinators=[Coordinator(key=key, **fields) for key in request.coordinator_keys])
     return Response(**fields)
 
 
-def find(key: str, key_type: int, ctx: RequestContext) -> dict[str, Any]:
+def look_up_coordinator(key: str, key_type: int, ctx: RequestContext) -> dict[str, Any]:
     """Return the response's fields for one key: the node, or the error."""
     try:
-        check(key, key_type, ctx)
+        check_key(key, key_type, ctx)
         worker = ctx.engine.workers.coordinator(key, ctx.session.listener)
     except KafkaError as error:
-        return error_fields(error)
+        return build_error_fields(error)
     return {"node_id": worker.node_id, "host": worker.host, "port": worker.port}
 
 
-def check(key: str, key_type: int, ctx: RequestContext) -> None:
+def check_key(key: str, key_type: int, ctx: RequestContext) -> None:
     """Raise KafkaError if the client may not use this key, or if the version does not support its type."""
-    if not GROUP <= key_type <= (SHARE if ctx.version >= SHARE_SINCE else TRANSACTION):
+    highest_type = SHARE if ctx.version >= SHARE_SINCE else TRANSACTION
+    if not GROUP <= key_type <= highest_type:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST, f"{key_type} is not a coordinator key type of version {ctx.version}."
         )
@@ -102,18 +108,22 @@ def check(key: str, key_type: int, ctx: RequestContext) -> None:
 
 def is_share_partition(key: str) -> bool:
     """Return True for `group:topic id:partition`. The name of the group may contain colons."""
-    group, _, topic_id = key.rpartition(":")[0].rpartition(":")
-    partition = key.rpartition(":")[2]
+    group_and_topic, _, partition = key.rpartition(":")
+    group, _, topic_id = group_and_topic.rpartition(":")
     return bool(group) and is_topic_id(topic_id) and partition.isdecimal()
 
 
-def is_topic_id(text: str) -> bool:
+def is_topic_id(string: str) -> bool:
     """Return True for 22 characters of URL-safe base64 without padding, which is how Kafka writes topic ids."""
+    if len(string) != 22:
+        return False
     try:
-        return len(text) == 22 and bool(UUID(bytes=urlsafe_b64decode(text + "==")))
+        UUID(bytes=urlsafe_b64decode(string + "=="))
     except ValueError:
         return False
+    return True
 
 
-def error_fields(error: KafkaError) -> dict[str, Any]:
+def build_error_fields(error: KafkaError) -> dict[str, Any]:
+    """Return the response's fields for a key that has an error instead of a coordinator."""
     return {**NO_NODE, "error_code": error.code, "error_message": error.message}

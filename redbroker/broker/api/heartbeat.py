@@ -40,8 +40,10 @@ Response = API.Response
 
 @API
 async def heartbeat(request: Any, ctx: RequestContext) -> Any:
-    group = request.group_id
-    member = (request.member_id, request.generation_id, request.group_instance_id)
-    if not await ctx.engine.groups.heartbeat(group, *member):  # a consumer group has changed: ask its state machine
-        await ctx.engine.groups.handle(group, HeartbeatEvent(*member))
+    """Renew the member's session. Errors, such as REBALANCE_IN_PROGRESS, are raised."""
+    groups = ctx.engine.groups
+    member_fields = (request.member_id, request.generation_id, request.group_instance_id)
+    is_handled = await groups.heartbeat(request.group_id, *member_fields)
+    if not is_handled:  # a consumer group has changed: ask its state machine
+        await groups.handle(request.group_id, HeartbeatEvent(*member_fields))
     return Response()

@@ -18,15 +18,14 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.config_resources import (
-    ALTER_PERMISSIONS,
-    Changes,
-    Current,
-    alter,
-    altered,
-    invalid,
-    required_value,
+from redbroker.broker.requests.config_changes import (
+    ConfigChanges,
+    CurrentConfigs,
+    alter_resources,
+    build_alter_response,
+    require_value,
 )
+from redbroker.broker.requests.config_resources import ALTER_PERMISSIONS, build_request_error
 from redbroker.settings.kafka_configs.types import ConfigType
 
 API = api(
@@ -67,41 +66,51 @@ class ConfigOperation(enum.IntEnum):
 
 @API
 async def incremental_alter_configs(request: Any, ctx: RequestContext) -> Any:
-    return await alter(request, API.response, changes_of, ctx)
+    """Apply the operations to the configs of each resource, and return its error, if any."""
+    return await alter_resources(request, API.response, plan_changes, ctx)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return altered(request, API.response, [error] * len(request.resources))
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return build_alter_response(request, API.response, [error] * len(request.resources))
 
 
-def changes_of(resource: Any, current: Current) -> Changes:
-    """Return the changes that the operations of one resource make to its current configs."""
-    changes = Changes({}, [])
+def plan_changes(resource: Any, current: CurrentConfigs) -> ConfigChanges:
+    """Return the changes that the operations of a resource make to its configs. Raise KafkaError if one is invalid."""
+    changes = ConfigChanges(set={}, unset=[])
     for entry in resource.configs:
         if entry.config_operation not in set(ConfigOperation):
-            raise invalid(f"Unknown operation type {entry.config_operation}.")
+            raise build_request_error(f"Unknown operation type {entry.config_operation}.")
         if entry.config_operation == ConfigOperation.DELETE:
-            if entry.name in current.own:
+            if entry.name in current.overrides:
                 changes.unset.append(entry.name)
             continue
-        value = required_value(entry.value, entry.name)
+        value = require_value(entry.value, entry.name)
         if entry.config_operation != ConfigOperation.SET:
-            value = changed_list(entry.name, ConfigOperation(entry.config_operation), value, current)
+            value = apply_list_operation(entry.name, ConfigOperation(entry.config_operation), value, current)
         changes.set[entry.name] = value
     return changes
 
 
-def changed_list(name: str, operation: ConfigOperation, value: str, current: Current) -> str:
-    """Return the current list after its items in `value` were added or removed."""
-    config = current.table.get(name)
-    if config is None or config.type is not ConfigType.LIST:
+def apply_list_operation(name: str, operation: ConfigOperation, value: str, current: CurrentConfigs) -> str:
+    """Return the new value of a list config: with the items of `value` appended, or without them.
+
+    Raise INVALID_CONFIG if the config is not a list.
+    """
+    definition = current.definitions.get(name)
+    if definition is None or definition.type is not ConfigType.LIST:
         raise KafkaError(
             ErrorCode.INVALID_CONFIG, f"Can't {operation.name} to key {name[:249]} because its type is not LIST."
         )
-    items, changed = (
-        [each.strip() for each in text.split(",") if each.strip()] for text in (current.value(name), value)
-    )
+    current_items = split_list(current.get_value(name))
+    requested_items = split_list(value)
     if operation is ConfigOperation.APPEND:
-        return ",".join(dict.fromkeys([*items, *changed]))
-    return ",".join(item for item in items if item not in set(changed))
+        return ",".join(dict.fromkeys([*current_items, *requested_items]))
+    removed_items = set(requested_items)
+    return ",".join(item for item in current_items if item not in removed_items)
+
+
+def split_list(value: str) -> list[str]:
+    """Return the items of a comma-separated list, without spaces around them and without empty ones."""
+    return [item.strip() for item in value.split(",") if item.strip()]

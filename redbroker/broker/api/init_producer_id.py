@@ -18,7 +18,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.transaction_errors import transaction_error
+from redbroker.broker.requests.transaction_errors import translate_transaction_error
 from redbroker.machines.transaction import ProducerEpoch
 from redbroker.security.permissions import Permission
 
@@ -43,25 +43,31 @@ API = api(
 )
 Response = API.Response
 
-NONE = -1
+NOT_SET = -1
 
 
 @API
 async def init_producer_id(request: Any, ctx: RequestContext) -> Any:
-    name = request.transactional_id
-    if name is not None:
-        ctx.require(Permission.WRITE_TRANSACTIONAL_ID, name)
+    """Return a producer id and epoch. With a transactional id, this fences earlier producers that have it."""
+    transactional_id = request.transactional_id
+    if transactional_id is not None:
+        ctx.require(Permission.WRITE_TRANSACTIONAL_ID, transactional_id)
     elif not ctx.allows_any(Permission.WRITE_TOPIC):  # a client that may write to any topic may be idempotent (KIP-679)
         ctx.require(Permission.IDEMPOTENT_WRITE_CLUSTER)
-    if (request.producer_id == NONE) != (request.producer_epoch == NONE):
+    has_producer_id = request.producer_id != NOT_SET
+    has_epoch = request.producer_epoch != NOT_SET
+    if has_producer_id != has_epoch:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The producer id and the epoch must both be set, or neither.")
-    if name is None:
+    if transactional_id is None:
         return Response(producer_id=ctx.engine.new_producer_id(), producer_epoch=0)
-    known = None if request.producer_id == NONE else ProducerEpoch(request.producer_id, request.producer_epoch)
-    producer = await ctx.engine.transactions.init_producer(name, request.transaction_timeout_ms, known)
+    previous_producer = ProducerEpoch(request.producer_id, request.producer_epoch) if has_producer_id else None
+    producer = await ctx.engine.transactions.init_producer(
+        transactional_id, request.transaction_timeout_ms, previous_producer
+    )
     return Response(producer_id=producer.id, producer_epoch=producer.epoch)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return Response(error_code=transaction_error(error, API.name, version), producer_epoch=NONE)
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return Response(error_code=translate_transaction_error(error, API.name, version), producer_epoch=NOT_SET)

@@ -23,7 +23,7 @@ from uuid import uuid4
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.groups import delayed, remove_member
+from redbroker.broker.requests.groups import remove_member, wait_for_group
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse
 from redbroker.security.permissions import Permission
@@ -75,22 +75,27 @@ NAME_CHARACTERS_MAX = 200
 
 @API
 async def join_group(request: Any, ctx: RequestContext) -> Any:
-    event = event_of(request, ctx)
+    """Add the member to its group, wait until the rebalance has all members, and return the new generation.
+
+    Before v4, a new member learns its id only from this response. If its client disconnects or the worker drains during
+    the wait, it cannot continue under that id, so the member is removed.
+    """
+    event = build_join_event(request, ctx)
     client_lacks_id = not request.member_id and ctx.version < MEMBER_ID_REQUIRED_SINCE and not event.instance_id
     member_id = request.member_id or event.new_member_id
     try:
-        joined: JoinGroupResponse = await delayed(
-            ctx.engine.groups.handle(request.group_id, event), ctx, request.group_id, member_id
-        )
+        joining = ctx.engine.groups.handle(request.group_id, event)
+        joined: JoinGroupResponse = await wait_for_group(joining, ctx, request.group_id, member_id)
     except (asyncio.CancelledError, KafkaError) as error:
-        if client_lacks_id and (not isinstance(error, KafkaError) or error.code == ErrorCode.NOT_COORDINATOR):
+        was_interrupted = not isinstance(error, KafkaError) or error.code == ErrorCode.NOT_COORDINATOR
+        if client_lacks_id and was_interrupted:
             await remove_member(ctx, request.group_id, member_id)
         raise
     return Response(
         error_code=joined.error,
         generation_id=joined.generation,
         protocol_type=joined.protocol_type,
-        protocol_name=protocol_name(joined.protocol, ctx.version),
+        protocol_name=adapt_protocol_name(joined.protocol, ctx.version),
         leader=joined.leader,
         skip_assignment=joined.skip_assignment,
         member_id=joined.member_id,
@@ -99,30 +104,33 @@ async def join_group(request: Any, ctx: RequestContext) -> Any:
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
     return Response(
-        error_code=coordinator_error(error), protocol_name=protocol_name(None, version), member_id=request.member_id
+        error_code=coordinator_error(error),
+        protocol_name=adapt_protocol_name(None, version),
+        member_id=request.member_id,
     )
 
 
-def event_of(request: Any, ctx: RequestContext) -> JoinGroup:
+def build_join_event(request: Any, ctx: RequestContext) -> JoinGroup:
     """Return the event for the group's state machine. It copies byte fields, because the frame is dropped earlier."""
-    stem = (request.group_instance_id or ctx.client_id or "member")[:NAME_CHARACTERS_MAX]
+    id_prefix = (request.group_instance_id or ctx.client_id or "member")[:NAME_CHARACTERS_MAX]
     return JoinGroup(
         member_id=request.member_id,
-        new_member_id=f"{stem}-{uuid4()}",
+        new_member_id=f"{id_prefix}-{uuid4()}",
         instance_id=request.group_instance_id,
         client_id=ctx.client_id or "",
         client_host=ctx.session.host,
         session_timeout_ms=request.session_timeout_ms,
         rebalance_timeout_ms=request.rebalance_timeout_ms,
         protocol_type=request.protocol_type,
-        protocols=tuple((each.name, bytes(each.metadata)) for each in request.protocols),
+        protocols=tuple((protocol.name, bytes(protocol.metadata)) for protocol in request.protocols),
         known_id_required=ctx.version >= MEMBER_ID_REQUIRED_SINCE,
         skip_supported=ctx.version >= SKIP_ASSIGNMENT_SINCE,
     )
 
 
-def protocol_name(name: str | None, version: int) -> str | None:
-    """Return the name of the protocol. Versions before v7 cannot encode null."""
+def adapt_protocol_name(name: str | None, version: int) -> str | None:
+    """Return the name of the protocol, with "" instead of None before v7, which cannot encode null."""
     return name if name is not None or version >= NULL_NAME_SINCE else ""

@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-import contextlib
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 from redbroker.broker.api import api
@@ -46,32 +46,38 @@ Response = API.Response
 Member = API.response.struct("members")
 
 MEMBERS_SINCE = 3
-OWN = contextlib.nullcontext()
 BY_ADMIN = "member was removed by an admin"
 """How the reason begins if not the member itself, but an admin client of Java sends the request."""
 
 
 @API
 async def leave_group(request: Any, ctx: RequestContext) -> Any:
+    """Remove the members from the group, and return the error of each. Removals by an admin go to the audit log."""
+    group_id = request.group_id
     if ctx.version < MEMBERS_SINCE:
-        leaving: tuple[Leave, ...] = (Leave(request.member_id),)
-    else:
-        leaving = tuple(Leave(each.member_id, each.group_instance_id) for each in request.members)
-    removed = {
-        index: each.group_instance_id or each.member_id
-        for index, each in enumerate(request.members if ctx.version >= MEMBERS_SINCE else ())
-        if not each.member_id or (each.reason or "").startswith(BY_ADMIN)
-    }
-    async with (
-        ctx.trying("remove member", group=request.group_id, member=" ".join(removed.values())) if removed else OWN
-    ):
-        left: LeaveGroupResponse = await ctx.engine.groups.handle(request.group_id, LeaveGroup(leaving))
-    if ctx.version < MEMBERS_SINCE:
-        return Response(error_code=left.errors[0])
-    for index, name in removed.items():
-        if not left.errors[index]:
-            await ctx.changed("remove member", group=request.group_id, member=name)
+        outcome: LeaveGroupResponse = await ctx.engine.groups.handle(group_id, LeaveGroup((Leave(request.member_id),)))
+        return Response(error_code=outcome.errors[0])
+
+    leaves = tuple(Leave(member.member_id, member.group_instance_id) for member in request.members)
+    admin_removals = {}  # the name of the member, by its index in the request
+    for index, member in enumerate(request.members):
+        if is_removed_by_admin(member):
+            admin_removals[index] = member.group_instance_id or member.member_id
+    audit_failure: AbstractAsyncContextManager[None] = nullcontext()
+    if admin_removals:
+        audit_failure = ctx.trying("remove member", group=group_id, member=" ".join(admin_removals.values()))
+    async with audit_failure:
+        outcome = await ctx.engine.groups.handle(group_id, LeaveGroup(leaves))
+    for index, name in admin_removals.items():
+        if not outcome.errors[index]:
+            await ctx.changed("remove member", group=group_id, member=name)
     members = [
-        Member(member.member_id, member.instance_id, error) for member, error in zip(leaving, left.errors, strict=True)
+        Member(leave.member_id, leave.instance_id, error) for leave, error in zip(leaves, outcome.errors, strict=True)
     ]
     return Response(members=members)
+
+
+def is_removed_by_admin(member: Any) -> bool:
+    """Return True if an entry of the request has no member id, or the reason that Java's admin client sends."""
+    reason = member.reason or ""
+    return not member.member_id or reason.startswith(BY_ADMIN)

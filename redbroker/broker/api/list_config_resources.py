@@ -35,23 +35,23 @@ API = api(
 Response = API.Response
 Resource = API.response.struct("config_resources")
 
+TYPES_SINCE = 1
+
 
 @API
 async def list_config_resources(request: Any, ctx: RequestContext) -> Any:
-    types = set(request.resource_types) if ctx.version >= 1 else {ConfigResourceType.CLIENT_METRICS}
-    if unknown := types - set(ConfigResourceType):
-        raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"{min(unknown)} is not a type of config resource.")
+    """Return the topics, the live workers and the groups that have configs, if their type is requested."""
+    requested_types = set(request.resource_types) if ctx.version >= TYPES_SINCE else {ConfigResourceType.CLIENT_METRICS}
+    if unknown_types := requested_types - set(ConfigResourceType):
+        raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"{min(unknown_types)} is not a type of config resource.")
     await refresh_topics(ctx)
-    names = {
+    names_by_type = {
         ConfigResourceType.TOPIC: sorted(ctx.engine.topics.all()),
         ConfigResourceType.BROKER: [str(worker.node_id) for worker in ctx.engine.workers.live()],
         ConfigResourceType.GROUP: ctx.engine.topics.configs.groups(),
     }
-    return Response(
-        config_resources=[
-            Resource(resource_name=name, resource_type=resource_type)
-            for resource_type in names
-            if not types or resource_type in types
-            for name in names[resource_type]
-        ]
-    )
+    resources = []
+    for resource_type, names in names_by_type.items():
+        if not requested_types or resource_type in requested_types:
+            resources += [Resource(resource_name=name, resource_type=resource_type) for name in names]
+    return Response(config_resources=resources)

@@ -30,11 +30,11 @@ from typing import Any, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics, outdated
 from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.log.log import Bounds
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.tier.status import tier_offsets
+from redbroker.engine.tier.status import TierOffsets, tier_offsets
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -77,13 +77,13 @@ MAXIMUM = -3
 EARLIEST_LOCAL = -4
 LATEST_TIERED = -5
 EARLIEST_PENDING_UPLOAD = -6
-TIERED = {EARLIEST_LOCAL: 0, LATEST_TIERED: 2, EARLIEST_PENDING_UPLOAD: 4}
-"""The timestamps that ask for one of `TierOffsets`, and its index there."""
-SINCE = {LATEST: 1, EARLIEST: 1, MAXIMUM: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, EARLIEST_PENDING_UPLOAD: 11}
+TIER_TIMESTAMPS = frozenset({EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD})
+"""The special timestamps that ask for one of `TierOffsets`."""
+SUPPORTED_SINCE = {LATEST: 1, EARLIEST: 1, MAXIMUM: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, EARLIEST_PENDING_UPLOAD: 11}
 """The first version that supports a special timestamp."""
 
 
-class Found(NamedTuple):
+class FoundOffset(NamedTuple):
     """The record at a timestamp. -1 means unknown."""
 
     offset: int = -1
@@ -95,88 +95,125 @@ class Lookup(NamedTuple):
     """A partition in the request, and its result in the response."""
 
     topic: Topic
-    wanted: Any
+    partition: Any
     result: Any
 
 
 @API
 async def list_offsets(request: Any, ctx: RequestContext) -> Any:
-    occurrences = Counter((topic.name, each.partition_index) for topic in request.topics for each in topic.partitions)
-    response = error_response(request, KafkaError(ErrorCode.NONE), ctx.version)
+    """Return for each partition the offset that its timestamp asks for, or its error."""
+    occurrences = Counter(
+        (topic.name, partition.partition_index) for topic in request.topics for partition in topic.partitions
+    )
+    response = build_error_response(request, KafkaError(ErrorCode.NONE), ctx.version)  # is filled in below
     lookups = []
-    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [each.name for each in request.topics])
-    for wanted_topic, found, topic_result in zip(request.topics, topics, response.topics, strict=True):
-        for wanted, result in zip(wanted_topic.partitions, topic_result.partitions, strict=True):
-            topic = with_partition(found, wanted.partition_index)
-            duplicate = occurrences[wanted_topic.name, wanted.partition_index] > 1
-            if duplicate and topic is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [topic.name for topic in request.topics])
+    for requested_topic, topic_or_error, topic_result in zip(request.topics, topics, response.topics, strict=True):
+        for partition, result in zip(requested_topic.partitions, topic_result.partitions, strict=True):
+            topic = check_partition(topic_or_error, partition.partition_index)
+            is_duplicate = occurrences[requested_topic.name, partition.partition_index] > 1
+            if is_duplicate and topic is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
                 result.error_code = ErrorCode.INVALID_REQUEST
             elif isinstance(topic, ErrorCode):
                 result.error_code = topic
-            elif wanted.timestamp < 0 and ctx.version < SINCE.get(wanted.timestamp, ctx.version + 1):
+            elif not is_supported(partition.timestamp, ctx.version):
                 result.error_code = ErrorCode.UNSUPPORTED_VERSION
             else:
-                lookups.append(Lookup(topic, wanted, result))
+                lookups.append(Lookup(topic, partition, result))
     if lookups:
-        await look_up(lookups, ctx, committed=request.isolation_level == READ_COMMITTED)
+        await fill_results(lookups, ctx, committed=request.isolation_level == READ_COMMITTED)
     return response
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    topics = [
-        TopicResult(topic.name, [PartitionResult(each.partition_index, error.code) for each in topic.partitions])
-        for topic in request.topics
-    ]
-    return Response(topics=topics)
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return a response in which each partition of the request has this error."""
+    topic_results = []
+    for topic in request.topics:
+        results = [PartitionResult(partition.partition_index, error.code) for partition in topic.partitions]
+        topic_results.append(TopicResult(topic.name, results))
+    return Response(topics=topic_results)
 
 
-async def look_up(lookups: Sequence[Lookup], ctx: RequestContext, *, committed: bool) -> None:
-    """Fill in the results, with at most three pipelines to Redis at the same time."""
+def is_supported(timestamp: int, version: int) -> bool:
+    """Return True for a real timestamp, and for a special (negative) one that this version of the API has."""
+    if timestamp >= 0:
+        return True
+    return timestamp in SUPPORTED_SINCE and version >= SUPPORTED_SINCE[timestamp]
+
+
+async def fill_results(lookups: Sequence[Lookup], ctx: RequestContext, *, committed: bool) -> None:
+    """Ask Redis, and write the offset or the error of each lookup into its result. Also update the cached epochs.
+
+    At most three pipelines to Redis run at the same time. With `committed`, the log ends at the last stable offset.
+    """
     log = ctx.engine.log
-    by_time = [each for each in lookups if each.wanted.timestamp >= 0]
-    by_maximum = [each for each in lookups if each.wanted.timestamp == MAXIMUM]
-    bounds, at_times, at_maximum = await asyncio.gather(
-        log.bounds([(topic, wanted.partition_index) for topic, wanted, _ in lookups]),
-        log.find_time([(topic, wanted.partition_index, wanted.timestamp) for topic, wanted, _ in by_time]),
-        log.find_max_time([(topic, wanted.partition_index) for topic, wanted, _ in by_maximum]),
+    time_lookups = [lookup for lookup in lookups if lookup.partition.timestamp >= 0]
+    maximum_lookups = [lookup for lookup in lookups if lookup.partition.timestamp == MAXIMUM]
+    all_bounds, time_records, maximum_records = await asyncio.gather(
+        log.bounds([(topic, partition.partition_index) for topic, partition, _ in lookups]),
+        log.find_time(
+            [(topic, partition.partition_index, partition.timestamp) for topic, partition, _ in time_lookups]
+        ),
+        log.find_max_time([(topic, partition.partition_index) for topic, partition, _ in maximum_lookups]),
     )
-    found = {
-        id(lookup.result): record
-        for lookup, record in zip([*by_time, *by_maximum], [*at_times, *at_maximum], strict=True)
-    }
-    by_tier = [each for each in lookups if each.topic.tiered and each.wanted.timestamp in TIERED]
-    if by_tier:
-        partitions = [(topic, wanted.partition_index) for topic, wanted, _ in by_tier]
-        for lookup, at in zip(by_tier, await tier_offsets(ctx.engine.storage, ctx.settings, partitions), strict=True):
-            index = TIERED[lookup.wanted.timestamp]
-            found[id(lookup.result)] = at if isinstance(at, KafkaError) else (at[index], -1, at[index + 1])
-    for (topic, wanted, result), bound in zip(lookups, bounds, strict=True):
-        if isinstance(bound, KafkaError):
-            bound = outdated(bound, ctx.engine.topics)
+    # What was found for the lookups that need more than the bounds. The key is the `id` of the lookup's result.
+    records_by_result: dict[int, tuple[int, int, int] | KafkaError | None] = {}
+    for lookup, record in zip([*time_lookups, *maximum_lookups], [*time_records, *maximum_records], strict=True):
+        records_by_result[id(lookup.result)] = record
+    tier_lookups = [
+        lookup for lookup in lookups if lookup.topic.tiered and lookup.partition.timestamp in TIER_TIMESTAMPS
+    ]
+    if tier_lookups:
+        tiered_partitions = [(topic, partition.partition_index) for topic, partition, _ in tier_lookups]
+        all_tier_offsets = await tier_offsets(ctx.engine.storage, ctx.settings, tiered_partitions)
+        for lookup, offsets in zip(tier_lookups, all_tier_offsets, strict=True):
+            records_by_result[id(lookup.result)] = select_tier_offset(offsets, lookup.partition.timestamp)
+
+    for (topic, partition, result), bounds in zip(lookups, all_bounds, strict=True):
+        if isinstance(bounds, KafkaError):
+            bounds = outdated(bounds, ctx.engine.topics)
         else:
-            ctx.broker.leader_epochs.update(topic, wanted.partition_index, bound.leader_epoch)
+            ctx.broker.leader_epochs.update(topic, partition.partition_index, bounds.leader_epoch)
             if committed:
-                bound = bound._replace(high_watermark=bound.last_stable_offset)
-        offset = offset_of(wanted, bound, found.get(id(result)))
+                bounds = bounds._replace(high_watermark=bounds.last_stable_offset)
+        offset = choose_offset(partition, bounds, records_by_result.get(id(result)))
         if isinstance(offset, ErrorCode):
             result.error_code = offset
         else:
             result.offset, result.timestamp, result.leader_epoch = offset
 
 
-def offset_of(
-    wanted: Any, bounds: Bounds | KafkaError, record: tuple[int, int, int] | KafkaError | None
-) -> Found | ErrorCode:
-    """Return the offset for one partition. `record` is what was found for its timestamp, if that needs a search."""
+def select_tier_offset(offsets: TierOffsets | KafkaError, timestamp: int) -> FoundOffset | KafkaError:
+    """Return the offset and the leader epoch that one of the `TIER_TIMESTAMPS` asks for. An error is passed on."""
+    if isinstance(offsets, KafkaError):
+        return offsets
+    if timestamp == EARLIEST_LOCAL:
+        return FoundOffset(offsets.local_start, leader_epoch=offsets.local_epoch)
+    if timestamp == LATEST_TIERED:
+        return FoundOffset(offsets.copied_last, leader_epoch=offsets.copied_epoch)
+    return FoundOffset(offsets.waiting, leader_epoch=offsets.waiting_epoch)
+
+
+def choose_offset(
+    partition: Any, bounds: Bounds | KafkaError, record: tuple[int, int, int] | KafkaError | None
+) -> FoundOffset | ErrorCode:
+    """Return the offset that the timestamp of one partition asks for, or the partition's error code.
+
+    `record` is what a search has found: offset, timestamp and leader epoch. It is None if there was no search or no
+    match.
+    """
     if isinstance(bounds, KafkaError):
         return bounds.code
     if isinstance(record, KafkaError):
         return record.code
-    if error_code := check_leader_epoch(wanted.current_leader_epoch, bounds.leader_epoch):
+    if error_code := check_leader_epoch(partition.current_leader_epoch, bounds.leader_epoch):
         return error_code
-    if wanted.timestamp == LATEST:
-        return Found(bounds.high_watermark, leader_epoch=bounds.leader_epoch)
-    if wanted.timestamp in (EARLIEST, EARLIEST_LOCAL):
-        return Found(*record) if record else Found(bounds.log_start_offset)
-    return Found(*record) if record and record[0] < bounds.high_watermark else Found()
+    if partition.timestamp == LATEST:
+        return FoundOffset(bounds.high_watermark, leader_epoch=bounds.leader_epoch)
+    found_offset = FoundOffset(*record) if record else None
+    if partition.timestamp in (EARLIEST, EARLIEST_LOCAL):
+        return found_offset or FoundOffset(bounds.log_start_offset)
+    if found_offset and found_offset.offset < bounds.high_watermark:
+        return found_offset
+    return FoundOffset()  # there is no such record, or consumers cannot read it yet

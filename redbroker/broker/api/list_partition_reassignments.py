@@ -40,4 +40,5 @@ API = api(
 
 @API
 async def list_partition_reassignments(request: Any, ctx: RequestContext) -> Any:
+    """Return an empty list, because no partition is ever being moved."""
     return API.Response()

@@ -1,6 +1,6 @@
 """ListTransactions: Returns the transactional ids that match all filters, with their state (KIP-664).
 
-* One worker returns all of them (see `lists_all`). Ids that the client may not describe are omitted.
+* One worker returns all of them (see `is_listing_worker`). Ids that the client may not describe are omitted.
 * The response names the states in the filter that Kafka does not have.
 * v1 adds the duration filter: transactions that have been open for longer. v2 adds the pattern, a regular expression in
   RE2 syntax for the whole id (KIP-1152).
@@ -12,7 +12,8 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import in_turns, lists_all
+from redbroker.broker.requests.admin import is_listing_worker
+from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.machines.subscriptions import matcher
 from redbroker.machines.transaction import Transaction
 from redbroker.security.permissions import Permission
@@ -53,31 +54,51 @@ STATES = frozenset(
     }
 )
 
-State = API.response.struct("transaction_states")
+TransactionEntry = API.response.struct("transaction_states")
 
 
 @API
 async def list_transactions(request: Any, ctx: RequestContext) -> Any:
-    pattern = request.transactional_id_pattern
-    matches = matcher(pattern) if pattern else bool
-    names = [
-        name
-        async for name in in_turns(sorted(await ctx.engine.transactions.names()) if lists_all(ctx) else ())
-        if matches(name) and ctx.allows(Permission.DESCRIBE_TRANSACTIONAL_ID, name, quiet=True)
-    ]
+    """Return the transactional ids that match all filters of the request, with their producer and state."""
+    transactional_ids = await list_visible_ids(request.transactional_id_pattern, ctx)
     states = set(request.state_filters)
-    producers = set(request.producer_id_filters)
+    producer_ids = set(request.producer_id_filters)
 
-    def is_wanted(name: str, known: Transaction) -> bool:
-        if (states and known.state not in states) or (producers and known.producer.id not in producers):
+    def matches_filters(transactional_id: str, transaction: Transaction) -> bool:
+        """Return True if the state, the producer and the duration match. An empty filter matches everything."""
+        if states and transaction.state not in states:
             return False
-        open_ms = known.open_ms(ctx.engine.transactions.now_ms(name)) if known.is_open else -1
-        return bool(request.duration_filter < 0 or open_ms > request.duration_filter)
+        if producer_ids and transaction.producer.id not in producer_ids:
+            return False
+        if request.duration_filter < 0:  # Kafka's "no filter"
+            return True
+        if not transaction.is_open:
+            return False
+        now_ms = ctx.engine.transactions.now_ms(transactional_id)
+        return bool(transaction.open_ms(now_ms) > request.duration_filter)
 
-    listed = [
-        State(name, known.producer.id, known.state)
-        async for name, known in in_turns((await ctx.engine.transactions.get_all(names)).items())
-        if is_wanted(name, known)
+    transactions = await ctx.engine.transactions.get_all(transactional_ids)
+    entries = [
+        TransactionEntry(transactional_id, transaction.producer.id, transaction.state)
+        async for transactional_id, transaction in iterate_in_turns(transactions.items())
+        if matches_filters(transactional_id, transaction)
     ]
-    unknown = [name for name in request.state_filters if name not in STATES]
-    return API.Response(unknown_state_filters=unknown, transaction_states=listed)
+    unknown_states = [state for state in request.state_filters if state not in STATES]
+    return API.Response(unknown_state_filters=unknown_states, transaction_states=entries)
+
+
+async def list_visible_ids(pattern: str | None, ctx: RequestContext) -> list[str]:
+    """Return the sorted transactional ids that match the pattern, if any, and that the client may describe.
+
+    The list is empty if another worker lists them.
+    """
+    matches_pattern = matcher(pattern) if pattern else bool  # without a pattern, each id matches: none is empty
+    if not is_listing_worker(ctx):
+        return []
+    all_ids = await ctx.engine.transactions.names()
+    return [
+        transactional_id
+        async for transactional_id in iterate_in_turns(sorted(all_ids))
+        if matches_pattern(transactional_id)
+        and ctx.allows(Permission.DESCRIBE_TRANSACTIONAL_ID, transactional_id, quiet=True)
+    ]

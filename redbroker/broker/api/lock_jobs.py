@@ -17,8 +17,8 @@ from redbroker.base.durations import MAX_MS
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.broker.api import api
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.queue_calls import MEMBER, require, topic_among
+from redbroker.broker.requests.admin import format_error_message
+from redbroker.broker.requests.queue_permissions import MEMBER_PERMISSIONS, find_queue_topic, require_queue_permissions
 from redbroker.broker.requests.share_acknowledgements import check_member
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
@@ -33,7 +33,7 @@ API = api(
     name="LockJobs",
     versions="0",
     flexible="0+",
-    resource_permissions=MEMBER,
+    resource_permissions=MEMBER_PERMISSIONS,
     delayable=True,
     request="""
         queue                 str
@@ -74,6 +74,7 @@ API = api(
 Result = API.response.struct("partitions")
 Range = API.response.struct("partitions.ranges")
 
+UNKNOWN = -1
 RECORDS_MAX = 20_000
 BYTES_MAX = 4 << 20
 ATTEMPTS_MAX = 25
@@ -83,62 +84,93 @@ READERS_MAX = 4
 
 @API
 async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
-    partitions = await partitions_of(request, ctx)
+    """Lock jobs and return them. With `max_records` 0, only wait for jobs, or without `max_wait_ms`, count them."""
+    partitions = await find_partitions(request, ctx)
     quotas = ctx.broker.quotas
-    results = {(topic.id, number): Result(records=b"", ranges=[]) for topic, number in partitions}
+    results = {(topic.id, index): Result(records=b"", ranges=[]) for topic, index in partitions}
     if len(results) < len(partitions):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "A partition occurs twice.")
 
-    def on_dead(share: Any, ranges: Any) -> None:
-        topic, number = share.topic_partition
-        results[topic.id, number].ranges += [Range(*each) for each in ranges]
+    def add_dead_ranges(share: Any, dead_ranges: Any) -> None:
+        """Add jobs that have had their last attempt to the response, so that the member stores their dead letters."""
+        topic, index = share.topic_partition
+        results[topic.id, index].ranges += [Range(*dead_range) for dead_range in dead_ranges]
 
-    reader = reader_of(request, ctx, on_dead)
+    reader = build_reader(request, ctx, add_dead_ranges)
     if quotas.exceeded(CONSUMER_BYTES, ctx):
-        return API.Response(unread=-1, partitions=[*results.values()])
+        return API.Response(unread=UNKNOWN, partitions=list(results.values()))
     if request.max_records > 0:
-        max_bytes = quotas.fetch_bytes(max(1, min(request.max_bytes, BYTES_MAX, ctx.settings.fetch_bytes_max)), ctx)
-        found = await reader.read(partitions, max_records=min(request.max_records, RECORDS_MAX), max_bytes=max_bytes)
-        for asked, (topic, number), each in zip(request.partitions, partitions, found, strict=True):
-            fill(results[topic.id, number], each, asked, topic, ctx)
+        max_records = min(request.max_records, RECORDS_MAX)
+        max_bytes = max(1, min(request.max_bytes, BYTES_MAX, ctx.settings.fetch_bytes_max))
+        max_bytes = quotas.fetch_bytes(max_bytes, ctx)
+        deliveries = await reader.read(partitions, max_records=max_records, max_bytes=max_bytes)
+        for requested_partition, (topic, index), delivery in zip(
+            request.partitions, partitions, deliveries, strict=True
+        ):
+            fill_result(results[topic.id, index], delivery, requested_partition, topic, ctx)
     elif request.max_wait_ms > 0:
+        wait_s = min(request.max_wait_ms, ctx.settings.fetch_wait_ms_max) / 1000
         with contextlib.suppress(Draining):
-            await ctx.delay(reader.wait(partitions, min(request.max_wait_ms, ctx.settings.fetch_wait_ms_max) / 1000))
-        require(ctx, MEMBER, request.queue)
+            await ctx.delay(reader.wait(partitions, wait_s))
+        require_queue_permissions(ctx, MEMBER_PERMISSIONS, request.queue)  # they may have changed during the wait
     else:
         await reader.look(partitions)
-    response = API.Response(unread=reader.unread, oldest_ms=reader.oldest_ms or -1, partitions=[*results.values()])
-    kept = ctx.connection.job_readers
-    kept[tuple(sorted({topic.name for topic, _ in partitions}))] = reader
-    if len(kept) > READERS_MAX:
-        del kept[next(iter(kept))]
-    results.clear()  # the reader would keep them
+    response = API.Response(
+        unread=reader.unread, oldest_ms=reader.oldest_ms or UNKNOWN, partitions=list(results.values())
+    )
+    keep_reader(reader, partitions, ctx)
+    results.clear()  # the reader would keep them, through `add_dead_ranges`
     return response
 
 
-async def partitions_of(request: Any, ctx: RequestContext) -> list[tuple[Topic, int]]:
-    """Those of the request, if the client may read the queue."""
+def keep_reader(reader: ShareReader, partitions: list[tuple[Topic, int]], ctx: RequestContext) -> None:
+    """Store the reader in the connection, under the names of its topics. Beyond `READERS_MAX`, drop the oldest.
 
-    def find() -> list[tuple[Topic | KafkaError, int]]:
-        topics = require(ctx, MEMBER, request.queue)
-        return [(topic_among(topics, each.topic_id, each.partition), each.partition) for each in request.partitions]
+    It is not used again, but while it exists, the worker keeps what it knows of these partitions.
+    """
+    readers = ctx.connection.job_readers
+    topic_names = tuple(sorted({topic.name for topic, _ in partitions}))
+    readers[topic_names] = reader
+    if len(readers) > READERS_MAX:
+        oldest_key = next(iter(readers))
+        del readers[oldest_key]
 
-    if any(isinstance(topic, KafkaError) for topic, _ in find()):
+
+async def find_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic, int]]:
+    """Return the topic and the index of each requested partition. If one is unknown, reload the topics first.
+
+    Raise KafkaError if the client may not read the queue, or if the queue has no such partition.
+    """
+
+    def find_in_cache() -> list[Topic | KafkaError]:
+        """Check the permissions, and return the topic or the error of each requested partition."""
+        queue_topics = require_queue_permissions(ctx, MEMBER_PERMISSIONS, request.queue)
+        return [find_queue_topic(queue_topics, entry.topic_id, entry.partition) for entry in request.partitions]
+
+    if any(isinstance(topic, KafkaError) for topic in find_in_cache()):
         await ctx.engine.topics.reload()
-    return [(raised(topic), number) for topic, number in find()]
+    topics = find_in_cache()
+    return [(raised(topic), entry.partition) for topic, entry in zip(topics, request.partitions, strict=True)]
 
 
-def reader_of(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader:
-    """A reader with the limits of the request."""
+def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader:
+    """Return a new reader for the member, with the limits of the request. Raise INVALID_REQUEST if they are invalid."""
     engine = ctx.engine
     queue = request.queue
     check_member(queue, request.member_id)
     if not (0 < request.lock_ms <= MAX_MS and 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A job needs a lock, and 1 to {ATTEMPTS_MAX} attempts.")
     in_flight_max = max(1, min(request.in_flight_max, IN_FLIGHT_MAX))
-    limits = ShareLimits(request.lock_ms, request.attempts_max, in_flight_max, True, True, request.alone_from)
+    limits = ShareLimits(
+        lock_ms=request.lock_ms,
+        attempts_max=request.attempts_max,
+        in_flight_max=in_flight_max,
+        dead_letters=True,
+        one_by_one=True,
+        alone_from=request.alone_from,
+    )
 
-    async def exists() -> bool:
+    async def group_exists() -> bool:
         return isinstance(await engine.groups.get(queue), ShareGroup)
 
     reader = ShareReader(
@@ -149,24 +181,36 @@ def reader_of(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader
         lambda: ShareRules(limits, committed=True),
         on_dead,
         keep=True,
-        exists=exists,
+        exists=group_exists,
     )
     reader.new_first = request.new_first
     return reader
 
 
-def fill(result: Any, found: Delivery | KafkaError, asked: Any, topic: Topic, ctx: RequestContext) -> None:
-    """Write what was locked in a partition into its result, and count it."""
-    if isinstance(found, KafkaError):
-        result.error_code, result.error_message = found.code, short_message(found)
-    elif found.ranges:
-        known = asked.known_offset, asked.known_epoch
-        new = [each for each in found.batches if (each.base_offset, each.leader_epoch) != known]
-        result.uses_known = len(new) < len(found.batches)
-        result.records = [part for batch, offset, _, epoch in new for part in with_offset(batch, offset, epoch)]
-        result.ranges += [Range(*each[:4]) for each in found.ranges]
-        stats = ctx.broker.metrics.topic(topic.name)
-        nbytes = sum(len(each.batch) for each in new)
-        stats.bytes_out += nbytes
-        stats.records_out += found.records
-        ctx.broker.quotas.use(CONSUMER_BYTES, nbytes, ctx)
+def fill_result(
+    result: Any, delivery: Delivery | KafkaError, requested_partition: Any, topic: Topic, ctx: RequestContext
+) -> None:
+    """Write the locked jobs of a partition, or its error, into its result. Count them for the metrics and the quota.
+
+    The batch that the member already has is omitted, and `uses_known` is set instead.
+    """
+    if isinstance(delivery, KafkaError):
+        result.error_code = delivery.code
+        result.error_message = format_error_message(delivery)
+        return
+    if not delivery.ranges:
+        return
+    known_batch = (requested_partition.known_offset, requested_partition.known_epoch)
+    new_batches = [stored for stored in delivery.batches if (stored.base_offset, stored.leader_epoch) != known_batch]
+    result.uses_known = len(new_batches) < len(delivery.batches)
+    result.records = []
+    for stored in new_batches:
+        result.records += with_offset(stored.batch, stored.base_offset, stored.leader_epoch)
+    result.ranges += [
+        Range(locked.first_offset, locked.last_offset, locked.attempts, locked.expired) for locked in delivery.ranges
+    ]
+    stats = ctx.broker.metrics.topic(topic.name)
+    sent_bytes = sum(len(stored.batch) for stored in new_batches)
+    stats.bytes_out += sent_bytes
+    stats.records_out += delivery.records
+    ctx.broker.quotas.use(CONSUMER_BYTES, sent_bytes, ctx)

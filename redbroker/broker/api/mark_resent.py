@@ -1,7 +1,7 @@
 """MarkResent: Stores which dead letters were sent again. Kafka does not have this API.
 
-* Only one holder at a time resends the letters of a topic. Each request takes or renews the lease, and `release` ends
-  it. If another holder has it, `wait_ms` is the rest of its time, and nothing is marked.
+* Only one holder at a time resends the dead letters of a topic. Each request takes or renews the lease, and `release`
+  ends it. If another holder has it, `wait_ms` is the rest of its time, and nothing is marked.
 * Offsets outside of the log are ignored, so the marks of a partition grow only with its records.
 """
 
@@ -39,41 +39,51 @@ API = api(
     """,
 )
 
-LETTERS_MAX = 1_000
+DEAD_LETTERS_MAX = 1_000
 HOLDER_LENGTH_MAX = 64
 
 
 @API
 async def mark_resent(request: Any, ctx: RequestContext) -> Any:
+    """Take, renew or release the lease for resending, and mark the dead letters of the request as resent.
+
+    If another holder has the lease, mark nothing, and return how long it still lasts.
+    """
     for permission in API.resource_permissions:
         ctx.require(permission, request.topic)
     topic = await ctx.engine.topics.find(request.topic)
-    if topic is None or not all(0 <= each.partition < topic.partitions for each in request.letters):
+    if topic is None or not all(0 <= dead_letter.partition < topic.partitions for dead_letter in request.letters):
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-    if len(request.letters) > LETTERS_MAX or len(request.holder) > HOLDER_LENGTH_MAX:
-        limits = f"{LETTERS_MAX} letters, and a holder of {HOLDER_LENGTH_MAX} characters"
+    if len(request.letters) > DEAD_LETTERS_MAX or len(request.holder) > HOLDER_LENGTH_MAX:
+        limits = f"{DEAD_LETTERS_MAX} letters, and a holder of {HOLDER_LENGTH_MAX} characters"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
     storage = ctx.engine.storage
-    first = ctx.engine.log.partitions.get(topic, 0)
-    wait_ms = await take_resending(storage, first, request.holder, 0 if request.release else LEASE_MS)
+    first_partition = ctx.engine.log.partitions.get(topic, 0)
+    lease_ms = 0 if request.release else LEASE_MS  # a lease of 0 ms releases it
+    wait_ms = await take_resending(storage, first_partition, request.holder, lease_ms)
     if request.letters and not wait_ms:
         async with ctx.changing("resend dead letters", topic=topic.name, letters=str(len(request.letters))):
-            await mark(topic, request.letters, ctx)
+            await store_marks(topic, request.letters, ctx)
     return API.Response(wait_ms=wait_ms)
 
 
-async def mark(topic: Topic, letters: list[Any], ctx: RequestContext) -> None:
-    """Add letters to the marks of their partitions, and remove the marks of deleted records."""
+async def store_marks(topic: Topic, dead_letters: list[Any], ctx: RequestContext) -> None:
+    """Add the offsets of these dead letters to those that their partitions store as resent.
+
+    Offsets outside of the log are ignored, and the marks of deleted records are removed.
+    """
     log = ctx.engine.log
     storage = ctx.engine.storage
-    offsets = defaultdict[int, list[int]](list)
-    for each in letters:
-        offsets[each.partition].append(each.offset)
-    for number, bounds in zip(offsets, map(raised, await log.bounds([(topic, each) for each in offsets])), strict=True):
-        partition = log.partitions.get(topic, number)
-        resent = await load_resent(storage, partition)
-        resent.drop_before(bounds.log_start_offset)
-        for offset in offsets[number]:
+    offsets_by_partition = defaultdict[int, list[int]](list)
+    for dead_letter in dead_letters:
+        offsets_by_partition[dead_letter.partition].append(dead_letter.offset)
+    all_bounds = await log.bounds([(topic, index) for index in offsets_by_partition])
+    for index, bounds_or_error in zip(offsets_by_partition, all_bounds, strict=True):
+        bounds = raised(bounds_or_error)
+        partition = log.partitions.get(topic, index)
+        resent_offsets = await load_resent(storage, partition)
+        resent_offsets.drop_before(bounds.log_start_offset)
+        for offset in offsets_by_partition[index]:
             if bounds.log_start_offset <= offset < bounds.high_watermark:
-                resent.add(offset)
-        await save_resent(storage, partition, resent)
+                resent_offsets.add(offset)
+        await save_resent(storage, partition, resent_offsets)

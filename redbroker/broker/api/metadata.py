@@ -8,7 +8,7 @@
   id or a null name in the request is INVALID_REQUEST, as in Kafka.
 * The leader of a partition is computed from the live workers, so all workers return the same. Clients use it to
   distribute their requests. Any worker can serve any partition.
-* The leader is also the only replica. With voters, the copies in Redis are replicas, too (`broker/copies.py`). If all
+* The leader is also the only replica. With voters, the copies in Redis are replicas, too (`state/copies.py`). If all
   workers were replicas, tools would report under-replicated partitions when a worker stops.
 * Leader epochs (v7+) are those of the partitions. If they are unknown, they are -1.
 * v1 adds racks, the controller and is_internal, v2 the cluster id, v3 the throttle time, v5 offline replicas, v8
@@ -19,12 +19,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
+from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import INTERNAL_TOPICS, for_each, in_turns, refuse_internal
+from redbroker.broker.requests.admin import INTERNAL_TOPICS, reject_internal_topic
+from redbroker.broker.requests.pacing import iterate_in_turns, map_concurrently
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.metadata.topic import Topic, check_name
 from redbroker.security.permissions import Permission
@@ -75,9 +77,10 @@ Response = API.Response
 Broker = API.response.struct("brokers")
 TopicResult = API.response.struct("topics")
 PartitionResult = API.response.struct("topics.partitions")
-TOPIC = API.response.nested("topics")
-PARTITION = API.response.nested("topics.partitions")
+TOPIC_STRUCT = API.response.nested("topics")
+PARTITION_STRUCT = API.response.nested("topics.partitions")
 UNKNOWN_OPERATIONS = -(1 << 31)
+UNKNOWN_EPOCH = -1
 
 NULL_MEANS_ALL_SINCE = 1
 EPOCHS_SINCE = 7
@@ -86,7 +89,10 @@ IDS_SINCE = 12
 
 @API
 async def metadata(request: Any, ctx: RequestContext) -> Any:
-    """Return the metadata from the caches. Ask Redis only for leader epochs and for unknown topics."""
+    """Return the workers and the topics from the caches. Ask Redis only for leader epochs and for unknown topics.
+
+    This may create unknown topics. If no worker is alive and the request names no topic, close the connection instead.
+    """
     workers = ctx.engine.workers
     listener = ctx.session.listener
     if not workers.live(listener):
@@ -94,29 +100,29 @@ async def metadata(request: Any, ctx: RequestContext) -> Any:
             ctx.closes = True
             return None
         raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "No worker is alive.")
-    found = await find_wanted(request, ctx)
-    topics = [each for each in found if isinstance(each, Topic)]
-    epochs = await ctx.broker.leader_epochs.of(topics) if ctx.version >= EPOCHS_SINCE else [()] * len(topics)
+    entries = await find_requested_topics(request, ctx)  # each is a `Topic`, or a result with an error
+    topics = [entry for entry in entries if isinstance(entry, Topic)]
+    epochs_by_topic_id = await load_leader_epochs(topics, ctx)
     await ctx.broker.copies.refresh()
-    epochs_by_id = {topic.id: each for topic, each in zip(topics, epochs, strict=True)}
-    ctx.error_code = next((each.error_code for each in found if not isinstance(each, Topic)), ErrorCode.NONE)
-    encoded = []
-    async for each in in_turns(found):
+    error_codes = (entry.error_code for entry in entries if not isinstance(entry, Topic))
+    ctx.error_code = next(error_codes, ErrorCode.NONE)
+    encoded_topics = []
+    async for entry in iterate_in_turns(entries):
         operations = UNKNOWN_OPERATIONS
         if request.include_topic_authorized_operations:
-            operations = ctx.authorized_operations(ResourceType.TOPIC, each.name or "")
-        if isinstance(each, Topic):
-            encoded.append(await encode(each, epochs_by_id[each.id], operations, ctx))
+            operations = ctx.authorized_operations(ResourceType.TOPIC, entry.name or "")
+        if isinstance(entry, Topic):
+            encoded_topics.append(await encode_topic(entry, epochs_by_topic_id[entry.id], operations, ctx))
         else:
-            each.topic_authorized_operations = operations
-            encoded.append(encoded_struct(TOPIC, each, ctx.version))
+            entry.topic_authorized_operations = operations
+            encoded_topics.append(encode_struct(TOPIC_STRUCT, entry, ctx.version))
     response = Response(
         brokers=[
             Broker(worker.node_id, worker.host, worker.port, worker.rack) for worker in workers.reported(listener)
         ],
         cluster_id=ctx.engine.cluster_id,
         controller_id=workers.controller(listener).node_id,
-        topics=Encoded(len(encoded), b"".join(encoded)),
+        topics=Encoded(len(encoded_topics), b"".join(encoded_topics)),
     )
     if request.include_cluster_authorized_operations:
         response.cluster_authorized_operations = ctx.authorized_operations(ResourceType.CLUSTER)
@@ -124,78 +130,100 @@ async def metadata(request: Any, ctx: RequestContext) -> Any:
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    topics = [rejected(each, error.code, version) for each in request.topics or ()]
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    topics = [build_error_result(topic, error.code, version) for topic in request.topics or ()]
     return Response(error_code=error.code, topics=topics)
 
 
-async def find_wanted(request: Any, ctx: RequestContext) -> Sequence[Any]:
-    """Return a `Topic` for each wanted topic, or its `TopicResult` with an error."""
-    if request.topics is None or (ctx.version < NULL_MEANS_ALL_SINCE and not request.topics):
-        existing = ctx.engine.topics.all()
-        return [topic for name, topic in existing.items() if ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True)]
-    if ctx.version < IDS_SINCE and any(each.name is None or each.topic_id != NULL_UUID for each in request.topics):
-        raise KafkaError(ErrorCode.INVALID_REQUEST, f"Version {ctx.version} of Metadata does not support topic ids.")
-    create = ctx.engine.settings.auto_create_topics and request.allow_auto_topic_creation
-    # Clients store the topics in a map, so a topic that occurs twice is returned once.
-    distinct = {each.name if each.topic_id == NULL_UUID else each.topic_id: each for each in request.topics}
-    keys = [NULL_UUID if key is None else key for key in distinct]
-    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, keys)
+async def load_leader_epochs(topics: list[Topic], ctx: RequestContext) -> dict[UUID, Sequence[int]]:
+    """Return the leader epochs of each topic's partitions, by topic id. They are empty for versions without epochs."""
+    if ctx.version < EPOCHS_SINCE:
+        return {topic.id: () for topic in topics}
+    epoch_lists = await ctx.broker.leader_epochs.of(topics)
+    return {topic.id: epochs for topic, epochs in zip(topics, epoch_lists, strict=True)}
 
-    async def result(found: tuple[Any, Topic | ErrorCode]) -> Any:
-        wanted, topic = found
+
+async def find_requested_topics(request: Any, ctx: RequestContext) -> Sequence[Any]:
+    """Return a `Topic` for each requested topic, or its `TopicResult` with an error. Create unknown ones, if allowed.
+
+    A request for all topics gets those that the client may describe.
+    """
+    if request.topics is None or (ctx.version < NULL_MEANS_ALL_SINCE and not request.topics):
+        all_topics = ctx.engine.topics.all()
+        return [topic for name, topic in all_topics.items() if ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True)]
+    if ctx.version < IDS_SINCE and any(topic.name is None or topic.topic_id != NULL_UUID for topic in request.topics):
+        raise KafkaError(ErrorCode.INVALID_REQUEST, f"Version {ctx.version} of Metadata does not support topic ids.")
+    may_create = ctx.engine.settings.auto_create_topics and request.allow_auto_topic_creation
+    # Clients store the topics in a map, so a topic that occurs twice is returned once.
+    requested_by_key = {}
+    for requested_topic in request.topics:
+        has_only_name = requested_topic.topic_id == NULL_UUID and requested_topic.name is not None
+        key = requested_topic.name if has_only_name else requested_topic.topic_id
+        requested_by_key[key] = requested_topic
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, list(requested_by_key))
+
+    async def resolve(lookup: tuple[Any, Topic | ErrorCode]) -> Any:
+        """Return the topic that was found, or else a newly created one, or else a result with the error."""
+        requested_topic, topic = lookup
         if isinstance(topic, Topic):
             return topic
         try:
-            return await create_or_reject(wanted, topic, create, ctx)
+            return await create_or_reject(requested_topic, topic, may_create, ctx)
         except KafkaError as error:
-            return rejected(wanted, retriable_error(error.code), ctx.version)
+            return build_error_result(requested_topic, translate_creation_error(error.code), ctx.version)
 
-    return await for_each(list(zip(distinct.values(), topics, strict=True)), result)
+    lookups = list(zip(requested_by_key.values(), topics, strict=True))
+    return await map_concurrently(lookups, resolve)
 
 
-async def create_or_reject(wanted: Any, code: ErrorCode, create: bool, ctx: RequestContext) -> Topic:
-    """Create an unknown topic if `create` is true. Otherwise, raise the error of the wanted topic."""
-    if wanted.name is None and wanted.topic_id == NULL_UUID:
+async def create_or_reject(
+    requested_topic: Any, lookup_error: ErrorCode, may_create: bool, ctx: RequestContext
+) -> Topic:
+    """Create and return a topic whose name is unknown, or raise KafkaError with the reason why it is not created.
+
+    `lookup_error` is why the topic was not found. Creating it needs `may_create`, a permission and the quota.
+    """
+    if requested_topic.name is None and requested_topic.topic_id == NULL_UUID:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains neither the id nor the name of the topic.")
-    if code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
-        raise KafkaError(code)
-    check_name(wanted.name)
-    refuse_internal(wanted.name, code, ctx)
-    if not create:
-        raise KafkaError(code)
+    if lookup_error is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+        raise KafkaError(lookup_error)
+    check_name(requested_topic.name)
+    reject_internal_topic(requested_topic.name, lookup_error, ctx)
+    if not may_create:
+        raise KafkaError(lookup_error)
     if not ctx.allows(Permission.CREATE_CLUSTER, quiet=True):
-        ctx.require(Permission.CREATE_TOPIC, wanted.name)
+        ctx.require(Permission.CREATE_TOPIC, requested_topic.name)
     partitions = ctx.engine.settings.num_partitions
     ctx.broker.quotas.change_partitions(partitions, ctx, rejects=True)  # the client retries
-    return await ctx.cluster.ensure_topic(wanted.name)
+    return await ctx.cluster.ensure_topic(requested_topic.name)
 
 
-def retriable_error(code: ErrorCode) -> ErrorCode:
-    """Return LEADER_NOT_AVAILABLE if a topic cannot be created now. All clients retry after this error."""
+def translate_creation_error(code: ErrorCode) -> ErrorCode:
+    """Return LEADER_NOT_AVAILABLE for a temporary error, because all clients retry after it. Keep other codes."""
     if code.retriable and code not in (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID):
         return ErrorCode.LEADER_NOT_AVAILABLE
     return code
 
 
-def rejected(wanted: Any, code: ErrorCode, version: int) -> Any:
+def build_error_result(requested_topic: Any, code: ErrorCode, version: int) -> Any:
     """Return the error of one topic. Versions without topic ids cannot encode a null name."""
-    name = wanted.name if wanted.name is not None or version >= IDS_SINCE else ""
-    return TopicResult(error_code=code, name=name, topic_id=wanted.topic_id)
+    name = requested_topic.name if requested_topic.name is not None or version >= IDS_SINCE else ""
+    return TopicResult(error_code=code, name=name, topic_id=requested_topic.topic_id)
 
 
-async def encode(topic: Topic, epochs: Sequence[int], operations: int, ctx: RequestContext) -> bytes:
-    """Return an encoded topic: the one of an earlier request, if nothing that it contains has changed."""
+async def encode_topic(topic: Topic, epochs: Sequence[int], operations: int, ctx: RequestContext) -> bytes:
+    """Return the encoded entry of a topic. It is cached, and only encoded again if something in it has changed."""
     broker = ctx.broker
     listener = ctx.session.listener
-    key = topic.id, ctx.version, listener, operations
-    state = topic, epochs, ctx.engine.workers.live(listener), broker.copies.version()
-    encoded = broker.encoded_topics.get(key, state)
-    if encoded is None:
-        partitions = [
-            encoded_struct(PARTITION, describe(topic, index, epochs, ctx), ctx.version)
-            async for index in in_turns(range(topic.partitions))
-        ]
+    cache_key = topic.id, ctx.version, listener, operations
+    inputs = topic, epochs, ctx.engine.workers.live(listener), broker.copies.version()
+    encoded_topic = broker.encoded_topics.get(cache_key, inputs)
+    if encoded_topic is None:
+        partitions = []
+        async for index in iterate_in_turns(range(topic.partitions)):
+            partition_result = describe_partition(topic, index, epochs, ctx)
+            partitions.append(encode_struct(PARTITION_STRUCT, partition_result, ctx.version))
         result = TopicResult(
             name=topic.name,
             topic_id=topic.id,
@@ -203,20 +231,30 @@ async def encode(topic: Topic, epochs: Sequence[int], operations: int, ctx: Requ
             partitions=Encoded(len(partitions), b"".join(partitions)),
             topic_authorized_operations=operations,
         )
-        encoded = encoded_struct(TOPIC, result, ctx.version)
-        broker.encoded_topics.put(key, state, encoded)
-    return encoded
+        encoded_topic = encode_struct(TOPIC_STRUCT, result, ctx.version)
+        broker.encoded_topics.put(cache_key, inputs, encoded_topic)
+    return encoded_topic
 
 
-def describe(topic: Topic, index: int, epochs: Sequence[int], ctx: RequestContext) -> Any:
-    """Return a partition with its leader."""
-    node = ctx.engine.workers.leader(topic.name, index, ctx.session.listener).node_id
-    replicas = ctx.broker.copies.of(topic, index, node)
-    epoch = epochs[index] if epochs else -1
-    return PartitionResult(ErrorCode.NONE, index, node, epoch, replicas.all, replicas.in_sync)
+def describe_partition(topic: Topic, index: int, epochs: Sequence[int], ctx: RequestContext) -> Any:
+    """Return the result of a partition, with its leader and replicas. Without `epochs`, its leader epoch is unknown."""
+    leader_id = ctx.engine.workers.leader(topic.name, index, ctx.session.listener).node_id
+    replicas = ctx.broker.copies.of(topic, index, leader_id)
+    epoch = epochs[index] if epochs else UNKNOWN_EPOCH
+    return PartitionResult(
+        error_code=ErrorCode.NONE,
+        partition_index=index,
+        leader_id=leader_id,
+        leader_epoch=epoch,
+        replica_nodes=replicas.all,
+        isr_nodes=replicas.in_sync,
+    )
 
 
-def encoded_struct(struct: Struct, value: Any, version: int) -> bytes:
+def encode_struct(struct: Struct, value: Any, version: int) -> bytes:
+    """Return the bytes of one struct of the response in this version."""
     parts: list[bytes] = []
-    encoder(struct, version, version >= API.flexible)(value, parts.append)
+    is_flexible = version >= API.flexible
+    encode = encoder(struct, version, is_flexible)
+    encode(value, parts.append)
     return b"".join(parts)

@@ -21,7 +21,7 @@ from redbroker.base.errors import KafkaError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.commits import response_with, store_offsets
+from redbroker.broker.requests.commits import build_commit_response, store_offsets
 from redbroker.engine.audit.changes import places
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import Commit
@@ -67,8 +67,9 @@ IDS_SINCE = 10
 
 @API
 async def offset_commit(request: Any, ctx: RequestContext) -> Any:
+    """Store the offsets of a group, and return the error of each partition."""
     check_group_id(request.group_id)
-    commit = partial(
+    commit_offsets = partial(
         ctx.engine.offsets.commit,
         request.group_id,
         member_id=request.member_id,
@@ -78,28 +79,36 @@ async def offset_commit(request: Any, ctx: RequestContext) -> Any:
     )
 
     async def store(commits: list[Commit]) -> Sequence[KafkaError | None]:
-        if request.member_id or not await is_move(request.group_id, commits, ctx):
-            return await commit(commits)
-        offsets = {TopicPartition(each.topic, each.partition): each.offset for each in commits}
+        """Commit the offsets, and return an error or None for each. The commit of an admin goes to the audit log."""
+        if request.member_id or not await is_admin_commit(request.group_id, commits, ctx):
+            return await commit_offsets(commits)
+        offsets = {TopicPartition(commit.topic, commit.partition): commit.offset for commit in commits}
         async with ctx.changing("move offsets", group=request.group_id, offsets=places(offsets)):
-            return await commit(commits)
+            return await commit_offsets(commits)
 
-    return await store_offsets(request, API.response, ctx, store, coordinator_error, by_id=ctx.version >= IDS_SINCE)
+    return await store_offsets(
+        request, API.response, ctx, store=store, translate_error=coordinator_error, by_id=ctx.version >= IDS_SINCE
+    )
 
 
-async def is_move(name: str, commits: list[Commit], ctx: RequestContext) -> bool:
-    """Return whether a commit without a member comes from an admin client.
+async def is_admin_commit(group_id: str, commits: list[Commit], ctx: RequestContext) -> bool:
+    """Return True if a commit without a member comes from an admin client.
 
     In a group that has had no members, it comes from a consumer that assigns its partitions itself, and commits all the
     time. But the first commit can be that of an admin who prepares the group, and a consumer never moves back.
     """
-    offsets = {TopicPartition(each.topic, each.partition): each.offset for each in commits}
-    group, before = await values([ctx.engine.groups.get(name), ctx.engine.offsets.fetch(name, list(offsets))])
-    if raised(group) is None or group.protocol_type:
+    offsets = {TopicPartition(commit.topic, commit.partition): commit.offset for commit in commits}
+    group, previous_commits = await values(
+        [ctx.engine.groups.get(group_id), ctx.engine.offsets.fetch(group_id, list(offsets))]
+    )
+    if raised(group) is None:  # the first commit
         return True
-    return any(offset < raised(before)[partition].offset for partition, offset in offsets.items())
+    if group.protocol_type:  # the group has had members
+        return True
+    return any(offset < raised(previous_commits)[partition].offset for partition, offset in offsets.items())
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return response_with(request, API.response, coordinator_error(error))
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return build_commit_response(request, API.response, coordinator_error(error))

@@ -14,7 +14,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics, with_partition
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.security.permissions import Permission
 
@@ -51,16 +51,18 @@ PartitionResult = API.response.struct("topics.partitions")
 
 @API
 async def offset_delete(request: Any, ctx: RequestContext) -> Any:
+    """Delete the group's offsets in the requested partitions, log that, and return the error of each partition."""
     check_group_id(request.group_id)
     response = Response()
     deletions: list[TopicPartition] = []
     results: list[Any] = []  # in the order of `deletions`
-    topics = await find_topics(ctx, Permission.READ_TOPIC, [each.name for each in request.topics])
-    for wanted, found in zip(request.topics, topics, strict=True):
-        topic_result = TopicResult(wanted.name, [PartitionResult(each.partition_index) for each in wanted.partitions])
-        response.topics.append(topic_result)
-        for result in topic_result.partitions:
-            if isinstance(topic := with_partition(found, result.partition_index), ErrorCode):
+    topics = await find_topics(ctx, Permission.READ_TOPIC, [topic.name for topic in request.topics])
+    for requested_topic, topic_or_error in zip(request.topics, topics, strict=True):
+        partition_results = [PartitionResult(partition.partition_index) for partition in requested_topic.partitions]
+        response.topics.append(TopicResult(requested_topic.name, partition_results))
+        for result in partition_results:
+            topic = check_partition(topic_or_error, result.partition_index)
+            if isinstance(topic, ErrorCode):
                 result.error_code = coordinator_error(KafkaError(topic))
             else:
                 deletions.append(TopicPartition(topic.name, result.partition_index))
@@ -68,7 +70,8 @@ async def offset_delete(request: Any, ctx: RequestContext) -> Any:
     async with ctx.trying("delete offsets", group=request.group_id, partitions=" ".join(map(str, deletions))):
         errors = await ctx.engine.offsets.delete(request.group_id, deletions)
     for result, error in zip(results, errors, strict=True):
-        result.error_code = coordinator_error(error) if error else 0
-    if deleted := [str(each) for each, error in zip(deletions, errors, strict=True) if not error]:
-        await ctx.changed("delete offsets", group=request.group_id, partitions=" ".join(deleted))
+        result.error_code = coordinator_error(error) if error else ErrorCode.NONE
+    deleted_partitions = [str(partition) for partition, error in zip(deletions, errors, strict=True) if not error]
+    if deleted_partitions:
+        await ctx.changed("delete offsets", group=request.group_id, partitions=" ".join(deleted_partitions))
     return response

@@ -14,13 +14,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import for_each
+from redbroker.broker.requests.pacing import map_concurrently
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import check_group_id, coordinator_error
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Committed
@@ -76,8 +77,8 @@ Response = API.Response
 GroupResult = API.response.struct("groups")
 TopicResult = API.response.struct("groups.topics")
 PartitionResult = API.response.struct("groups.topics.partitions")
-WantedGroup = API.request.struct("groups")
-WantedTopic = API.request.struct("groups.topics")
+RequestedGroup = API.request.struct("groups")
+RequestedTopic = API.request.struct("groups.topics")
 
 RESPONSE_ERROR_SINCE = 2
 GROUPS_SINCE = 8
@@ -86,108 +87,137 @@ IDS_SINCE = 10
 
 @API
 async def offset_fetch(request: Any, ctx: RequestContext) -> Any:
-    async def fetch(group: Any) -> Any:
-        return GroupResult(group.group_id, await committed_offsets(group, ctx, stable=request.require_stable))
+    """Load the committed offsets of the requested groups concurrently, and return them or the error of each."""
 
-    groups = await for_each(wanted_groups(request, ctx.version), fetch, rejected)
-    return Response(groups=groups) if ctx.version >= GROUPS_SINCE else old_response(groups[0], request, ctx.version)
+    async def fetch_group(group: Any) -> Any:
+        topic_results = await load_group_offsets(group, ctx, stable=request.require_stable)
+        return GroupResult(group.group_id, topic_results)
+
+    groups = list_requested_groups(request, ctx.version)
+    results = await map_concurrently(groups, fetch_group, on_error=build_error_result)
+    if ctx.version >= GROUPS_SINCE:
+        return Response(groups=results)
+    return build_single_group_response(results[0], request, ctx.version)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    groups = [rejected(group, error) for group in wanted_groups(request, version)]
-    return Response(groups=groups) if version >= GROUPS_SINCE else old_response(groups[0], request, version)
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return a response in which each group of the request has this error."""
+    results = [build_error_result(group, error) for group in list_requested_groups(request, version)]
+    if version >= GROUPS_SINCE:
+        return Response(groups=results)
+    return build_single_group_response(results[0], request, version)
 
 
-def rejected(group: Any, error: KafkaError) -> Any:
+def build_error_result(group: Any, error: KafkaError) -> Any:
     return GroupResult(group.group_id, error_code=coordinator_error(error))
 
 
-def wanted_groups(request: Any, version: int) -> list[Any]:
+def list_requested_groups(request: Any, version: int) -> list[Any]:
     """Return the groups of a request as v8 contains them."""
     if version >= GROUPS_SINCE:
         return list(request.groups)
     topics = request.topics
     if topics is not None:
-        topics = [WantedTopic(name=topic.name, partition_indexes=topic.partition_indexes) for topic in topics]
-    return [WantedGroup(request.group_id, topics=topics)]
+        topics = [RequestedTopic(name=topic.name, partition_indexes=topic.partition_indexes) for topic in topics]
+    return [RequestedGroup(request.group_id, topics=topics)]
 
 
-def old_response(group: Any, request: Any, version: int) -> Any:
-    """Return the response of the versions before v8, which contains one group. Its topics have the same fields."""
-    if group.error_code and version < RESPONSE_ERROR_SINCE:
-        topics = [
-            TopicResult(topic.name, partitions=partition_results(group.error_code, topic.partition_indexes, {}))
-            for topic in request.topics
-        ]
-        return Response(topics=topics)
-    return Response(error_code=group.error_code, topics=group.topics)
+def build_single_group_response(group_result: Any, request: Any, version: int) -> Any:
+    """Return the response of the versions before v8, which contains one group. Its topics have the same fields.
+
+    v1 has no field for the error of the group, so each partition contains it.
+    """
+    if group_result.error_code and version < RESPONSE_ERROR_SINCE:
+        topic_results = []
+        for topic in request.topics:
+            results = [build_partition_error(index, group_result.error_code) for index in topic.partition_indexes]
+            topic_results.append(TopicResult(topic.name, partitions=results))
+        return Response(topics=topic_results)
+    return Response(error_code=group_result.error_code, topics=group_result.topics)
 
 
-async def committed_offsets(group: Any, ctx: RequestContext, *, stable: bool) -> list[Any]:
-    """Return the committed offsets of one group in the wanted topics, or raise the error of the group."""
+async def load_group_offsets(group: Any, ctx: RequestContext, *, stable: bool) -> list[Any]:
+    """Return the committed offsets of one group as results by topic, or raise the error of the group.
+
+    With `stable`, an offset that an open transaction may still change is an error of its partition.
+    """
     ctx.require(Permission.DESCRIBE_GROUP, group.group_id)
     check_group_id(group.group_id)
-    member = {"member_id": group.member_id, "epoch": group.member_epoch, "stable": stable}
+    fetch_offsets = partial(
+        ctx.engine.offsets.fetch, group.group_id, member_id=group.member_id, epoch=group.member_epoch, stable=stable
+    )
     if group.topics is None:
-        return await all_topics(await ctx.engine.offsets.fetch(group.group_id, None, **member), ctx)
-    names = await topic_names(group.topics, ctx)
-    wanted = [
-        TopicPartition(name, index)
-        for name, topic in zip(names, group.topics, strict=True)
-        if not isinstance(name, ErrorCode)
-        for index in topic.partition_indexes
-    ]
-    committed = await ctx.engine.offsets.fetch(group.group_id, wanted, **member)
+        committed = await fetch_offsets(None)  # all partitions
+        return await build_all_topic_results(committed, ctx)
+    names = await resolve_topic_names(group.topics, ctx)
+    partitions = []
+    for name, topic in zip(names, group.topics, strict=True):
+        if not isinstance(name, ErrorCode):
+            partitions += [TopicPartition(name, index) for index in topic.partition_indexes]
+    committed = await fetch_offsets(partitions)
     return [
-        TopicResult(topic.name, topic.topic_id, partition_results(name, topic.partition_indexes, committed))
+        TopicResult(topic.name, topic.topic_id, build_partition_results(name, topic.partition_indexes, committed))
         for name, topic in zip(names, group.topics, strict=True)
     ]
 
 
-async def topic_names(wanted: Sequence[Any], ctx: RequestContext) -> list[str | ErrorCode]:
+async def resolve_topic_names(requested_topics: Sequence[Any], ctx: RequestContext) -> list[str | ErrorCode]:
     """Return the name of each topic, or the error code that rejects it.
 
     The topic of a name need not exist: a group keeps its offsets after the topic was deleted.
     """
     if ctx.version >= IDS_SINCE:
-        topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [each.topic_id for each in wanted])
+        topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [topic.topic_id for topic in requested_topics])
         return [
             coordinator_error(KafkaError(topic)) if isinstance(topic, ErrorCode) else topic.name for topic in topics
         ]
     return [
-        each.name if ctx.allows(Permission.DESCRIBE_TOPIC, each.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        for each in wanted
+        topic.name if ctx.allows(Permission.DESCRIBE_TOPIC, topic.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        for topic in requested_topics
     ]
 
 
-def partition_results(
-    name: str | ErrorCode, indexes: Sequence[int], committed: Mapping[TopicPartition, Committed]
+def build_partition_results(
+    name_or_error: str | ErrorCode, indexes: Sequence[int], committed: Mapping[TopicPartition, Committed]
 ) -> list[Any]:
-    if isinstance(name, ErrorCode):
-        return [PartitionResult(index, -1, -1, "", name) for index in indexes]
-    return [partition_result(index, committed.get(TopicPartition(name, index), NO_COMMIT)) for index in indexes]
+    """Return the committed offset of these partitions of a topic. If the topic has an error, each of them has it."""
+    if isinstance(name_or_error, ErrorCode):
+        return [build_partition_error(index, name_or_error) for index in indexes]
+    return [
+        build_partition_result(index, committed.get(TopicPartition(name_or_error, index), NO_COMMIT))
+        for index in indexes
+    ]
 
 
-def partition_result(index: int, committed: Committed) -> Any:
+def build_partition_result(index: int, committed: Committed) -> Any:
+    """Return the result of a partition: its committed offset, or an error if a transaction may still change it."""
     if committed is UNSTABLE:
-        return PartitionResult(index, -1, -1, "", ErrorCode.UNSTABLE_OFFSET_COMMIT)
+        return build_partition_error(index, ErrorCode.UNSTABLE_OFFSET_COMMIT)
     return PartitionResult(index, committed.offset, committed.leader_epoch, committed.metadata)
 
 
-async def all_topics(committed: Mapping[TopicPartition, Committed], ctx: RequestContext) -> list[Any]:
-    """Return all committed offsets of a group, sorted by topic. Topics that the client may not describe are omitted."""
-    by_name: dict[str, list[Any]] = {}
+def build_partition_error(index: int, code: ErrorCode) -> Any:
+    """Return the result of a partition with an error. Its offset and leader epoch are Kafka's -1: unknown."""
+    return PartitionResult(index, committed_offset=-1, committed_leader_epoch=-1, metadata="", error_code=code)
+
+
+async def build_all_topic_results(committed: Mapping[TopicPartition, Committed], ctx: RequestContext) -> list[Any]:
+    """Return all committed offsets of a group as results by topic, sorted by name.
+
+    Topics that the client may not describe are omitted. From v10 on, deleted topics are too, because they have no id.
+    """
+    results_by_topic: dict[str, list[Any]] = {}
     for partition in sorted(committed):
-        known = committed[partition].offset >= 0 or committed[partition] is UNSTABLE
-        if known and ctx.allows(Permission.DESCRIBE_TOPIC, partition.topic, quiet=True):
-            result = partition_result(partition.partition, committed[partition])
-            by_name.setdefault(partition.topic, []).append(result)
+        has_offset = committed[partition].offset >= 0 or committed[partition] is UNSTABLE
+        if has_offset and ctx.allows(Permission.DESCRIBE_TOPIC, partition.topic, quiet=True):
+            result = build_partition_result(partition.partition, committed[partition])
+            results_by_topic.setdefault(partition.topic, []).append(result)
     if ctx.version < IDS_SINCE:
-        return [TopicResult(name, partitions=partitions) for name, partitions in by_name.items()]
-    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, list(by_name))
+        return [TopicResult(name, partitions=partitions) for name, partitions in results_by_topic.items()]
+    topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, list(results_by_topic))
     return [
-        TopicResult("", topic.id, partitions)
-        for topic, partitions in zip(topics, by_name.values(), strict=True)
+        TopicResult(name="", topic_id=topic.id, partitions=partitions)
+        for topic, partitions in zip(topics, results_by_topic.values(), strict=True)
         if not isinstance(topic, ErrorCode)
     ]

@@ -29,10 +29,10 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError, without_servers
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics, known_topic, outdated
-from redbroker.broker.requests.transactional_appends import append_again, enter_transaction
+from redbroker.broker.requests.topic_lookup import UNKNOWN, find_cached_topic, find_topics, outdated
+from redbroker.broker.requests.transactional_appends import enter_transaction, retry_outdated_appends
 from redbroker.broker.session import CloseConnection
-from redbroker.engine.log.log import Append
+from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
@@ -99,9 +99,11 @@ IDS_SINCE = 13
 ZSTD_SINCE = 7
 ZSTD = 4
 UNKNOWN_OFFSET = -1
+NO_TIMESTAMP = -1
 WRITE_TOPIC = Permission.WRITE_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
 READ_BYTES_MAX = 1 << 20
+"""In a larger request, records are read in a thread, even if they are not compressed."""
 COMPRESSION_THREADS = ThreadPoolExecutor(2, "compression")
 """Each thread may need twice 128 MiB for the records of one batch."""
 
@@ -119,179 +121,219 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
     """Check every batch, append the valid ones in one call, and return the results in the order of the request.
 
     Several Produce requests of one connection run at the same time, and their batches must be appended in order.
-    Therefore this function does not wait before it appends. If it must, later requests wait for it (`AppendOrder`).
+    Therefore this function does not wait before it appends. If it must, it first reserves a turn in the connection's
+    `AppendOrder`, so that later requests wait for it. The checks stay in this function for the same reason, and for
+    speed.
     """
     now_ms = int(time() * 1000)
     by_id = ctx.version >= IDS_SINCE
-    found: dict[Any, Topic | ErrorCode] = {}
-    responses = []
+    reloaded_topics: dict[Any, Topic | ErrorCode] = {}  # by name or id; only filled if a topic is not in the cache
+    topic_results = []
     appends = []
-    pending = []
-    error_code = 0
-    nbytes = 0
+    append_results = []  # in the order of `appends`
+    first_error_code = 0
+    request_bytes = 0
     order = ctx.connection.append_order
-    place = order.reserve() if order.reserved else None
+    turn = order.reserve() if order.reserved else None
     try:
-        for data in request.topic_data:
-            key = data.topic_id if by_id else data.name
-            topic = found.get(key) or known_topic(ctx, WRITE_TOPIC, key)
-            if isinstance(topic, ErrorCode) and topic in UNKNOWN and not found:  # look up all topics in Redis at once
-                place = place or order.reserve()
-                keys = [each.topic_id if by_id else each.name for each in request.topic_data]
-                found = dict(zip(keys, await find_topics(ctx, WRITE_TOPIC, keys), strict=True))
-                topic = found[key]
-            results = []
-            for part in data.partition_data:
-                result = PartitionResult(part.index)
-                results.append(result)
+        for topic_data in request.topic_data:
+            key = topic_data.topic_id if by_id else topic_data.name
+            topic = reloaded_topics.get(key) or find_cached_topic(ctx, WRITE_TOPIC, key)
+            if isinstance(topic, ErrorCode) and topic in UNKNOWN and not reloaded_topics:
+                turn = turn or order.reserve()
+                reloaded_topics = await find_all_topics(request, ctx, by_id=by_id)
+                topic = reloaded_topics[key]
+            partition_results = []
+            for partition_data in topic_data.partition_data:
+                result = PartitionResult(partition_data.index)
+                partition_results.append(result)
                 try:
-                    append = checked(topic, part, request, ctx.version)
-                    if needs_thread(append, now_ms, nbytes := nbytes + len(append.batch)):
-                        place = place or order.reserve()
+                    append = checked(topic, partition_data, request, ctx.version)
+                    request_bytes += len(append.batch)
+                    if needs_thread(append, now_ms, request_bytes):
+                        turn = turn or order.reserve()
                         loop = asyncio.get_running_loop()
                         append = await loop.run_in_executor(COMPRESSION_THREADS, converted, append, now_ms)
                     else:
                         append = converted(append, now_ms)
                     appends.append(append)
-                    pending.append(result)
+                    append_results.append(result)
                 except KafkaError as error:
                     fail(result, error)
-                    error_code = error_code or error.code
-            responses.append(TopicResult(data.name, data.topic_id, results))
+                    first_error_code = first_error_code or error.code
+            topic_results.append(TopicResult(topic_data.name, topic_data.topic_id, partition_results))
         if request.transactional_id is not None:
-            place = place or order.reserve()
+            turn = turn or order.reserve()
             appends = await enter_transaction(appends, request.transactional_id, ctx)
-        if place is not None:
-            await place
+        if turn is not None:
+            await turn
         timeout_ms = max(0, request.timeout_ms)
-        outcomes = ctx.engine.log.submit(appends, acks=request.acks, timeout_ms=timeout_ms)
+        futures = ctx.engine.log.submit(appends, acks=request.acks, timeout_ms=timeout_ms)
     finally:
-        if place is not None:
-            order.release(place)
+        if turn is not None:
+            order.release(turn)
+
     if appends:
-        metrics = ctx.broker.metrics
-        appended = [await each for each in outcomes]
+        outcomes = [await future for future in futures]  # all appends already run
         if request.transactional_id is not None:
-            appended = await append_again(appends, appended, request.transactional_id, timeout_ms, ctx)
-        for append, result, outcome in zip(appends, pending, appended, strict=True):
-            if isinstance(outcome, KafkaError):
-                outcome = outdated(outcome, ctx.engine.topics, by_id)
-                fail(result, outcome)
-                error_code = error_code or outcome.code
-                continue
-            if not outcome.duplicate:
-                name = append.topic.name
-                stats = metrics.topics[name] if name in metrics.topics else metrics.topic(name)
-                stats.appended(append.header.count, len(append.batch))
-            result.base_offset = outcome.base_offset
-            result.log_start_offset = outcome.log_start_offset
-            if append.topic.log_append_time:
-                result.log_append_time_ms = now_ms
+            outcomes = await retry_outdated_appends(appends, outcomes, request.transactional_id, timeout_ms, ctx)
+        append_error_code = write_outcomes(appends, outcomes, append_results, now_ms, ctx)
+        first_error_code = first_error_code or append_error_code
     throttle_ms = 0
     if ctx.engine.pressure.active:  # the fullest Redis master of the request decides
-        throttle_ms = max([ctx.engine.log.throttle_ms(each.topic, each.partition) for each in appends], default=0)
-    ctx.error_code = error_code
-    if not error_code:
+        throttle_times_ms = [ctx.engine.log.throttle_ms(append.topic, append.partition) for append in appends]
+        throttle_ms = max(throttle_times_ms, default=0)
+    ctx.error_code = first_error_code
+    if not first_error_code:
         # After an error, the worker continues to read: it must also reject the later batches that are already sent.
         ctx.throttle_ms = throttle_ms
     if request.acks == 0:
-        return raise_first_error(responses)
-    return Response(responses, throttle_ms)
+        raise_first_error(topic_results)
+        return None  # the client expects no response
+    return Response(topic_results, throttle_ms)
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return a response in which each partition has this error. With acks=0, raise CloseConnection instead."""
     if request.acks == 0:
         raise CloseConnection("acks_0", f"a produce request with acks=0 failed: {error}")
-    responses = []
-    for data in request.topic_data:
-        results = [PartitionResult(part.index) for part in data.partition_data]
+    topic_results = []
+    for topic_data in request.topic_data:
+        results = [PartitionResult(partition_data.index) for partition_data in topic_data.partition_data]
         for result in results:
             fail(result, error)
-        responses.append(TopicResult(data.name, data.topic_id, results))
-    return Response(responses)
+        topic_results.append(TopicResult(topic_data.name, topic_data.topic_id, results))
+    return Response(topic_results)
 
 
-def checked(topic: Topic | ErrorCode, part: Any, request: Any, version: int) -> Append:
-    """Return the batch of one partition, or raise KafkaError. This function does not read the records."""
+async def find_all_topics(request: Any, ctx: RequestContext, *, by_id: bool) -> dict[Any, Topic | ErrorCode]:
+    """Return each topic of the request, or its error code, by its name or id. Ask Redis once for all unknown ones."""
+    keys = [topic_data.topic_id if by_id else topic_data.name for topic_data in request.topic_data]
+    topics = await find_topics(ctx, WRITE_TOPIC, keys)
+    return dict(zip(keys, topics, strict=True))
+
+
+def write_outcomes(
+    appends: list[Append], outcomes: list[Appended | KafkaError], results: list[Any], now_ms: int, ctx: RequestContext
+) -> int:
+    """Write the offsets or the error of each append into its result, and count new batches for the metrics.
+
+    Return the first error code, or 0 if all appends have succeeded.
+    """
+    metrics = ctx.broker.metrics
+    first_error_code = 0
+    for append, result, outcome in zip(appends, results, outcomes, strict=True):
+        if isinstance(outcome, KafkaError):
+            error = outdated(outcome, ctx.engine.topics, by_id=ctx.version >= IDS_SINCE)
+            fail(result, error)
+            first_error_code = first_error_code or error.code
+            continue
+        if not outcome.duplicate:
+            name = append.topic.name
+            stats = metrics.topics[name] if name in metrics.topics else metrics.topic(name)  # usually saves a call
+            stats.appended(append.header.count, len(append.batch))
+        result.base_offset = outcome.base_offset
+        result.log_start_offset = outcome.log_start_offset
+        if append.topic.log_append_time:
+            result.log_append_time_ms = now_ms
+    return first_error_code
+
+
+def checked(topic: Topic | ErrorCode, partition_data: Any, request: Any, version: int) -> Append:
+    """Return the `Append` for the batch of one partition, or raise KafkaError. This does not read the records."""
     if not isinstance(topic, Topic):
         raise KafkaError(topic)
     if request.acks not in ACKS:
         raise KafkaError(ErrorCode.INVALID_REQUIRED_ACKS, f"acks must be 0, 1 or -1, not {request.acks}.")
-    if not 0 <= part.index < topic.partitions:
+    if not 0 <= partition_data.index < topic.partitions:
         raise KafkaError(
-            ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"{topic.name} has {topic.partitions} partitions, not {part.index}."
+            ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+            f"{topic.name} has {topic.partitions} partitions, not {partition_data.index}.",
         )
-    batch = part.records
+    batch = partition_data.records
     if batch is None:
         raise KafkaError(ErrorCode.INVALID_RECORD, "A produce request must contain exactly one batch per partition.")
     header = check_produced(batch, topic.max_message_bytes, topic.name)
     # Most batches have no attributes. For speed, the properties below are only read if there are some.
-    special = header.attributes or request.transactional_id is not None
-    if special and header.transactional and request.transactional_id is None:
+    may_have_attributes = header.attributes or request.transactional_id is not None
+    if may_have_attributes and header.transactional and request.transactional_id is None:
         raise KafkaError(
             ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "A transactional batch requires a transactional id."
         )
     if header.producer_id >= TRANSACTIONAL_FROM and not header.transactional:
         raise KafkaError(ErrorCode.INVALID_TXN_STATE, "A producer with a transactional id must begin a transaction.")
-    if special and header.codec == ZSTD and version < ZSTD_SINCE:
+    if may_have_attributes and header.codec == ZSTD and version < ZSTD_SINCE:
         raise KafkaError(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, f"zstd requires Produce v{ZSTD_SINCE}.")
-    return Append(topic, part.index, batch, header)
+    return Append(topic, partition_data.index, batch, header)
 
 
-def needs_thread(append: Append, now_ms: int, nbytes: int = 0) -> bool:
-    """Return True if `converted` compresses or decompresses. This may take a second for a small batch.
+def needs_thread(append: Append, now_ms: int, request_bytes: int = 0) -> bool:
+    """Return True if `converted` would block the event loop for too long with this batch.
 
-    The same if it reads the records, and the request is large: up to this batch, it has `nbytes`.
+    That is so if it must compress or decompress, which may take a second even for a small batch. It is also so if it
+    must read the records, and the request is large: `request_bytes` are those of its batches up to this one.
     """
     topic = append.topic
     header = append.header
     if topic.codec is not None and topic.codec != header.codec:
         return True
-    return bool((header.attributes and header.codec) or nbytes > READ_BYTES_MAX) and (
-        topic.compacted or topic.timestamp_before_max_ms < now_ms or not is_plausible(header, now_ms)
-    )
+    is_compressed = header.attributes and header.codec  # for speed, the property is only read if there are attributes
+    if not is_compressed and request_bytes <= READ_BYTES_MAX:
+        return False
+    # These are the cases in which the records must be read.
+    return topic.compacted or topic.timestamp_before_max_ms < now_ms or not is_plausible(header, now_ms)
 
 
 def converted(append: Append, now_ms: int) -> Append:
-    """Return the batch as the topic stores it, or raise KafkaError if the topic's configs reject a record."""
+    """Return the append with its batch as the topic stores it: with the topic's timestamps and codec.
+
+    Raise KafkaError if the topic's configs reject a record, for its timestamp or for a missing key.
+    """
     topic = append.topic
     batch = append.batch
     header = append.header
     if topic.compacted and has_null_keys(batch):
-        raise records_without_key(batch)
-    max_ms = largest_timestamp(batch, header, now_ms)
+        raise build_null_key_error(batch)
+    largest_ms = largest_timestamp(batch, header, now_ms)
     if topic.log_append_time:
         batch = with_append_time(batch, now_ms)
     else:
-        if max_ms > now_ms + topic.timestamp_after_max_ms:
+        if largest_ms > now_ms + topic.timestamp_after_max_ms:
             raise KafkaError(
-                ErrorCode.INVALID_TIMESTAMP, f"Timestamp {max_ms} is later than message.timestamp.after.max.ms allows."
+                ErrorCode.INVALID_TIMESTAMP,
+                f"Timestamp {largest_ms} is later than message.timestamp.after.max.ms allows.",
             )
-        if topic.timestamp_before_max_ms < now_ms and (error := old_records(topic, batch, now_ms)):
-            raise error
-        if max_ms != header.max_timestamp or (header.attributes and header.log_append_time):
-            batch = with_max_timestamp(batch, max_ms)
+        if topic.timestamp_before_max_ms < now_ms:  # otherwise, no timestamp can be too old
+            check_record_ages(topic, batch, now_ms)
+        if largest_ms != header.max_timestamp or (header.attributes and header.log_append_time):
+            batch = with_max_timestamp(batch, largest_ms)
     if topic.codec is not None and topic.codec != header.codec:
-        limit = topic.max_message_bytes
-        before = read_header(batch)
-        batch = recompress(batch, before, topic.codec, topic.codec_level, limit, topic.name)
-    return append if batch is append.batch else append._replace(batch=batch, header=read_header(batch))
+        current_header = read_header(batch)  # the timestamps may have changed above
+        batch = recompress(batch, current_header, topic.codec, topic.codec_level, topic.max_message_bytes, topic.name)
+    if batch is append.batch:
+        return append
+    return append._replace(batch=batch, header=read_header(batch))
 
 
-def old_records(topic: Topic, batch: Any, now_ms: int) -> InvalidRecords | None:
-    """Return an error if records are older than message.timestamp.before.max.ms. -1 means no timestamp, and is valid.
+def check_record_ages(topic: Topic, batch: Any, now_ms: int) -> None:
+    """Raise InvalidRecords if records are older than message.timestamp.before.max.ms. Those without a time are valid.
 
     The header of a batch does not contain the smallest timestamp, so this function reads all records.
     """
     earliest_ms = now_ms - topic.timestamp_before_max_ms
-    indexes = [index for index, record in enumerate(iter_records(batch)) if -1 != record.timestamp < earliest_ms]
-    message = f"A timestamp before {earliest_ms} is older than message.timestamp.before.max.ms allows."
-    return InvalidRecords(ErrorCode.INVALID_TIMESTAMP, message, indexes) if indexes else None
+    old_indexes = [
+        index
+        for index, record in enumerate(iter_records(batch))
+        if record.timestamp != NO_TIMESTAMP and record.timestamp < earliest_ms
+    ]
+    if old_indexes:
+        message = f"A timestamp before {earliest_ms} is older than message.timestamp.before.max.ms allows."
+        raise InvalidRecords(ErrorCode.INVALID_TIMESTAMP, message, old_indexes)
 
 
-def records_without_key(batch: Any) -> InvalidRecords:
-    """Return the error of a batch for a compacted topic."""
+def build_null_key_error(batch: Any) -> InvalidRecords:
+    """Return the error that rejects a batch for a compacted topic, with the indexes of its records without a key."""
     indexes = [index for index, record in enumerate(iter_records(batch)) if record.key is None]
     return InvalidRecords(ErrorCode.INVALID_RECORD, "In a compacted topic, every record must have a key.", indexes)
 
@@ -305,9 +347,9 @@ def fail(result: Any, error: KafkaError) -> None:
         result.record_errors = [RecordError(index, error.message) for index in error.indexes]
 
 
-def raise_first_error(responses: list[Any]) -> None:
-    """Raise the first error. With acks=0, `error_response` then closes the connection, so that the client notices."""
-    for topic in responses:
+def raise_first_error(topic_results: list[Any]) -> None:
+    """Raise the first error of a partition, if any. With acks=0, this closes the connection, so the client notices."""
+    for topic in topic_results:
         for result in topic.partition_responses:
             if result.error_code:
                 raise KafkaError(result.error_code, result.error_message)

@@ -2,11 +2,11 @@
 
 * `redbroker/admin/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
 * A report omits the topics, groups and transactional ids that the client may not describe.
-* A queue needs the right on its group and on all its topics. Its jobs need Read on the topics.
+* A queue needs the permission on its group and on all its topics. Its jobs need Read on the topics.
 * The jobs that a report on a queue loads count for the client's quota to consume.
 * Where an open transaction begins, and which dead letters were resent, needs Read on the topic.
 * `group.hidden_retries` has names and counts of the retry topics of a group, with Read on their source.
-* The report `principal` is the name of the client itself, and needs no right.
+* The report `principal` is the name of the client itself, and needs no permission.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError, without_ser
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.broker.requests.queue_quotas import turn
+from redbroker.broker.requests.queue_quotas import take_turn
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES
 
@@ -71,40 +71,48 @@ PERMISSIONS = {
     "transactions": None,
     "memory": None,
 }
-"""The right on `name` for a report, or for all that begin with a word. None: the report has no name."""
-ON_JOBS = frozenset({"queue", "queue.jobs", "queues", "topic.work"})
+"""The permission on `name` for a report, or for all that begin with a word. None: the report has no name."""
+JOB_REPORTS = frozenset({"queue", "queue.jobs", "queues", "topic.work"})
+"""The reports that load jobs. They take turns, and count for the quota to consume."""
 
 
 @API
 async def report(request: Any, ctx: RequestContext) -> Any:
+    """Return the requested report as JSON. One that loads jobs first waits for its turn."""
     if request.report == "principal":
         return API.Response(json=orjson.dumps(ctx.session.principal))
     if request.report not in REPORTS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
-    async with turn("report", CONSUMER_BYTES, ctx) if request.report in ON_JOBS else nullcontext():
-        return API.Response(json=await json_of(request, ctx))
+    turn = take_turn("report", CONSUMER_BYTES, ctx) if request.report in JOB_REPORTS else nullcontext()
+    async with turn:
+        json = await build_report_json(request, ctx)
+        return API.Response(json=json)
 
 
-async def json_of(request: Any, ctx: RequestContext) -> bytes:
-    """The report, if the client has its permissions now."""
-    if permission := PERMISSIONS.get(request.report) or PERMISSIONS[request.report.partition(".")[0]]:
+async def build_report_json(request: Any, ctx: RequestContext) -> bytes:
+    """Check the client's permissions, run the report, and return it as JSON. Raise KafkaError if it is rejected."""
+    subject = request.report.partition(".")[0]
+    permission = PERMISSIONS.get(request.report) or PERMISSIONS[subject]
+    if permission:
         ctx.require(permission, request.name)
     await refresh_topics(ctx)
-    if request.report.partition(".")[0] == "queue":
+    if subject == "queue":
+        topic_permission = Permission.READ_TOPIC if request.report == "queue.jobs" else Permission.DESCRIBE_TOPIC
         for name in topic_names(ctx.engine.topics.all(), request.name):
-            ctx.require(Permission.READ_TOPIC if request.report == "queue.jobs" else Permission.DESCRIBE_TOPIC, name)
-    asked = Question(
+            ctx.require(topic_permission, name)
+    question = Question(
         request.name,
-        [(each.partition, each.start, each.end) for each in request.ranges],
+        [(offsets.partition, offsets.start, offsets.end) for offsets in request.ranges],
         sees_topic=partial(ctx.allows, Permission.DESCRIBE_TOPIC, quiet=True),
         sees_group=partial(ctx.allows, Permission.DESCRIBE_GROUP, quiet=True),
         sees_transaction=partial(ctx.allows, Permission.DESCRIBE_TRANSACTIONAL_ID, quiet=True),
         listener=ctx.session.listener,
         shown=without_servers,
         allows=partial(ctx.allows, quiet=True),
-        options={each.name: each.value for each in request.options},
+        options={option.name: option.value for option in request.options},
     )
+    build_report = REPORTS[request.report]
     try:
-        return orjson.dumps(await REPORTS[request.report](ctx.engine, asked))
+        return orjson.dumps(await build_report(ctx.engine, question))
     except UsageError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None

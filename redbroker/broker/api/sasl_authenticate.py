@@ -32,6 +32,7 @@ API = api(
 
 @API
 async def sasl_authenticate(request: Any, ctx: RequestContext) -> Any:
+    """Pass the client's message to the login, and return its reply. If the login fails, the connection is closed."""
     login = ctx.login
     if login is None:
         raise KafkaError(

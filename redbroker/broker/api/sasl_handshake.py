@@ -31,6 +31,7 @@ API = api(
 
 @API
 async def sasl_handshake(request: Any, ctx: RequestContext) -> Any:
+    """Begin a login with the client's mechanism, and return all that are offered. A failure closes the connection."""
     if ctx.login is None:
         raise KafkaError(ErrorCode.ILLEGAL_SASL_STATE)
     code = ctx.login.begin(request.mechanism)

@@ -5,7 +5,7 @@
 * All acknowledgements of a partition are applied, or none. If the member does not hold a record, this is
   INVALID_RECORD_STATE. It does not after the end of the lock: the record is then delivered again.
 * Acknowledgements of records before the first unfinished one succeed, and have no effect.
-* `broker/share_sessions.py` describes the session. -1 ends it, and releases the other records of the member.
+* `state/share_sessions.py` describes the session. -1 ends it, and releases the other records of the member.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import short_message
-from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
+from redbroker.broker.requests.admin import format_error_message
+from redbroker.broker.requests.share_acknowledgements import apply_acknowledgements, check_member
 from redbroker.broker.state.share_sessions import BEGIN, END
 from redbroker.security.permissions import Permission
 
@@ -70,20 +70,22 @@ PartitionResult = API.response.struct("responses.partitions")
 
 @API
 async def share_acknowledge(request: Any, ctx: RequestContext) -> Any:
+    """Apply the acknowledgements in the member's session, and return the error of each partition. Epoch -1 ends it."""
     check_member(request.group_id, request.member_id)
     if request.share_session_epoch == BEGIN:
         raise KafkaError(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "Only ShareFetch can begin a session.")
     sessions = ctx.broker.share_sessions
     session = sessions.advance(request.group_id, request.member_id, request.share_session_epoch)
-    errors = await acknowledge(request, session, ctx, renews=request.is_renew_ack)
+    errors = await apply_acknowledgements(request, session, ctx, allows_renew=request.is_renew_ack)
     if request.share_session_epoch == END:
         await sessions.end(session)
-    topics: dict[Any, Any] = {}
-    for (topic_id, number), error in errors.items():
-        topic = topics.setdefault(topic_id, TopicResult(topic_id=topic_id, partitions=[]))
-        code, message = (ErrorCode.NONE, None) if error is None else (error.code, short_message(error))
-        topic.partitions.append(PartitionResult(number, code, message))
+    topic_results: dict[Any, Any] = {}
+    for (topic_id, index), error in errors.items():
+        topic_result = topic_results.setdefault(topic_id, TopicResult(topic_id=topic_id, partitions=[]))
+        code = ErrorCode.NONE if error is None else error.code
+        message = None if error is None else format_error_message(error)
+        topic_result.partitions.append(PartitionResult(index, code, message))
     settings = ctx.engine.topics.configs.group_settings(request.group_id)
     return Response(
-        acquisition_lock_timeout_ms=settings.group_share_record_lock_duration_ms, responses=list(topics.values())
+        acquisition_lock_timeout_ms=settings.group_share_record_lock_duration_ms, responses=list(topic_results.values())
     )

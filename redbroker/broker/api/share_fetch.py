@@ -5,9 +5,9 @@
 * `max_records` limits the acquired records. With `share_acquire_mode` 0, batches are not divided, so there can be more;
   with 1 (v2+), there never are. `max_bytes` may be exceeded by one batch.
 * If there is nothing to acquire, the request waits up to `max_wait_ms`. A new record, a release or the end of a lock
-  ends the wait. If ACLs have changed meanwhile, the permissions are checked again. What a member has acquired is released
-  when it may not read the topic or the group any more.
-* `broker/share_sessions.py` describes the session. The first request has no acknowledgements. -1 ends the session, and
+  ends the wait. If ACLs have changed meanwhile, the permissions are checked again. What a member has acquired is
+  released when it may not read the topic or the group any more.
+* `state/share_sessions.py` describes the session. The first request has no acknowledgements. -1 ends the session, and
   returns no records.
 * With `is_renew_ack`, the request only renews locks; all limits must be 0.
 * A group that is new in a partition begins as `share.auto.offset.reset` says. It must exist: members send a
@@ -26,9 +26,9 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.requests.admin import refresh_topics, short_message
-from redbroker.broker.requests.share_acknowledgements import acknowledge, check_member
-from redbroker.broker.requests.topic_lookup import find_topics, outdated, with_partition
+from redbroker.broker.requests.admin import format_error_message, refresh_topics
+from redbroker.broker.requests.share_acknowledgements import apply_acknowledgements, check_member
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics, outdated
 from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSession
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import Delivery
@@ -116,165 +116,217 @@ EXPECTED_ERRORS = frozenset(
     }
 )
 """Share consumers expect these errors. After another one, for example a timeout, the one of Java raises."""
-CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
+TOPIC_GONE_ERRORS = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 RETRY_S = 0.2
-"""Pause while the Redis master of a partition is unreachable or failing over."""
-UNKNOWN_MAX = 10_000
+"""The delay between attempts while the Redis master of a partition is unreachable or failing over."""
+UNKNOWN_PARTITIONS_MAX = 10_000
 """Partitions of a session that this worker may not know, for example because their topics were deleted."""
 
 Outcomes = Mapping[Partition, Delivery | KafkaError]
+Readable = Mapping[Partition, tuple[Topic, int]]
+"""The topic and the index of each partition that exists and that the client may read."""
 
 
 @API
 async def share_fetch(request: Any, ctx: RequestContext) -> Any:
+    """Apply the acknowledgements of the request, then acquire records, and return the results of both.
+
+    A request that ends the session, or only renews locks, acquires nothing.
+    """
     check_member(request.group_id, request.member_id)
-    renews = request.is_renew_ack
-    if renews and (request.max_wait_ms or request.min_bytes or request.max_bytes or request.max_records):
+    only_renews = request.is_renew_ack
+    if only_renews and (request.max_wait_ms or request.min_bytes or request.max_bytes or request.max_records):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "With is_renew_ack, all limits must be 0.")
-    session = await session_of(request, ctx)
-    errors = await acknowledge(request, session, ctx, renews=renews)
+    session = await open_session(request, ctx)
+    acknowledge_errors = await apply_acknowledgements(request, session, ctx, allows_renew=only_renews)
     outcomes: Outcomes = {}
     if request.share_session_epoch == END:
         await ctx.broker.share_sessions.end(session)
-    elif not renews and request.max_records > 0 and request.max_bytes > 0 and session.partitions:
-        outcomes = await fetch(request, session, ctx)
-    ctx.error_code = next((each.code for each in outcomes.values() if isinstance(each, KafkaError)), ErrorCode.NONE)
+    elif not only_renews and request.max_records > 0 and request.max_bytes > 0 and session.partitions:
+        outcomes = await acquire_records(request, session, ctx)
+    error_codes = (outcome.code for outcome in outcomes.values() if isinstance(outcome, KafkaError))
+    ctx.error_code = next(error_codes, ErrorCode.NONE)
     settings = ctx.engine.topics.configs.group_settings(request.group_id)
     return Response(
-        acquisition_lock_timeout_ms=settings.group_share_record_lock_duration_ms, responses=results(outcomes, errors)
+        acquisition_lock_timeout_ms=settings.group_share_record_lock_duration_ms,
+        responses=build_topic_results(outcomes, acknowledge_errors),
     )
 
 
-async def session_of(request: Any, ctx: RequestContext) -> ShareSession:
-    """Begin or continue the session of the member, with the changes of this request."""
+async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
+    """Begin or continue the member's session, add and remove the partitions of this request, and return the session."""
     sessions = ctx.broker.share_sessions
     if request.share_session_epoch == BEGIN:
-        if any(each.acknowledgement_batches for topic in request.topics for each in topic.partitions):
+        if any(partition.acknowledgement_batches for topic in request.topics for partition in topic.partitions):
             raise KafkaError(ErrorCode.INVALID_REQUEST, "The first request of a session cannot acknowledge records.")
         try:
             session = sessions.begin(request.group_id, request.member_id, ctx.connection)
         except KafkaError:
-            await pause(request, ctx)
+            await delay_error(request, ctx)
             raise
     else:
         session = sessions.advance(request.group_id, request.member_id, request.share_session_epoch)
-    session.change(
-        [(topic.topic_id, each.partition_index) for topic in request.topics for each in topic.partitions],
-        [(topic.topic_id, number) for topic in request.forgotten_topics_data for number in topic.partitions],
-        UNKNOWN_MAX + sum(topic.partitions for topic in ctx.engine.topics.all().values()),
-    )
+    added = [(topic.topic_id, partition.partition_index) for topic in request.topics for partition in topic.partitions]
+    forgotten = [(topic.topic_id, index) for topic in request.forgotten_topics_data for index in topic.partitions]
+    existing_count = sum(topic.partitions for topic in ctx.engine.topics.all().values())
+    session.change(added, forgotten, existing_count + UNKNOWN_PARTITIONS_MAX)
     if request.share_session_epoch == BEGIN:
         await refresh_topics(ctx)  # the configs of the group may just have been set at another worker
     return session
 
 
-async def fetch(request: Any, session: ShareSession, ctx: RequestContext) -> Outcomes:
-    """Acquire records. If there are none, wait for some."""
+async def acquire_records(request: Any, session: ShareSession, ctx: RequestContext) -> Outcomes:
+    """Acquire records in the partitions of the session, and wait for some if there are none.
+
+    Return the delivery or the error of each partition that has one. Above the client's quota, return nothing. Records
+    that the member holds in topics that it may not read any more are released.
+    """
     quotas = ctx.broker.quotas
-    partitions = list(session.partitions)
     if quotas.active and quotas.exceeded(CONSUMER_BYTES, ctx):
         return {}
-    topics = await find_topics(ctx, READ_TOPIC, [topic_id for topic_id, _ in partitions])
-    rejected = dict[Partition, KafkaError]()
-    found = dict[Partition, tuple[Topic, int]]()
-    for each, topic in zip(partitions, topics, strict=True):
-        if isinstance(known := with_partition(topic, each[1]), ErrorCode):
-            rejected[each] = KafkaError(known)
-        else:
-            found[each] = known, each[1]
-    # With a denied partition, the request still waits, because many clients repeat it at once.
-    denied = {each for each, error in rejected.items() if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED}
-    if lost := denied & session.holding:
-        await ctx.broker.share_sessions.release(session, lost)
-    session.reader.use(found.values())
+    readable, errors = await find_session_topics(session, ctx)
+    denied = {partition for partition, error in errors.items() if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED}
+    if denied_but_held := denied & session.holding:
+        await ctx.broker.share_sessions.release(session, denied_but_held)
+    # Other errors end the wait. With a denied partition, the request still waits: many clients repeat it at once.
+    has_other_errors = len(errors) > len(denied)
+    session.reader.use(readable.values())
     max_bytes = min(request.max_bytes, ctx.settings.fetch_bytes_max)
     if quotas.active:
         max_bytes = quotas.fetch_bytes(max_bytes, ctx)
-    deadline = monotonic() + wait_s(request, ctx)
+    deadline_s = monotonic() + get_wait_s(request, ctx)
+
     while True:
-        results = await session.reader.read(
-            list(found.values()),
-            max_records=request.max_records,
-            max_bytes=max_bytes,
-            whole=request.share_acquire_mode != RECORD_LIMIT,
-        )
-        received = {each: result for each, result in zip(found, results, strict=True) if result != Delivery()}
-        for result in received.values():
-            if isinstance(result, KafkaError) and result.code == ErrorCode.GROUP_ID_NOT_FOUND:
-                await pause(request, ctx)
-                raise result
-        left_s = deadline - monotonic()
-        if len(rejected) > len(denied) or left_s <= 0 or not all(map(is_unreachable, received.values())):
+        outcomes = await acquire_once(request, session, readable, max_bytes, ctx)
+        remaining_s = deadline_s - monotonic()
+        has_news = any(not is_unreachable(outcome) for outcome in outcomes.values())
+        if has_news or has_other_errors or remaining_s <= 0:
             break
         try:
-            if received:
-                await ctx.delay(asyncio.sleep(min(left_s, RETRY_S)))
+            if outcomes:  # all of them are unreachable
+                await ctx.delay(asyncio.sleep(min(remaining_s, RETRY_S)))
             else:
-                await ctx.delay(session.reader.wait(list(found.values()), left_s))
+                await ctx.delay(session.reader.wait(list(readable.values()), remaining_s))
         except Draining:
             break
-        if ctx.permissions_changed and not all(
-            ctx.allows(READ_TOPIC, each.name, quiet=True) for each, _ in found.values()
-        ):
-            request.max_wait_ms = 0
-            return await fetch(request, session, ctx)
-    session.served(each for each, result in received.items() if isinstance(result, Delivery))
-    count(received, found, ctx)
-    return rejected | {
-        each: outdated(result, ctx.engine.topics, by_id=True) if isinstance(result, KafkaError) else result
-        for each, result in received.items()
-    }
+        if ctx.permissions_changed:
+            may_read_all = all(ctx.allows(READ_TOPIC, topic.name, quiet=True) for topic, _ in readable.values())
+            if not may_read_all:
+                request.max_wait_ms = 0  # begin again, to reject these topics, but do not wait again
+                return await acquire_records(request, session, ctx)
+
+    session.served(partition for partition, outcome in outcomes.items() if isinstance(outcome, Delivery))
+    count_deliveries(outcomes, readable, ctx)
+    all_outcomes: dict[Partition, Delivery | KafkaError] = dict(errors)
+    for partition, outcome in outcomes.items():
+        if isinstance(outcome, KafkaError):
+            outcome = outdated(outcome, ctx.engine.topics, by_id=True)
+        all_outcomes[partition] = outcome
+    return all_outcomes
 
 
-def wait_s(request: Any, ctx: RequestContext) -> float:
-    """How long the request may wait, in seconds."""
+async def find_session_topics(
+    session: ShareSession, ctx: RequestContext
+) -> tuple[Readable, dict[Partition, KafkaError]]:
+    """Return the partitions of a session that the client can read, and the error of each other one."""
+    partitions = list(session.partitions)
+    topics = await find_topics(ctx, READ_TOPIC, [topic_id for topic_id, _ in partitions])
+    readable = {}
+    errors = {}
+    for partition, topic_or_error in zip(partitions, topics, strict=True):
+        _, index = partition
+        topic = check_partition(topic_or_error, index)
+        if isinstance(topic, ErrorCode):
+            errors[partition] = KafkaError(topic)
+        else:
+            readable[partition] = (topic, index)
+    return readable, errors
+
+
+async def acquire_once(
+    request: Any, session: ShareSession, readable: Readable, max_bytes: int, ctx: RequestContext
+) -> Outcomes:
+    """Try once to acquire records. Return the delivery or the error of each partition, except for empty deliveries.
+
+    If the group does not exist, raise GROUP_ID_NOT_FOUND, but only after the request's wait time.
+    """
+    results = await session.reader.read(
+        list(readable.values()),
+        max_records=request.max_records,
+        max_bytes=max_bytes,
+        whole=request.share_acquire_mode != RECORD_LIMIT,
+    )
+    outcomes = {partition: result for partition, result in zip(readable, results, strict=True) if result != Delivery()}
+    for outcome in outcomes.values():
+        if isinstance(outcome, KafkaError) and outcome.code == ErrorCode.GROUP_ID_NOT_FOUND:
+            await delay_error(request, ctx)
+            raise outcome
+    return outcomes
+
+
+def get_wait_s(request: Any, ctx: RequestContext) -> float:
+    """Return how long the request may wait, in seconds."""
     wait_ms: int = min(max(0, request.max_wait_ms), ctx.settings.fetch_wait_ms_max)
     return wait_ms / 1000
 
 
-async def pause(request: Any, ctx: RequestContext) -> None:
-    """Wait before an error, so that the client does not repeat the request at once."""
+async def delay_error(request: Any, ctx: RequestContext) -> None:
+    """Sleep for the wait time of the request, so that the client does not repeat it at once after an error."""
     with contextlib.suppress(Draining):
-        await ctx.delay(asyncio.sleep(wait_s(request, ctx)))
+        await ctx.delay(asyncio.sleep(get_wait_s(request, ctx)))
 
 
 def is_unreachable(result: Delivery | KafkaError) -> bool:
-    """Whether a partition can have records soon, although reading it has failed."""
-    return isinstance(result, KafkaError) and result.retriable and result.code not in CHANGED
+    """Return True for a temporary error of a partition, after which it can have records soon."""
+    return isinstance(result, KafkaError) and result.retriable and result.code not in TOPIC_GONE_ERRORS
 
 
-def count(received: Outcomes, found: Mapping[Partition, tuple[Topic, int]], ctx: RequestContext) -> None:
+def count_deliveries(outcomes: Outcomes, readable: Readable, ctx: RequestContext) -> None:
     """Count the records for the metrics, and their bytes for the client's quota."""
-    for each, result in received.items():
-        if isinstance(result, Delivery):
-            batches = [stored.batch for stored in result.batches]
-            nbytes = sum(map(len, batches))
-            stats = ctx.broker.metrics.topic(found[each][0].name)
-            stats.bytes_out += nbytes
+    for partition, outcome in outcomes.items():
+        if isinstance(outcome, Delivery):
+            batches = [stored.batch for stored in outcome.batches]
+            sent_bytes = sum(map(len, batches))
+            topic, _ = readable[partition]
+            stats = ctx.broker.metrics.topic(topic.name)
+            stats.bytes_out += sent_bytes
             stats.records_out += count_records(batches)
             if ctx.broker.quotas.active:
-                ctx.broker.quotas.use(CONSUMER_BYTES, nbytes, ctx)
+                ctx.broker.quotas.use(CONSUMER_BYTES, sent_bytes, ctx)
 
 
-def results(outcomes: Outcomes, errors: Mapping[Partition, KafkaError | None]) -> list[Any]:
-    """Return what was fetched and acknowledged, by topic."""
-    topics: dict[Any, Any] = {}
-    for each in dict.fromkeys([*outcomes, *errors]):
-        result = PartitionResult(each[1], records=b"")
-        error = errors.get(each)
-        if error is not None:
-            result.acknowledge_error_code, result.acknowledge_error_message = error.code, short_message(error)
-        outcome = outcomes.get(each)
-        if isinstance(outcome, KafkaError):
-            code = ErrorCode.NOT_LEADER_OR_FOLLOWER if outcome.retriable else ErrorCode.UNKNOWN_SERVER_ERROR
-            result.error_code = outcome.code if outcome.code in EXPECTED_ERRORS else code
-            result.error_message = short_message(outcome)
-        elif outcome is not None:
-            result.records = [
-                part
-                for batch, base_offset, _, leader_epoch in outcome.batches
-                for part in with_offset(batch, base_offset, leader_epoch)
-            ]
-            result.acquired_records = [Acquired(*locked[:3]) for locked in outcome.ranges]
-        topics.setdefault(each[0], TopicResult(topic_id=each[0], partitions=[])).partitions.append(result)
-    return list(topics.values())
+def build_topic_results(outcomes: Outcomes, acknowledge_errors: Mapping[Partition, KafkaError | None]) -> list[Any]:
+    """Return the results of all partitions that have an outcome or had acknowledgements, grouped by topic."""
+    topic_results: dict[Any, Any] = {}
+    for partition in dict.fromkeys([*outcomes, *acknowledge_errors]):
+        topic_id, index = partition
+        result = build_partition_result(index, outcomes.get(partition), acknowledge_errors.get(partition))
+        topic_result = topic_results.setdefault(topic_id, TopicResult(topic_id=topic_id, partitions=[]))
+        topic_result.partitions.append(result)
+    return list(topic_results.values())
+
+
+def build_partition_result(
+    index: int, outcome: Delivery | KafkaError | None, acknowledge_error: KafkaError | None
+) -> Any:
+    """Return the result of one partition: its acquired records or its error, and the error of its acknowledgements."""
+    result = PartitionResult(index, records=b"")
+    if acknowledge_error is not None:
+        result.acknowledge_error_code = acknowledge_error.code
+        result.acknowledge_error_message = format_error_message(acknowledge_error)
+    if isinstance(outcome, KafkaError):
+        if outcome.code in EXPECTED_ERRORS:
+            result.error_code = outcome.code
+        elif outcome.retriable:
+            result.error_code = ErrorCode.NOT_LEADER_OR_FOLLOWER
+        else:
+            result.error_code = ErrorCode.UNKNOWN_SERVER_ERROR
+        result.error_message = format_error_message(outcome)
+    elif outcome is not None:
+        result.records = []
+        for stored in outcome.batches:
+            result.records += with_offset(stored.batch, stored.base_offset, stored.leader_epoch)
+        result.acquired_records = [
+            Acquired(locked.first_offset, locked.last_offset, locked.attempts) for locked in outcome.ranges
+        ]
+    return result

@@ -13,7 +13,12 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.group_descriptions import assignment_of, error_response, groups_response, require_group
+from redbroker.broker.requests.group_descriptions import (
+    build_assignment,
+    build_describe_error_response,
+    build_describe_response,
+    require_group,
+)
 from redbroker.machines.share_group import ShareGroup
 from redbroker.security.permissions import Permission
 
@@ -52,22 +57,23 @@ API = api(
             authorized_operations      i32    0+  =-2147483648
     """,
 )
-Described = API.response.struct("groups")
+GroupEntry = API.response.struct("groups")
 Member = API.response.struct("groups.members")
 
 
 @API
 async def share_group_describe(request: Any, ctx: RequestContext) -> Any:
-    return await groups_response(request, API.response, ctx, described_group, nbytes)
+    return await build_describe_response(request, API.response, ctx, describe_group, estimate_bytes)
 
 
-API.on_error(partial(error_response, API.response))
+API.on_error(partial(build_describe_error_response, API.response))
 
 
-def described_group(name: str, group: ShareGroup, ctx: RequestContext) -> Any:
+def describe_group(name: str, group: ShareGroup, ctx: RequestContext) -> Any:
+    """Return the entry of a group. Raise KafkaError if it is no share group, or the client may not see a topic."""
     require_group(name, group, "share", ctx)
-    topic_names = {known.id: topic for topic, known in group.topics.items()}
-    return Described(
+    topic_names = {topic.id: topic_name for topic_name, topic in group.topics.items()}
+    return GroupEntry(
         group_id=name,
         group_state=group.state,
         group_epoch=group.epoch,
@@ -81,17 +87,17 @@ def described_group(name: str, group: ShareGroup, ctx: RequestContext) -> Any:
                 client_id=member.client_id,
                 client_host=f"/{member.client_host}",
                 subscribed_topic_names=list(member.topics),
-                assignment=assignment_of(API.response, "groups.members.assignment", member.assigned, topic_names),
+                assignment=build_assignment(API.response, "groups.members.assignment", member.assigned, topic_names),
             )
             for member in group.members.values()
         ],
     )
 
 
-def nbytes(described: Any) -> int:
+def estimate_bytes(entry: Any) -> int:
     """Return the approximate size of a group in the response."""
-    total = 100
-    for member in described.members:
-        total += 200 + sum(10 + len(name) for name in member.subscribed_topic_names)
-        total += sum(30 + 4 * len(each.partitions) for each in member.assignment.topic_partitions)
-    return total
+    total_bytes = 100
+    for member in entry.members:
+        total_bytes += 200 + sum(10 + len(name) for name in member.subscribed_topic_names)
+        total_bytes += sum(30 + 4 * len(topic.partitions) for topic in member.assignment.topic_partitions)
+    return total_bytes

@@ -18,7 +18,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.group_descriptions import assignment_of
+from redbroker.broker.requests.group_descriptions import build_assignment
 from redbroker.broker.requests.groups import require_group_type
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.reconciliation import LEAVE
@@ -63,18 +63,19 @@ RACK_ID_CHARACTERS_MAX = 4_096
 
 @API
 async def share_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
+    """Check the heartbeat and apply it to the group. Return the member's epoch, and its partitions if it needs them."""
     for name in request.subscribed_topic_names or ():
         ctx.require(Permission.DESCRIBE_TOPIC, name)
-    if message := invalid_field(request, ctx.settings):
+    if message := find_field_problem(request, ctx.settings):
         raise KafkaError(ErrorCode.INVALID_REQUEST, message)
     if request.member_epoch == JOIN:
         require_group_type(ctx, "share")
-    names = request.subscribed_topic_names
+    topic_names = request.subscribed_topic_names
     heartbeat = ShareHeartbeat(
         member_id=request.member_id,
         member_epoch=request.member_epoch,
         rack_id=request.rack_id,
-        topics=None if names is None else tuple(names),
+        topics=None if topic_names is None else tuple(topic_names),
         client_id=ctx.client_id or "",
         client_host=ctx.session.host,
     )
@@ -83,11 +84,11 @@ async def share_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         member_id=result.member_id,
         member_epoch=result.member_epoch,
         heartbeat_interval_ms=ctx.engine.groups.settings_of(request.group_id).group_share_heartbeat_interval_ms,
-        assignment=None if result.assigned is None else assignment_of(API.response, "assignment", result.assigned),
+        assignment=None if result.assigned is None else build_assignment(API.response, "assignment", result.assigned),
     )
 
 
-def invalid_field(request: Any, settings: Settings) -> str | None:
+def find_field_problem(request: Any, settings: Settings) -> str | None:
     """Return an error message if a field of the request is invalid."""
     try:
         check_group_id(request.group_id)

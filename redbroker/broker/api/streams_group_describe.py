@@ -13,31 +13,36 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.group_descriptions import error_response, groups_response, require_group, require_topics
-from redbroker.broker.requests.streams_groups import task_ids
+from redbroker.broker.requests.group_descriptions import (
+    build_describe_error_response,
+    build_describe_response,
+    require_group,
+    require_topics,
+)
+from redbroker.broker.requests.streams_groups import build_task_fields
 from redbroker.machines.streams.assignor import Task, Tasks
 from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.member import Member
 from redbroker.machines.streams.topology import InternalTopic
 from redbroker.security.permissions import Permission
 
-TOPIC = """
+TOPIC_FIELDS = """
                         name               str    0+
                         partitions         i32    0+
                         replication_factor i16    0+
                         topic_configs      []     0+
                             key            str    0+
                             value          str    0+"""
-OFFSET = """
+OFFSET_FIELDS = """
                     subtopology_id         str    0+
                     partition              i32    0+
                     offset                 i64    0+"""
-ASSIGNMENT = "".join(
+ASSIGNMENT_FIELDS = "".join(
     f"""
-                    {kind}_tasks           []     0+
+                    {role}_tasks           []     0+
                         subtopology_id     str    0+
                         partitions         []i32  0+"""
-    for kind in Tasks._fields
+    for role in Tasks._fields
 )
 
 API = api(
@@ -66,8 +71,8 @@ API = api(
                     subtopology_id         str    0+
                     source_topics          []str  0+
                     repartition_sink_topics []str 0+
-                    state_changelog_topics []     0+{TOPIC}
-                    repartition_source_topics []  0+{TOPIC}
+                    state_changelog_topics []     0+{TOPIC_FIELDS}
+                    repartition_source_topics []  0+{TOPIC_FIELDS}
             members                        []     0+
                 member_id                  str    0+
                 member_epoch               i32    0+
@@ -83,10 +88,10 @@ API = api(
                 client_tags                []     0+
                     key                    str    0+
                     value                  str    0+
-                task_offsets               []     0+{OFFSET}
-                task_end_offsets           []     0+{OFFSET}
-                assignment                 {{}}   0+{ASSIGNMENT}
-                target_assignment          {{}}   0+{ASSIGNMENT}
+                task_offsets               []     0+{OFFSET_FIELDS}
+                task_end_offsets           []     0+{OFFSET_FIELDS}
+                assignment                 {{}}   0+{ASSIGNMENT_FIELDS}
+                target_assignment          {{}}   0+{ASSIGNMENT_FIELDS}
                 is_classic                 bool   0+
             authorized_operations          i32    0+  =-2147483648
             topology_description           {{}}   1+  ?1+  =null  -- always null, so most of its fields are left out
@@ -97,8 +102,8 @@ API = api(
     """,
 )
 Response = API.Response
-struct = API.response.struct
-Described = struct("groups")
+get_struct_class = API.response.struct
+GroupEntry = get_struct_class("groups")
 
 NOT_STORED = 1
 """The status of a description that was requested."""
@@ -106,66 +111,75 @@ NOT_STORED = 1
 
 @API
 async def streams_group_describe(request: Any, ctx: RequestContext) -> Any:
-    response = await groups_response(request, API.response, ctx, described_group, nbytes)
-    for each in response.groups:
-        if request.include_topology_description and not each.error_code:
-            each.topology_description_status = NOT_STORED
+    """Return the entry of each group. If the client asks for descriptions of topologies, say that none is stored."""
+    response = await build_describe_response(request, API.response, ctx, describe_group, measure_bytes)
+    for entry in response.groups:
+        if request.include_topology_description and not entry.error_code:
+            entry.topology_description_status = NOT_STORED
     return response
 
 
-API.on_error(partial(error_response, API.response))
+API.on_error(partial(build_describe_error_response, API.response))
 
 
-def described_group(name: str, group: StreamsGroup, ctx: RequestContext) -> Any:
+def describe_group(name: str, group: StreamsGroup, ctx: RequestContext) -> Any:
+    """Return the entry of a group. Raise KafkaError if it is no streams group, or the client may not see a topic."""
     require_group(name, group, "streams", ctx)
     require_topics(group.topology.names, ctx)
-    return Described(
+    return GroupEntry(
         group_id=name,
         group_state=group.state,
         group_epoch=group.epoch,
         assignment_epoch=group.target_epoch,
-        topology=described_topology(group),
-        members=[described_member(each, group.target.get(each.id, Tasks())) for each in group.members.values()],
+        topology=describe_topology(group),
+        members=[describe_member(member, group.target.get(member.id, Tasks())) for member in group.members.values()],
         assignor_name=group.assignor,
     )
 
 
-def described_topology(group: StreamsGroup) -> Any:
-    def topics(field: str, internal: Iterable[InternalTopic]) -> list[Any]:
-        Topic = struct(f"{path}.{field}")
-        Config = struct(f"{path}.{field}.topic_configs")
-        return [
-            Topic(each.name, each.partitions, each.replication_factor, [Config(*config) for config in each.configs])
-            for each in sorted(internal, key=lambda each: each.name)
-        ]
+def describe_topology(group: StreamsGroup) -> Any:
+    """Return the topology of a group for the response, sorted by subtopology id.
 
-    path = "groups.topology.subtopologies"
-    subtopologies = (group.configured.ready and group.configured.subtopologies) or group.topology.subtopologies
-    return struct("groups.topology")(
-        group.topology.epoch,
-        [
-            struct(path)(
-                each.id,
-                sorted(each.source_topics),
-                sorted(each.repartition_sinks),
-                topics("state_changelog_topics", each.changelogs),
-                topics("repartition_source_topics", each.repartition_sources),
-            )
-            for each in sorted(subtopologies, key=lambda each: each.id)
-        ],
-    )
+    As soon as all topics exist, this is the configured one, which has the numbers of partitions of internal topics.
+    """
+    TopologyEntry = get_struct_class("groups.topology")
+    SubtopologyEntry = get_struct_class("groups.topology.subtopologies")
+    subtopologies = group.topology.subtopologies
+    if group.configured.ready and group.configured.subtopologies:
+        subtopologies = group.configured.subtopologies
+    entries = [
+        SubtopologyEntry(
+            subtopology_id=subtopology.id,
+            source_topics=sorted(subtopology.source_topics),
+            repartition_sink_topics=sorted(subtopology.repartition_sinks),
+            state_changelog_topics=describe_internal_topics("state_changelog_topics", subtopology.changelogs),
+            repartition_source_topics=describe_internal_topics(
+                "repartition_source_topics", subtopology.repartition_sources
+            ),
+        )
+        for subtopology in sorted(subtopologies, key=lambda subtopology: subtopology.id)
+    ]
+    return TopologyEntry(group.topology.epoch, entries)
 
 
-def described_member(member: Member, target: Tasks) -> Any:
-    def offsets(field: str, by_task: Mapping[Task, int]) -> list[Any]:
-        Offset = struct(f"groups.members.{field}")
-        return [Offset(*task, offset) for task, offset in sorted(by_task.items())]
+def describe_internal_topics(field: str, topics: Iterable[InternalTopic]) -> list[Any]:
+    """Return internal topics as the value of this field of a subtopology, sorted by name."""
+    TopicEntry = get_struct_class(f"groups.topology.subtopologies.{field}")
+    ConfigEntry = get_struct_class(f"groups.topology.subtopologies.{field}.topic_configs")
+    entries = []
+    for topic in sorted(topics, key=lambda topic: topic.name):
+        configs = [ConfigEntry(key, value) for key, value in topic.configs]
+        entries.append(TopicEntry(topic.name, topic.partitions, topic.replication_factor, configs))
+    return entries
 
-    def assignment(field: str, tasks: Tasks) -> Any:
-        return struct(f"groups.members.{field}")(*task_ids(API.response, f"groups.members.{field}.", tasks))
 
+def describe_member(member: Member, target: Tasks) -> Any:
+    """Return the entry of a member. `target` are the tasks that it will have after the rebalance."""
+    MemberEntry = get_struct_class("groups.members")
+    Endpoint = get_struct_class("groups.members.user_endpoint")
+    Tag = get_struct_class("groups.members.client_tags")
     client = member.client
-    return struct("groups.members")(
+    return MemberEntry(
         member_id=member.id,
         member_epoch=member.epoch,
         instance_id=client.instance_id,
@@ -174,17 +188,34 @@ def described_member(member: Member, target: Tasks) -> Any:
         client_host=f"/{client.host}",
         topology_epoch=client.topology_epoch,
         process_id=client.process_id,
-        user_endpoint=client.endpoint and struct("groups.members.user_endpoint")(*client.endpoint),
-        client_tags=[struct("groups.members.client_tags")(*tag) for tag in client.tags.items()],
-        task_offsets=offsets("task_offsets", member.offsets),
-        task_end_offsets=offsets("task_end_offsets", member.end_offsets),
-        assignment=assignment("assignment", member.assigned),
-        target_assignment=assignment("target_assignment", target),
+        user_endpoint=Endpoint(*client.endpoint) if client.endpoint else None,
+        client_tags=[Tag(key, value) for key, value in client.tags.items()],
+        task_offsets=describe_task_offsets("task_offsets", member.offsets),
+        task_end_offsets=describe_task_offsets("task_end_offsets", member.end_offsets),
+        assignment=describe_assignment("assignment", member.assigned),
+        target_assignment=describe_assignment("target_assignment", target),
     )
 
 
-def nbytes(described: Any) -> int:
-    """Return the size of a group in the response."""
+def describe_task_offsets(field: str, offsets: Mapping[Task, int]) -> list[Any]:
+    """Return the offsets of tasks as the value of this field of a member, sorted by task."""
+    OffsetEntry = get_struct_class(f"groups.members.{field}")
+    return [
+        OffsetEntry(subtopology_id, partition, offset)
+        for (subtopology_id, partition), offset in sorted(offsets.items())
+    ]
+
+
+def describe_assignment(field: str, tasks: Tasks) -> Any:
+    """Return active, standby and warm-up tasks as the value of this field of a member."""
+    path = f"groups.members.{field}"
+    Assignment = get_struct_class(path)
+    active, standby, warmup = build_task_fields(API.response, tasks, path_prefix=f"{path}.")
+    return Assignment(active, standby, warmup)
+
+
+def measure_bytes(entry: Any) -> int:
+    """Return the size of a group in the response, by encoding a response with only this entry."""
     parts: list[bytes] = []
-    API.codec(API.high).encode(Response(groups=[described]), parts.append)
+    API.codec(API.high).encode(Response(groups=[entry]), parts.append)
     return sum(map(len, parts))

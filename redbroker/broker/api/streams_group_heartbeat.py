@@ -1,7 +1,7 @@
 """StreamsGroupHeartbeat: Adds a member of Kafka Streams to its group, keeps it there, and returns its tasks (KIP-1071).
 
 * Member epochs and unchanged fields are as in ConsumerGroupHeartbeat. A join contains the topology, and no tasks.
-* The worker creates missing internal topics with the permissions of the client. If it cannot, the status has the reason.
+* The worker creates missing internal topics with the permissions of the client. If it cannot, the status says why.
 * The response contains the member's tasks if it joins, or if they changed. Unlike Kafka, it also has them if the member
   reports other ones: a response may be lost with its worker, and the member would never learn of its tasks.
 * Unlike in Kafka, a static member can repeat its join with the same member id.
@@ -19,7 +19,7 @@ from redbroker.broker.api import api, create_topics
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import require_topics
 from redbroker.broker.requests.groups import require_group_type
-from redbroker.broker.requests.streams_groups import event_of, task_ids, topology_of
+from redbroker.broker.requests.streams_groups import build_heartbeat_event, build_task_fields, parse_topology
 from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.heartbeat import StreamsResponse
 from redbroker.machines.streams.internal_topics import Status
@@ -133,52 +133,57 @@ API = api(
 )
 Response = API.Response
 StatusEntry = API.response.struct("status")
-EndpointEntry, Endpoint, Active, Standby = (
-    API.response.struct(f"partitions_by_user_endpoint{field}")
-    for field in ("", ".user_endpoint", ".active_partitions", ".standby_partitions")
-)
-Wanted, WantedConfig = map(create_topics.API.request.struct, ("topics", "topics.configs"))
+EndpointEntry = API.response.struct("partitions_by_user_endpoint")
+Endpoint = API.response.struct("partitions_by_user_endpoint.user_endpoint")
+ActivePartitions = API.response.struct("partitions_by_user_endpoint.active_partitions")
+StandbyPartitions = API.response.struct("partitions_by_user_endpoint.standby_partitions")
+RequestedTopic = create_topics.API.request.struct("topics")
+RequestedConfig = create_topics.API.request.struct("topics.configs")
 
 TAGS_SINCE = 1
 CREATED_MAX = 500
 """A heartbeat that has created so many partitions leaves the other topics to the next one, which follows soon."""
 TASK_OFFSET_INTERVAL_MS = 60_000
+"""How often members report the offsets of their tasks. This is Kafka's value."""
 ACCEPTABLE_RECOVERY_LAG = 10_000
-"""How often members report the offsets of their tasks, and the lag at which they do so at once. These are Kafka's."""
+"""The lag at which a member reports the offsets of its tasks at once. This is Kafka's value."""
 
 
 @API
 async def streams_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
-    topology = topology_of(request.topology)
+    """Apply the heartbeat to the group, and create missing internal topics. Return the member's epoch and tasks."""
+    topology = parse_topology(request.topology)
     if topology is not None:
         await check_join(request.group_id, topology, ctx)
     groups = ctx.engine.groups
-    result = await groups.streams_heartbeat(request.group_id, event_of(request, topology, ctx))
+    event = build_heartbeat_event(request, topology, ctx)
+    result = await groups.streams_heartbeat(request.group_id, event)
     response = Response(member_id=request.member_id, member_epoch=result.member_epoch)
-    if result.member_epoch < 0:
+    if result.member_epoch < 0:  # the member has left
         return response
     statuses = dict(result.statuses)
     if failure := await create_internal_topics(result.missing, ctx):
         statuses[Status.MISSING_INTERNAL_TOPICS] += f" {failure}"
     if ctx.version < TAGS_SINCE:
         statuses.pop(Status.MISSING_CLIENT_TAGS, None)
-    response.status = [StatusEntry(*each) for each in statuses.items()]
-    wait_ms = 0 if result.missing and not failure else result.wait_ms
-    response.heartbeat_interval_ms = interval_ms(groups.settings_of(request.group_id), wait_ms)
+    response.status = [StatusEntry(code, detail) for code, detail in statuses.items()]
+    has_created_topics = result.missing and not failure
+    wait_ms = 0 if has_created_topics else result.wait_ms  # with the new topics, it can get tasks without a wait
+    response.heartbeat_interval_ms = choose_interval_ms(groups.settings_of(request.group_id), wait_ms)
     response.task_offset_interval_ms = TASK_OFFSET_INTERVAL_MS
     response.acceptable_recovery_lag = ACCEPTABLE_RECOVERY_LAG
     if result.assigned is not None:
-        fields = task_ids(API.response, "", result.assigned)
+        fields = build_task_fields(API.response, result.assigned)
         response.active_tasks, response.standby_tasks, response.warmup_tasks = fields
     response.endpoint_information_epoch = result.endpoints_epoch
-    response.partitions_by_user_endpoint = endpoints_of(result)
+    response.partitions_by_user_endpoint = build_endpoint_entries(result)
     return response
 
 
 async def check_join(group_id: str, topology: Topology, ctx: RequestContext) -> None:
     """Raise an error if the topology is invalid, or if the client may not describe its topics.
 
-    Those of the group count, too: a member with an earlier topology gets the tasks of the group's.
+    The topics of the group's topology are checked, too: a member with an earlier topology gets tasks of that one.
     """
     require_group_type(ctx, "streams")
     check_names(topology)
@@ -191,42 +196,47 @@ async def check_join(group_id: str, topology: Topology, ctx: RequestContext) -> 
 
 
 async def create_internal_topics(missing: Sequence[InternalTopic], ctx: RequestContext) -> str | None:
-    """Create topics as if the client had sent CreateTopics. Returns why the first one failed, if one does."""
-    created = 0
+    """Create topics as if the client had sent CreateTopics. Stop at the first failure and return why, or return None.
+
+    After `CREATED_MAX` partitions, the remaining topics are left to the next heartbeat.
+    """
+    partition_count = 0
     for topic in missing:
-        if created >= CREATED_MAX:
+        if partition_count >= CREATED_MAX:
             break
-        created += topic.partitions
-        wanted = Wanted(
+        partition_count += topic.partitions
+        requested_topic = RequestedTopic(
             name=topic.name,
             num_partitions=topic.partitions,
-            replication_factor=topic.replication_factor or create_topics.DEFAULT,
-            configs=[WantedConfig(*each) for each in topic.configs],
+            replication_factor=topic.replication_factor or create_topics.USE_DEFAULT,
+            configs=[RequestedConfig(name, value) for name, value in topic.configs],
         )
         try:
-            await create_topics.create_topic(wanted, False, ctx, rejects=True)
+            await create_topics.create_topic(requested_topic, ctx, validate_only=False, rejects_over_quota=True)
         except KafkaError as error:
             if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # the heartbeat of another member has created it
                 return f"{topic.name} could not be created: {error.message[:500]}"
     return None
 
 
-def interval_ms(settings: Settings, wait_ms: int | None) -> int:
-    """Return the time until the next heartbeat of a member that can get tasks after `wait_ms`."""
+def choose_interval_ms(settings: Settings, wait_ms: int | None) -> int:
+    """Return the time until the next heartbeat of a member that can get tasks after `wait_ms`.
+
+    It is at least the short interval of a rebalance, and at most the usual one. None means that it waits for no tasks.
+    """
+    usual_ms = settings.group_streams_heartbeat_interval_ms
     if wait_ms is None:
-        return settings.group_streams_heartbeat_interval_ms
-    return min(max(wait_ms, settings.group_consumer_settle_interval_ms), settings.group_streams_heartbeat_interval_ms)
+        return usual_ms
+    return min(max(wait_ms, settings.group_consumer_settle_interval_ms), usual_ms)
 
 
-def endpoints_of(result: StreamsResponse) -> list[Any] | None:
-    """Return which member answers queries for which partitions, unless the client knows it."""
+def build_endpoint_entries(result: StreamsResponse) -> list[Any] | None:
+    """Return which member answers queries for which partitions, or None if the client already knows it."""
     if result.endpoints is None:
         return None
-    return [
-        EndpointEntry(
-            Endpoint(*each.endpoint),
-            [Active(*topic) for topic in each.active.items()],
-            [Standby(*topic) for topic in each.standby.items()],
-        )
-        for each in result.endpoints
-    ]
+    entries = []
+    for served in result.endpoints:
+        active = [ActivePartitions(topic, partitions) for topic, partitions in served.active.items()]
+        standby = [StandbyPartitions(topic, partitions) for topic, partitions in served.standby.items()]
+        entries.append(EndpointEntry(Endpoint(*served.endpoint), active, standby))
+    return entries

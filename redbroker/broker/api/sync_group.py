@@ -15,7 +15,7 @@ from typing import Any
 
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.groups import delayed
+from redbroker.broker.requests.groups import wait_for_group
 from redbroker.machines.classic_group import SyncGroup, SyncGroupResponse
 from redbroker.security.permissions import Permission
 
@@ -52,15 +52,15 @@ Response = API.Response
 
 @API
 async def sync_group(request: Any, ctx: RequestContext) -> Any:
+    """Return the member's assignment as soon as the leader has sent those of all members."""
     event = SyncGroup(
         member_id=request.member_id,
         generation=request.generation_id,
         instance_id=request.group_instance_id,
         protocol_type=request.protocol_type,
         protocol=request.protocol_name,
-        assignments=tuple((each.member_id, bytes(each.assignment)) for each in request.assignments),
+        assignments=tuple((entry.member_id, bytes(entry.assignment)) for entry in request.assignments),
     )
-    synced: SyncGroupResponse = await delayed(
-        ctx.engine.groups.handle(request.group_id, event), ctx, request.group_id, request.member_id
-    )
+    syncing = ctx.engine.groups.handle(request.group_id, event)
+    synced: SyncGroupResponse = await wait_for_group(syncing, ctx, request.group_id, request.member_id)
     return Response(protocol_type=synced.protocol_type, protocol_name=synced.protocol, assignment=synced.assignment)

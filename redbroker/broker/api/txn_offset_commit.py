@@ -17,8 +17,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.commits import response_with, store_offsets
-from redbroker.broker.requests.transaction_errors import transaction_error
+from redbroker.broker.requests.commits import build_commit_response, store_offsets
+from redbroker.broker.requests.transaction_errors import translate_transaction_error
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.transaction import ProducerEpoch
@@ -63,20 +63,22 @@ API = api(
 ADDS_SINCE = 5
 IDS_SINCE = 6
 ABORTABLE_SINCE = 4
-STALE = frozenset({ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.GROUP_ID_NOT_FOUND})
+STALE_MEMBER_ERRORS = frozenset({ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.GROUP_ID_NOT_FOUND})
 """Before v6, clients know only ILLEGAL_GENERATION instead of these."""
 
 
 @API
 async def txn_offset_commit(request: Any, ctx: RequestContext) -> Any:
+    """Store the offsets of a group in the producer's transaction, and return the error of each partition."""
     ctx.require(Permission.READ_GROUP, request.group_id)
     check_group_id(request.group_id)
 
     async def store(commits: list[Commit]) -> Sequence[KafkaError | None]:
-        name = request.transactional_id
+        """Commit the offsets in the transaction, and return an error or None for each."""
+        transactional_id = request.transactional_id
         producer = ProducerEpoch(request.producer_id, request.producer_epoch)
         return await ctx.engine.transactional_writes.commit_offsets(
-            name,
+            transactional_id,
             producer,
             request.group_id,
             commits,
@@ -86,19 +88,26 @@ async def txn_offset_commit(request: Any, ctx: RequestContext) -> Any:
             instance_id=request.group_instance_id,
         )
 
-    code_of = partial(error_code, version=ctx.version)
-    return await store_offsets(request, API.response, ctx, store, code_of, by_id=ctx.version >= IDS_SINCE)
+    return await store_offsets(
+        request,
+        API.response,
+        ctx,
+        store=store,
+        translate_error=partial(translate_error, version=ctx.version),
+        by_id=ctx.version >= IDS_SINCE,
+    )
 
 
 @API.on_error
-def error_response(request: Any, error: KafkaError, version: int) -> Any:
-    return response_with(request, API.response, error_code(error, version))
+def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response to a request that has failed as a whole."""
+    return build_commit_response(request, API.response, translate_error(error, version))
 
 
-def error_code(error: KafkaError, version: int) -> ErrorCode:
+def translate_error(error: KafkaError, version: int) -> ErrorCode:
     """Return the code that clients of this version expect."""
-    code = transaction_error(error, API.name, version)
-    if code in STALE and version < IDS_SINCE:
+    code = translate_transaction_error(error, API.name, version)
+    if code in STALE_MEMBER_ERRORS and version < IDS_SINCE:
         return ErrorCode.ILLEGAL_GENERATION
     if code is ErrorCode.INVALID_TXN_STATE and version >= ABORTABLE_SINCE:
         return ErrorCode.TRANSACTION_ABORTABLE

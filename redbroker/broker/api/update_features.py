@@ -4,7 +4,7 @@
   (docs/internals/decisions/0037).
 * The checks are Kafka's, in its order. The first error is INVALID_UPDATE_VERSION for the whole request.
 * If a feature occurs twice, its last level counts.
-* v1 adds the type of the update, and `validate_only`, which changes no answer. v2 has no result for each feature.
+* v1 adds the type of the update, and `validate_only`, which changes nothing. v2 has no result for each feature.
 """
 
 from __future__ import annotations
@@ -51,31 +51,35 @@ UNSAFE_DOWNGRADE = 3
 
 @API
 async def update_features(request: Any, ctx: RequestContext) -> Any:
-    updates = {each.feature: each for each in request.feature_updates}
+    """Succeed if each feature already has the requested level, and otherwise raise. No level is ever changed."""
+    updates = {update.feature: update for update in request.feature_updates}
     for name, update in updates.items():
-        if reason := problem(update, ctx):
+        if reason := find_update_problem(update, ctx):
             message = f"Invalid update version {update.max_version_level} for feature {name[:249]}. {reason}"
             raise KafkaError(ErrorCode.INVALID_UPDATE_VERSION, message)
-    return Response(results=[Result(each.feature) for each in request.feature_updates])
+    return Response(results=[Result(update.feature) for update in request.feature_updates])
 
 
-def problem(update: Any, ctx: RequestContext) -> str | None:
+def find_update_problem(update: Any, ctx: RequestContext) -> str | None:
     """Return why an update is rejected, or None if the feature has this level."""
     name = update.feature
     level = update.max_version_level
-    live = ctx.engine.workers.live()
-    supported = dict(FEATURES)
+    live_workers = ctx.engine.workers.live()
+    supported_levels = dict(FEATURES)
     if update.upgrade_type not in (UPGRADE, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE):
         return f"{update.upgrade_type} is not a type of update."
     if level < 0:
         return "A level cannot be less than 0."
-    if name not in supported:
-        return f"RedBroker does not have this feature. It has {', '.join(supported)}."
-    if level > supported[name]:
-        return f"This version of RedBroker supports the levels 0-{supported[name]}."
-    if older := [worker for worker in live if dict(worker.features).get(name, 0) < level]:
-        return f"The worker {older[0]} does not support it; fix: update all workers. The level then rises by itself."
-    current = dict(common_levels(worker.features for worker in live))[name]
-    if level < current:
-        return f"The level stays {current}: a feature always has the highest level that all workers support."
+    if name not in supported_levels:
+        return f"RedBroker does not have this feature. It has {', '.join(supported_levels)}."
+    if level > supported_levels[name]:
+        return f"This version of RedBroker supports the levels 0-{supported_levels[name]}."
+    for worker in live_workers:
+        worker_level = dict(worker.features).get(name, 0)
+        if worker_level < level:
+            return f"The worker {worker} does not support it; fix: update all workers. The level then rises by itself."
+    current_levels = dict(common_levels(worker.features for worker in live_workers))
+    current_level = current_levels[name]
+    if level < current_level:
+        return f"The level stays {current_level}: a feature always has the highest level that all workers support."
     return None

@@ -15,8 +15,9 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import in_turns, short_message
-from redbroker.broker.requests.groups import rejected_groups
+from redbroker.broker.requests.admin import format_error_message
+from redbroker.broker.requests.groups import find_rejected_groups
+from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.machines.assigned_group import AssignedGroup
 from redbroker.machines.assignors import Partitions
@@ -29,70 +30,83 @@ CHUNK = 50
 TOO_LARGE = KafkaError(ErrorCode.INVALID_REQUEST, "The response would be too large. Ask for fewer groups at a time.")
 
 
-async def described_groups(
+async def build_group_entries(
     names: Sequence[str],
     ctx: RequestContext,
-    describe: Callable[[str, Any, RequestContext], Any],
-    rejected: Callable[[str, KafkaError], Any],
-    nbytes: Callable[[Any], int],
     *,
-    operations: bool,
+    describe: Callable[[str, Any, RequestContext], Any],
+    build_error_entry: Callable[[str, KafkaError], Any],
+    estimate_bytes: Callable[[Any], int],
+    include_operations: bool,
 ) -> list[Any]:
-    """Return an entry for each group, with its authorized operations if `operations`.
+    """Load the groups in chunks, and return an entry of the response for each distinct name.
 
-    `describe` returns the entry of a group (None: there is none), or raises a KafkaError. `rejected` returns the entry
-    of an error, and `nbytes` the approximate size of an entry.
+    `describe` gets the loaded group, or None if there is none. It returns the entry, or raises a KafkaError. When the
+    entries have used up `fetch_bytes_max`, the groups of later chunks are not loaded, and have an error. With
+    `include_operations`, entries without an error contain the operations that the client may do on the group.
     """
     entries: list[Any] = []
     remaining_bytes = ctx.settings.fetch_bytes_max
-    async for chunk in in_turns(split_into_chunks(list(dict.fromkeys(names)), CHUNK)):
-        errors = dict.fromkeys(chunk, TOO_LARGE)
+    distinct_names = list(dict.fromkeys(names))
+    async for chunk in iterate_in_turns(split_into_chunks(distinct_names, CHUNK)):
         if remaining_bytes > 0:
-            errors = await rejected_groups(ctx, Permission.DESCRIBE_GROUP, chunk)
-        accepted = [name for name in chunk if name not in errors]
-        groups = dict(zip(accepted, await ctx.engine.groups.describe(accepted), strict=True))
+            errors = await find_rejected_groups(ctx, Permission.DESCRIBE_GROUP, chunk)
+        else:
+            errors = dict.fromkeys(chunk, TOO_LARGE)
+        accepted_names = [name for name in chunk if name not in errors]
+        loaded_groups = await ctx.engine.groups.describe(accepted_names)
+        groups_by_name = dict(zip(accepted_names, loaded_groups, strict=True))
         for name in chunk:
-            found = errors.get(name) or groups[name]
-            try:
-                entry = rejected(name, found) if isinstance(found, KafkaError) else describe(name, found, ctx)
-            except KafkaError as error:
-                entry = rejected(name, error)
-            if operations and not entry.error_code:
+            group_or_error = errors.get(name) or groups_by_name[name]
+            if isinstance(group_or_error, KafkaError):
+                entry = build_error_entry(name, group_or_error)
+            else:
+                try:
+                    entry = describe(name, group_or_error, ctx)
+                except KafkaError as error:
+                    entry = build_error_entry(name, error)
+            if include_operations and not entry.error_code:
                 entry.authorized_operations = ctx.authorized_operations(ResourceType.GROUP, name)
-            remaining_bytes -= nbytes(entry)
+            remaining_bytes -= estimate_bytes(entry)
             entries.append(entry)
     return entries
 
 
-async def groups_response(
+async def build_describe_response(
     request: Any,
-    response: Struct,
+    response_struct: Struct,
     ctx: RequestContext,
     describe: Callable[[str, Any, RequestContext], Any],
-    nbytes: Callable[[Any], int],
+    estimate_bytes: Callable[[Any], int],
 ) -> Any:
-    """Return the response of ConsumerGroupDescribe, ShareGroupDescribe or StreamsGroupDescribe."""
-    rejected = partial(rejected_entry, response)
-    operations = request.include_authorized_operations
-    groups = await described_groups(request.group_ids, ctx, describe, rejected, nbytes, operations=operations)
-    return response.cls(groups=groups)
+    """Load the groups, and return the response of ConsumerGroupDescribe, ShareGroupDescribe or StreamsGroupDescribe."""
+    entries = await build_group_entries(
+        request.group_ids,
+        ctx,
+        describe=describe,
+        build_error_entry=partial(build_group_error_entry, response_struct),
+        estimate_bytes=estimate_bytes,
+        include_operations=request.include_authorized_operations,
+    )
+    return response_struct.cls(groups=entries)
 
 
-def error_response(response: Struct, request: Any, error: KafkaError, version: int) -> Any:
-    """Return the response of these APIs if the whole request fails."""
-    return response.cls(groups=[rejected_entry(response, name, error) for name in dict.fromkeys(request.group_ids)])
+def build_describe_error_response(response_struct: Struct, request: Any, error: KafkaError, version: int) -> Any:
+    """Return the response if a whole request for consumer, share or streams groups fails: each group has the error."""
+    entries = [build_group_error_entry(response_struct, name, error) for name in dict.fromkeys(request.group_ids)]
+    return response_struct.cls(groups=entries)
 
 
-def rejected_entry(response: Struct, name: str, error: KafkaError) -> Any:
-    """Return their entry of a group with an error."""
-    Described = response.struct("groups")
-    return Described(error_code=coordinator_error(error), error_message=short_message(error), group_id=name)
+def build_group_error_entry(response_struct: Struct, name: str, error: KafkaError) -> Any:
+    """Return the entry of a consumer, share or streams group that cannot be described because of this error."""
+    GroupEntry = response_struct.struct("groups")
+    return GroupEntry(error_code=coordinator_error(error), error_message=format_error_message(error), group_id=name)
 
 
-def require_group(name: str, group: Any, wanted: str, ctx: RequestContext) -> None:
+def require_group(name: str, group: Any, group_type: str, ctx: RequestContext) -> None:
     """Raise an error if there is no group of this type, or if the client may not describe all of its topics."""
-    if group is None or group.type != wanted:
-        message = f"Group {name} is not a {wanted} group." if group else f"Group {name} not found."
+    if group is None or group.type != group_type:
+        message = f"Group {name} is not a {group_type} group." if group else f"Group {name} not found."
         raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, message)
     if isinstance(group, AssignedGroup):
         require_topics(group.topics, ctx)
@@ -105,17 +119,22 @@ def require_topics(names: Iterable[str], ctx: RequestContext) -> None:
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, message)
 
 
-def assignment_of(
-    response: Struct, field: str, partitions: Partitions, topic_names: Mapping[str, str] | None = None
+def build_assignment(
+    response_struct: Struct, field_path: str, partitions: Partitions, topic_names: Mapping[str, str] | None = None
 ) -> Any:
-    """Return a `field` of a response with these partitions, without those of unknown topics if it contains names."""
-    TopicPartitions = response.struct(f"{field}.topic_partitions")
+    """Return the struct at `field_path` of a response, with these partitions grouped by topic.
+
+    `topic_names` has the name of each topic by its id in hex. If it is given, the entries also contain the names, and
+    topics that are not in it are omitted.
+    """
+    Assignment = response_struct.struct(field_path)
+    TopicPartitions = response_struct.struct(f"{field_path}.topic_partitions")
     entries = [
-        TopicPartitions(topic_id=UUID(topic), partitions=numbers)
-        for topic, numbers in partitions_to_json(partitions).items()
-        if topic_names is None or topic in topic_names
+        TopicPartitions(topic_id=UUID(topic_hex), partitions=indexes)
+        for topic_hex, indexes in partitions_to_json(partitions).items()
+        if topic_names is None or topic_hex in topic_names
     ]
     if topic_names is not None:
         for entry in entries:
             entry.topic_name = topic_names[entry.topic_id.hex]
-    return response.struct(field)(topic_partitions=entries)
+    return Assignment(topic_partitions=entries)

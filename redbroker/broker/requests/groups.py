@@ -10,7 +10,7 @@ import anyio
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.requests.admin import in_turns
+from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.reconciliation import LEAVE_STATIC
@@ -23,30 +23,32 @@ NAME_CHARACTERS_MAX = 4_096
 T = TypeVar("T")
 
 
-async def rejected_groups(
+async def find_rejected_groups(
     ctx: RequestContext, permission: Permission, group_ids: Sequence[str]
 ) -> dict[str, KafkaError]:
     """Return the groups that the client may not use, or that cannot exist, with the error of each."""
-    rejected = {}
-    async for group_id in in_turns(group_ids):
+    errors = {}
+    async for group_id in iterate_in_turns(group_ids):
         try:
             ctx.require(permission, group_id)
             check_group_id(group_id)
         except KafkaError as error:
-            rejected[group_id] = error
-    return rejected
+            errors[group_id] = error
+    return errors
 
 
-def invalid_ids(request: Any) -> str | None:
+def find_id_problem(request: Any) -> str | None:
     """Return an error message if an id or the epoch in the heartbeat of a consumer or streams group is invalid."""
-    names = (request.member_id, request.instance_id, request.rack_id)
+    ids = (request.member_id, request.instance_id, request.rack_id)
     try:
         check_group_id(request.group_id)
     except KafkaError as error:
         return error.message
     if request.instance_id == "" or request.rack_id == "":
         return "An instance id or a rack id must be null or not empty."
-    if any(name is not None and (len(name) > NAME_CHARACTERS_MAX or "\0" in name) for name in names):
+    if any(
+        identifier is not None and (len(identifier) > NAME_CHARACTERS_MAX or "\0" in identifier) for identifier in ids
+    ):
         return f"Member, instance and rack ids must have at most {NAME_CHARACTERS_MAX} characters, and no NUL."
     if request.member_epoch == LEAVE_STATIC and request.instance_id is None:
         return "Only static members can leave temporarily."
@@ -57,17 +59,17 @@ def invalid_ids(request: Any) -> str | None:
 
 def require_group_type(ctx: RequestContext, group_type: str) -> None:
     """Raise UNSUPPORTED_VERSION if a live worker is too old for share or streams groups. It could not serve them."""
-    levels = ctx.engine.workers.levels()
-    if not dict(levels)[f"{group_type}.version"]:
+    feature_levels = dict(ctx.engine.workers.levels())
+    if not feature_levels[f"{group_type}.version"]:
         message = f"A worker of an older version does not support {group_type} groups. Upgrade all workers first."
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, message)
 
 
-async def delayed(wait: Awaitable[T], ctx: RequestContext, group_id: str, member_id: str) -> T:
+async def wait_for_group(wait: Awaitable[T], ctx: RequestContext, group_id: str, member_id: str) -> T:
     """Return the result of a member's delayed request. If the worker drains, raise NOT_COORDINATOR.
 
     After this error, all clients look for the new coordinator and continue as the same member. A member that has lost
-    its right during the wait leaves the group, so that the others get its partitions at once.
+    its permission during the wait leaves the group, so that the others get its partitions at once.
     """
     try:
         return await ctx.delay(wait)

@@ -18,8 +18,9 @@ from redbroker.wire.validation import check_produced
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-ITEMS_MAX = 50
-MORE_ITEMS = {"acknowledge": 2_600, "report": 2_100, "send_due": 600}
+VALUES_MAX = 50
+VALUES_MAX_BY_CALL = {"acknowledge": 2_600, "report": 2_100, "send_due": 600}
+"""The calls whose JSON arguments may contain more than `VALUES_MAX` values."""
 SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
 Attempts = Annotated[int, Field(ge=0, le=10**9)]
@@ -27,21 +28,35 @@ Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
 PERIODS = TypeAdapter[Any](
     Annotated[list[tuple[Text, Ms, Ms, Attempts, Attempts, Seconds, Seconds]], Field(fail_fast=True)]
 )
+"""Validates a report on functions. Each row has the fields of `Period` in `jobs/activity.py`."""
 RUNNING = TypeAdapter(tuple[Text, dict[Text, Ms]])
+"""Validates a report on running jobs: the process, and for how long each job has run."""
 
 
-def check_items(call: str, json: bytes) -> None:
-    """Raise ValueError for too many values. Each error of pydantic would have a copy of them all."""
-    most = MORE_ITEMS.get(call, ITEMS_MAX)
-    parts = json.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 2 * most)
-    outside = b"".join(parts[::2])
-    if len(parts) > 2 * most or sum(map(outside.count, b"[{,")) > most:
-        raise ValueError(f"The arguments of {call} can have at most {most:,} values.")
+def check_value_count(call_name: str, json: bytes) -> None:
+    """Raise ValueError if the JSON arguments of a call contain too many values.
+
+    They are counted without parsing, before pydantic sees them: each of its errors would have a copy of them all.
+    """
+    values_max = VALUES_MAX_BY_CALL.get(call_name, VALUES_MAX)
+    without_escapes = json.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Each string has two quotes, so the parts are alternately outside and inside of strings.
+    parts = without_escapes.split(b'"', 2 * values_max)
+    has_too_many_strings = len(parts) > 2 * values_max
+    outside_strings = b"".join(parts[::2])
+    # Each value follows an opening bracket or a comma.
+    value_count = sum(outside_strings.count(separator) for separator in b"[{,")
+    if has_too_many_strings or value_count > values_max:
+        raise ValueError(f"The arguments of {call_name} can have at most {values_max:,} values.")
 
 
-async def check_schedule(topic: Topic, name: str, text: str, ctx: RequestContext) -> None:
-    """Raise unless the topic can store it."""
-    if not text.expandtabs().isprintable():
+async def check_schedule(topic: Topic, name: str, times: str, ctx: RequestContext) -> None:
+    """Raise an error unless the topic can store a schedule with this name and these times.
+
+    That is ValueError if `times` is not one printable line, and POLICY_VIOLATION if the schedule is new and the topic
+    already has `SCHEDULES_MAX` of them.
+    """
+    if not times.expandtabs().isprintable():
         raise ValueError("The times of a schedule are one line.")
     delayed = ctx.engine.delayed
     if await delayed.count_schedules(topic) >= SCHEDULES_MAX and not await delayed.find_schedule(topic, name):
@@ -51,8 +66,11 @@ async def check_schedule(topic: Topic, name: str, text: str, ctx: RequestContext
         )
 
 
-def checked_batch(topic: Topic, batch: bytes, time_ms: int) -> bytes:
-    """The batch of a job, built again with the time at which it is due."""
+def rebuild_job_batch(topic: Topic, batch: bytes, due_ms: int) -> bytes:
+    """Return a new batch with the job's record, whose timestamp is `due_ms`.
+
+    Raise KafkaError unless the client's batch is a single, simple record that the topic accepts.
+    """
     header = check_produced(batch, topic.max_message_bytes, topic.name)
     if header.count != 1 or header.attributes or header.producer_id >= 0:
         raise KafkaError(ErrorCode.INVALID_RECORD, "A job is one record, without compression and producer id.")
@@ -61,18 +79,27 @@ def checked_batch(topic: Topic, batch: bytes, time_ms: int) -> bytes:
     [record] = iter_records(batch)
     if topic.compacted and record.key is None:
         raise KafkaError(ErrorCode.INVALID_RECORD, "In a compacted topic, a job must have a key.")
-    return build_batch([record._replace(offset=0, timestamp=time_ms)])
+    return build_batch([record._replace(offset=0, timestamp=due_ms)])
 
 
-def check_report(part: str, text: bytes) -> None:
-    """Raise ValueError unless the commands of operators can read it: see `jobs/activity.py`."""
-    if len(text) > REPORT_BYTES_MAX[part]:
+def check_report(part: str, report_json: bytes) -> None:
+    """Raise ValueError if a member's report is too large, or if the commands of operators could not read it.
+
+    `part` is "errors", "running" or "functions". `jobs/activity.py` describes their formats.
+    """
+    if len(report_json) > REPORT_BYTES_MAX[part]:
         raise ValueError(f"A report on {part} can have at most {REPORT_BYTES_MAX[part]:,} bytes.")
+    # Strict validation needs tuples, which JSON does not have. False replaces a value of the wrong type, so that
+    # pydantic rejects it without a copy of the value in its error.
     if part == "functions":
-        found = orjson.loads(text)
-        rows = isinstance(found, list) and [isinstance(each, list) and tuple(each) for each in found]
-        if not all(each[3] + each[4] for each in PERIODS.validate_python(rows, strict=True)):
-            raise ValueError("A period has no attempts.")
+        report = orjson.loads(report_json)
+        rows: object = False
+        if isinstance(report, list):
+            rows = [tuple(row) if isinstance(row, list) else False for row in report]
+        for _function, _start_ms, _first_ms, succeeded, failed, *_ in PERIODS.validate_python(rows, strict=True):
+            if succeeded + failed == 0:
+                raise ValueError("A period has no attempts.")
     if part == "running":
-        found = orjson.loads(text)
-        RUNNING.validate_python(isinstance(found, dict) and (found.get("process"), found.get("jobs")), strict=True)
+        report = orjson.loads(report_json)
+        fields = (report.get("process"), report.get("jobs")) if isinstance(report, dict) else False
+        RUNNING.validate_python(fields, strict=True)

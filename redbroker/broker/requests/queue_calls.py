@@ -2,240 +2,193 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
-from functools import partial
-from itertools import pairwise
 from time import time
 from typing import TYPE_CHECKING, Any, cast
-from uuid import UUID
 
 import orjson
 from pydantic import ValidationError
 
 from redbroker.base.errors import ErrorCode, KafkaError, raised
-from redbroker.broker.requests.queue_arguments import check_items, check_report, check_schedule, checked_batch
-from redbroker.broker.requests.queue_quotas import semaphore_of, turn
-from redbroker.engine.keys import ResultKeys
+from redbroker.broker.requests.queue_arguments import check_report, check_schedule, check_value_count, rebuild_job_batch
+from redbroker.broker.requests.queue_permissions import (
+    CALL_PERMISSIONS,
+    MEMBER_PERMISSIONS,
+    build_no_topic_error,
+    find_queue_topic,
+    may_store,
+    require_queue_permissions,
+)
+from redbroker.broker.requests.queue_quotas import get_user_semaphore, take_turn
+from redbroker.broker.requests.queue_results import QueueResults
 from redbroker.engine.loads import count_load
-from redbroker.engine.metadata.configs import queue_of
-from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic
-from redbroker.engine.shares.results import digest, second_id
+from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, format_of
-from redbroker.jobs.changes import QueueChanges
-from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import level_names, state_id
 from redbroker.jobs.redis_store import RedisStore
+from redbroker.jobs.store import Ending
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
-    from redbroker.engine.shares.results import Results, StoredJob
+    from redbroker.engine.shares.results import Results
 
-SENDER = (Permission.WRITE_TOPIC,)
-READER = (Permission.READ_TOPIC,)
-MEMBER = (Permission.READ_GROUP, Permission.READ_TOPIC)
-PERMISSIONS: dict[str, Sequence[Permission]] = {
-    "create": (Permission.DESCRIBE_TOPIC, Permission.DESCRIBE_CONFIGS_GROUP),
-    **dict.fromkeys(("add", "register"), SENDER),
-    "schedule": (*SENDER, *MEMBER),  # it can replace another one, and its jobs use the quota of the members
-    **dict.fromkeys(("read", "find", "scheduled"), READER),
-    **dict.fromkeys(("cancel", "cancel_unique", "send_due", "begin_unique", "begin", "note", "end"), MEMBER),
-    **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER),
-}
-LOADING = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique")
+LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique")
+"""The calls that load whole jobs."""
 LOADING_AT_ONCE = 8
-"""These load whole jobs."""
-FREE = frozenset({"create", "acknowledge", "copied"})
+FREE_CALLS = frozenset({"create", "acknowledge", "copied"})
+"""The calls that count for no quota of bytes."""
 PROGRESS_BYTES_MAX = 65_536
 RESULT_BYTES_MAX = (1 << 20) + 1
-MEMORY_SHARE_MAX = 1.02
-"""The scripts of states also write beyond `maxmemory`. From this share of it on, they do not run."""
 
 
-def require(ctx: RequestContext, permissions: Sequence[Permission], queue: str) -> list[Topic]:
-    """Raise unless the client has the permissions on the group of a queue, and on all its topics. Returns these."""
-    if not 0 < len(queue) <= NAME_LENGTH_MAX:
-        message = f"The name of a queue has 1 to {NAME_LENGTH_MAX} characters."
-        raise KafkaError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
-    topics = QueueChanges(ctx.engine, queue).topics
-    owner = queue_of(queue)
-    is_queue = ctx.engine.topics.configs.is_queue
-    for permission in permissions:
-        ctx.require(permission, queue)
-        if permission is Permission.READ_GROUP and owner != queue and is_queue(owner) and not is_queue(queue):
-            ctx.require(permission, owner)  # the name is that of a priority
-        for each in topics if permission.error_code is ErrorCode.TOPIC_AUTHORIZATION_FAILED else ():
-            if each.name != queue:
-                ctx.require(permission, each.name)
-    return topics
+async def run_call(call: Any, ctx: RequestContext) -> bytes:
+    """Run one call of a CallQueues request when it is its turn, and return its result as JSON.
 
-
-def topic_among(topics: Sequence[Topic], topic_id: UUID, number: int) -> Topic | KafkaError:
-    """The topic with this id and partition. That of another queue is unknown."""
-    found = next((each for each in topics if each.id == topic_id and 0 <= number < each.partitions), None)
-    return found or KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, "The queue has no such topic or partition.")
-
-
-def no_topic() -> KafkaError:
-    return KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The queue has no topic.")
-
-
-async def may_store(queue: str, ctx: RequestContext) -> bool:
-    """The right to read an ordinary topic is not enough to store states and reports."""
-    is_queue = ctx.engine.topics.configs.is_queue
-    if is_queue(queue) or ctx.allows(Permission.WRITE_TOPIC, queue, quiet=True):
-        return True
-    await ctx.engine.topics.reload()  # an app may have just created the queue
-    return is_queue(queue)
-
-
-class OwnResults:
-    """`Results` of one queue. If a job of another queue has an id, this queue gets another key for it.
-
-    So all calls behave as if that job did not exist. For a `read` without a queue, a key of the user names this one.
+    Permissions are checked after the wait. Raise KafkaError if the call is unknown, is rejected or fails.
     """
-
-    def __init__(self, ctx: RequestContext, queue: str) -> None:
-        self._ctx = ctx
-        self._queue = queue
-        self._results = ctx.engine.results
-
-    async def read(self, id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
-        """See `Results.read`."""
-        ctx = self._ctx
-        queue = self._queue
-        if not queue:
-            queue = await self._results.queue_of(id) or ""
-            is_seen = queue and any(ctx.allows(each, queue, quiet=True) for each in (*READER, *SENDER))
-            if not (queue := queue if is_seen else await self._results.queue_of(self._of_user(id)) or ""):
-                return None
-            require(ctx, READER, queue)
-        read = partial(self._results.read, brief=brief, queue=queue)
-        return job if (job := await read(id)) and job.queue == queue else await read(second_id(id, queue))
-
-    def _of_user(self, id: str) -> str:
-        return digest(f"user {id} {self._ctx.session.principal}")
-
-    def __getattr__(self, name: str) -> Any:
-        return partial(self._change, name)
-
-    async def _change(self, name: str, id: str, *args: Any, **fields: Any) -> Any:
-        """In a full Redis, and without a topic, jobs must end, but get no new key and no progress."""
-        ctx = self._ctx
-        results = self._results
-        key = id
-        second = second_id(id, self._queue)
-        job, other = await asyncio.gather(*(results.read(each, brief=True, queue=self._queue) for each in (id, second)))
-        if job.queue != self._queue if job else other:  # the second key stays when the first one expires
-            key = second
-            job = other
-        rejection = ctx.engine.pressure.rejection(stored := ResultKeys(ctx.settings.key_prefix, key).result)
-        if job and job.value is not None and name in ("begin", "store", "cancel"):
-            count_load(await results.value_bytes(key))  # their scripts load it
-        if not (await ctx.engine.topics.find(self._queue) or QueueChanges(ctx.engine, self._queue).topics):
-            rejection = no_topic()
-        if rejection:
-            if name == "register":
-                raise rejection
-            fields.pop("progress", None)
-            is_cancelled = job is not None and job.cancel
-            ends_mark = is_cancelled and (name == "begin" or fields.get("cancelled"))  # until then, it has no expiry
-            if ctx.engine.pressure.share(stored) > MEMORY_SHARE_MAX and not ends_mark:
-                if name == "cancel":
-                    raise rejection
-                return {"begin": True, "note": is_cancelled}.get(name)
-        if job is None:
-            if rejection or name == "cancel" or not await may_store(self._queue, ctx):
-                return None if name == "store" else name == "begin"
-            if key != id and await results.queue_of(self._of_user(id)) is None:
-                await results.note(self._of_user(id), queue=self._queue)
-        elif name == "register" and job.sent and not all(ctx.allows(each, self._queue, quiet=True) for each in MEMBER):
-            args = self._queue, job.sent, max(0, Origin.of(job).due_ms - job.now_ms)  # a sender can only repeat it
-        try:
-            return await getattr(results, name)(key, *args, **fields)
-        except KafkaError as error:
-            raise KafkaError(error.code, error.message.replace(key, id)) from None
-
-
-async def run(call: Any, ctx: RequestContext) -> bytes:
-    """The result of a call of a CallQueues request."""
-    name = call.call
+    call_name = call.call
     queue = call.queue
-    if (permissions := PERMISSIONS.get(name)) is None:
+    permissions = CALL_PERMISSIONS.get(call_name)
+    if permissions is None:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the SDK. fix: update it")
 
-    def topics() -> list[Topic]:
-        return [] if name == "read" and not queue else require(ctx, permissions, queue)  # `OwnResults` finds the queue
+    def authorize() -> list[Topic]:
+        """Return the topics of the queue, or raise KafkaError if the client lacks a permission."""
+        if call_name == "read" and not queue:
+            return []  # `QueueResults` finds the queue, and checks the permissions
+        return require_queue_permissions(ctx, permissions, queue)
 
-    if name in FREE:
-        async with semaphore_of("free", ctx, CALLS_MAX):
-            return await result_of(call, topics(), ctx)
-    kind = "member" if permissions is MEMBER else "call"  # senders must not hold up the jobs that run
-    kind, at_once = (name, LOADING_AT_ONCE) if name in LOADING else (kind, CALLS_MAX)
-    async with turn(kind, CONSUMER_BYTES if name in CONSUMING else PRODUCER_BYTES, ctx, at_once, waits=False):
+    if call_name in FREE_CALLS:
+        async with get_user_semaphore("free", ctx, CALLS_MAX):
+            return await execute_call(call, authorize(), ctx)
+
+    if call_name in LOADING_CALLS:
+        category = call_name
+        concurrent_max = LOADING_AT_ONCE
+    else:
+        # Members have a category of their own, because senders must not hold up the jobs that run.
+        category = "member" if permissions is MEMBER_PERMISSIONS else "call"
+        concurrent_max = CALLS_MAX
+    quota = CONSUMER_BYTES if call_name in CONSUMING else PRODUCER_BYTES
+    async with take_turn(category, quota, ctx, concurrent_max, waits_for_quota=False):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
-        return await result_of(call, topics(), ctx)
+        return await execute_call(call, authorize(), ctx)
 
 
-async def result_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> bytes:
-    """The same for a client that has the permissions and the quota."""
-    name = call.call
+async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> bytes:
+    """Call the method of `RedisStore` that a call names, and return its result as JSON.
+
+    The caller has checked the permissions of the call and the quota. Invalid arguments raise INVALID_REQUEST.
+    """
+    call_name = call.call
     queue = call.queue
-    results = cast("Results", OwnResults(ctx, call.queue))
+    results = cast("Results", QueueResults(ctx, queue))
     try:
-        arguments = await arguments_of(call, topics, ctx)
+        arguments = await parse_arguments(call, topics, ctx)
         store = RedisStore(ctx.engine, queue, ctx.settings.storage_timeout_ms / 1000, results)
-        if name == "create" and await ctx.engine.groups.get(queue) is None:
+        if call_name == "create" and await ctx.engine.groups.get(queue) is None:
+            # Only a new queue needs more permissions, and has a line in the audit log.
             ctx.require(Permission.ALTER_CONFIGS_GROUP, queue)
-            for each in level_names(queue) if arguments["priorities"] else ():
-                ctx.require(Permission.DESCRIBE_TOPIC, each)
+            if arguments["priorities"]:
+                for topic_name in level_names(queue):
+                    ctx.require(Permission.DESCRIBE_TOPIC, topic_name)
             async with ctx.changing("create queue", queue=queue):
                 await store.create(**arguments)
-        return format_of(name).result.dump_json(await getattr(store, name)(**arguments))
+        method = getattr(store, call_name)
+        result = await method(**arguments)
+        return format_of(call_name).result.dump_json(result)
     except ValidationError as error:
-        first = error.errors()[0] if error.error_count() < 100 else {"loc": ("arguments",), "msg": "Many are wrong"}
-        raise KafkaError(ErrorCode.INVALID_REQUEST, f"{'.'.join(map(str, first['loc']))}: {first['msg']}.") from None
+        raise KafkaError(ErrorCode.INVALID_REQUEST, format_validation_error(error)) from None
     except ValueError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None
 
 
-async def arguments_of(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> dict[str, Any]:
-    """The checked arguments. Raises ValueError or KafkaError."""
-    name = call.call
+def format_validation_error(error: ValidationError) -> str:
+    """Return the first of pydantic's errors as `path: message.`, or a summary if there are too many to list."""
+    if error.error_count() >= 100:
+        return "arguments: Many are wrong."
+    first_error = error.errors()[0]
+    path = ".".join(map(str, first_error["loc"]))
+    return f"{path}: {first_error['msg']}."
+
+
+async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContext) -> dict[str, Any]:
+    """Return the keyword arguments for the method that a call names. Raise ValueError or KafkaError if one is invalid.
+
+    `topic` and `data` come from fields of their own in the request. The others come from its JSON.
+    """
+    call_name = call.call
     data = bytes(call.data or b"")
-    types, model, _ = format_of(call.call)
-    check_items(name, arguments := bytes(call.arguments))
-    given = vars(model.model_validate_json(arguments))
-    if "id" in given:
-        given["id"] = state_id(given["id"])
-    if "topic" in types:
-        given["topic"], place = None, (call.topic_id, given.get("number", 0))
-        if call.topic_id.int or types["topic"] is Topic:
-            if isinstance(topic := topic_among(topics, *place), KafkaError):
-                await ctx.engine.topics.reload()
-                topic = topic_among(require(ctx, PERMISSIONS[name], call.queue), *place)
-            given["topic"] = raised(topic)
-    if name == "schedule":
-        await check_schedule(given["topic"], given["name"], given["text"], ctx)
-    if name in ("add", "schedule"):
-        data = checked_batch(given["topic"], data, given.get("due_ms") or int(time() * 1000) + given.get("delay_ms", 0))
-    elif len(data) > (most := RESULT_BYTES_MAX if name == "end" else PROGRESS_BYTES_MAX):
-        raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The data of {name} can have at most {most:,} bytes.")
-    elif name == "register" and len(orjson.dumps(data.decode(errors="replace"))) > 2 * len(data) + 2:
-        raise ValueError("The call of a job is JSON.")
-    elif name == "end" and given["level"] not in level_names(call.queue):
+    parameter_types, arguments_model, _ = format_of(call_name)
+    arguments_json = bytes(call.arguments)
+    check_value_count(call_name, arguments_json)
+    arguments = vars(arguments_model.model_validate_json(arguments_json))
+    if "id" in arguments:
+        arguments["id"] = state_id(arguments["id"])
+    if "topic" in parameter_types:
+        arguments["topic"] = None
+        is_topic_required = parameter_types["topic"] is Topic
+        if call.topic_id.int or is_topic_required:
+            arguments["topic"] = await find_call_topic(call, topics, arguments.get("number", 0), ctx)
+
+    if call_name == "schedule":
+        await check_schedule(arguments["topic"], arguments["name"], arguments["text"], ctx)
+    if call_name in ("add", "schedule"):
+        due_ms = arguments.get("due_ms") or int(time() * 1000) + arguments.get("delay_ms", 0)
+        data = rebuild_job_batch(arguments["topic"], data, due_ms)
+    else:
+        check_data(call_name, data)
+
+    if call_name == "end" and arguments["level"] not in level_names(call.queue):
         raise ValueError("The level is no topic of the queue.")
-    elif name == "create" and await ctx.engine.topics.find(call.queue) is None:
-        raise no_topic()
-    elif name == "acknowledge":
-        edges = [edge for _, first, last, _ in given["endings"] for edge in (2 * first, 2 * last + 1)]
-        if any(before >= after for before, after in pairwise(edges)):
-            raise ValueError("The acknowledgements must be in order, and must not overlap.")
-    elif name == "report":
+    if call_name == "create" and await ctx.engine.topics.find(call.queue) is None:
+        raise build_no_topic_error()
+    if call_name == "acknowledge":
+        check_ending_order(arguments["endings"])
+    if call_name == "report":
         if not (topics and await may_store(call.queue, ctx)):
-            given["texts"] = {}
-        for text in filter(None, given["texts"].values()):
-            check_report(given["part"], text)
-    return given | {"data": data} if "data" in types else given
+            arguments["texts"] = {}  # the call succeeds, but stores no report
+        for report_json in arguments["texts"].values():
+            if report_json:
+                check_report(arguments["part"], report_json)
+
+    if "data" in parameter_types:
+        return arguments | {"data": data}
+    return arguments
+
+
+async def find_call_topic(call: Any, topics: Sequence[Topic], partition: int, ctx: RequestContext) -> Topic:
+    """Return the topic of the queue whose id the call contains. Raise KafkaError if there is none with this partition.
+
+    If it is not among `topics`, reload the topics and check the permissions again: it may be new.
+    """
+    topic = find_queue_topic(topics, call.topic_id, partition)
+    if isinstance(topic, KafkaError):
+        await ctx.engine.topics.reload()
+        topics = require_queue_permissions(ctx, CALL_PERMISSIONS[call.call], call.queue)
+        topic = find_queue_topic(topics, call.topic_id, partition)
+    return raised(topic)
+
+
+def check_data(call_name: str, data: bytes) -> None:
+    """Raise MESSAGE_TOO_LARGE if the data of a call is too large, and ValueError if `register` has binary data."""
+    bytes_max = RESULT_BYTES_MAX if call_name == "end" else PROGRESS_BYTES_MAX
+    if len(data) > bytes_max:
+        raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The data of {call_name} can have at most {bytes_max:,} bytes.")
+    if call_name == "register":
+        # As a JSON string, JSON at most doubles, and gets two quotes. Control characters and invalid bytes grow more.
+        quoted = orjson.dumps(data.decode(errors="replace"))
+        if len(quoted) > 2 * len(data) + 2:
+            raise ValueError("The call of a job is JSON.")
+
+
+def check_ending_order(endings: Sequence[Ending]) -> None:
+    """Raise ValueError unless the offset ranges of these acknowledgements ascend, and do not overlap."""
+    previous_last_offset = None
+    for _, first_offset, last_offset, _ in endings:
+        overlaps = previous_last_offset is not None and first_offset <= previous_last_offset
+        if overlaps or last_offset < first_offset:
+            raise ValueError("The acknowledgements must be in order, and must not overlap.")
+        previous_last_offset = last_offset

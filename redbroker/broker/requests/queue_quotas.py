@@ -17,57 +17,72 @@ from redbroker.security.quotas import CONSUMER_BYTES
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-AT_ONCE = 2
+CONCURRENT_MAX = 2
 TURN_S = 15.0
-"""A command waits a little longer for its response."""
+"""The longest time for the wait and the work of a request. A command waits a little longer for its response."""
 
 
 @contextmanager
-def _paying(quota: str, ctx: RequestContext, end_s: float) -> Iterator[None]:
-    """Count what the block loads for a quota. It stops at `end_s`, or if the longest pause cannot make up for it."""
+def _charge_loads(quota: str, ctx: RequestContext, deadline_s: float) -> Iterator[None]:
+    """Count the bytes that the block loads from Redis for a quota of the client.
+
+    The work is stopped with a KafkaError after `deadline_s`, or when the client is so far above its quota that the
+    longest throttle time cannot make up for it.
+    """
     quotas = ctx.broker.quotas
 
-    def pay() -> None:
+    def charge() -> None:
+        """Move the bytes that were loaded since the last call to the quota."""
         if loads.nbytes:
             quotas.use(quota, loads.nbytes, ctx)
             loads.nbytes = 0
 
-    def check() -> None:
-        pay()
+    def charge_and_check() -> None:
+        """Charge the loaded bytes. Raise KafkaError if the quota is overdrawn, or if the deadline has passed."""
+        charge()
         if quotas.exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
             raise overdrawn(quota)
-        if monotonic() > end_s:
+        if monotonic() > deadline_s:
             message = f"The worker has stopped this after {TURN_S:.0f} seconds. fix: repeat it, or use --storage"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message)
 
-    with counting_loads(check) as loads:
-        check()
+    with counting_loads(charge_and_check) as loads:
+        charge_and_check()
         try:
             yield
         finally:
-            pay()
+            charge()
 
 
-def semaphore_of(kind: str, ctx: RequestContext, at_once: int) -> asyncio.Semaphore:
-    """Limits how many requests of a kind run at once for a user, with any number of clients."""
-    return ctx.broker.turns.setdefault((ctx.session.holder, kind), asyncio.Semaphore(at_once))
+def get_user_semaphore(category: str, ctx: RequestContext, concurrent_max: int) -> asyncio.Semaphore:
+    """Return the semaphore that limits a user's concurrent requests of one category, across all of its clients."""
+    return ctx.broker.turns.setdefault((ctx.session.holder, category), asyncio.Semaphore(concurrent_max))
 
 
 @asynccontextmanager
-async def turn(
-    kind: str, quota: str, ctx: RequestContext, at_once: int = AT_ONCE, *, waits: bool = True
+async def take_turn(
+    category: str,
+    quota: str,
+    ctx: RequestContext,
+    concurrent_max: int = CONCURRENT_MAX,
+    *,
+    waits_for_quota: bool = True,
 ) -> AsyncIterator[None]:
-    """Wait until few others of its kind run, and pay for what the block loads.
+    """Wait until fewer than `concurrent_max` requests of this category and user run, then run the block.
 
-    `waits`: above the quota to consume, it first pauses as consumers do. Otherwise it could use all of their quota.
+    What the block loads counts for the quota. It is stopped with a KafkaError after `TURN_S`, or far above the quota.
+
+    With `waits_for_quota`, a client above its quota to consume first waits for its throttle time, as consumers do.
+    Otherwise it could use all of their quota. If that would take too long, raise THROTTLING_QUOTA_EXCEEDED.
     """
-    end_s = monotonic() + TURN_S
-    async with semaphore_of(kind, ctx, at_once):
-        while waits and quota == CONSUMER_BYTES and ctx.broker.quotas.exceeded(quota, ctx):
-            if monotonic() + (pause_s := ctx.throttle_ms / 1000) > end_s:
+    deadline_s = monotonic() + TURN_S
+    async with get_user_semaphore(category, ctx, concurrent_max):
+        while waits_for_quota and quota == CONSUMER_BYTES and ctx.broker.quotas.exceeded(quota, ctx):
+            throttle_s = ctx.throttle_ms / 1000
+            if monotonic() + throttle_s > deadline_s:
                 message = f"The quota {quota} is exceeded. Retry later, or increase the quota."
                 raise KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED, message)
             ctx.throttle_ms = 0
-            await asyncio.sleep(pause_s)
-        with _paying(quota, ctx, end_s):
+            await asyncio.sleep(throttle_s)
+        with _charge_loads(quota, ctx, deadline_s):
             yield

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 UNKNOWN = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 
 
-def known_topic(ctx: RequestContext, permission: Permission | None, key: str | UUID) -> Topic | ErrorCode:
+def find_cached_topic(ctx: RequestContext, permission: Permission | None, key: str | UUID) -> Topic | ErrorCode:
     """Return the topic of this name or id, or the error code that rejects it.
 
-    `right` is None if the client has a right that includes all topics.
-    This function does not ask Redis. A client without the right gets the same error whether the name exists or not.
+    `permission` is None if the client has a permission that includes all topics.
+    This does not ask Redis. A client without the permission gets the same error whether the name exists or not.
     """
     topics = ctx.engine.topics
     if isinstance(key, str):
@@ -36,17 +36,20 @@ def known_topic(ctx: RequestContext, permission: Permission | None, key: str | U
     topic = topics.by_id(key)
     if topic is None:
         return ErrorCode.UNKNOWN_TOPIC_ID
-    return topic if permission is None or ctx.allows(permission, topic.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    if permission is not None and not ctx.allows(permission, topic.name):
+        return ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    return topic
 
 
 async def find_topics(
     ctx: RequestContext, permission: Permission | None, keys: Sequence[str | UUID]
 ) -> list[Topic | ErrorCode]:
-    """Do the same for each name or id, but ask Redis for unknown topics. If Redis does not answer, they have its error.
+    """Return for each name or id its topic, or the error code that rejects it. `permission` is checked unless None.
 
+    If a topic is not in the cache, reload the topics from Redis. If that fails, the unknown topics have its error code.
     A request may contain a million unknown topics. Therefore the worker asks Redis only once for all of them.
     """
-    topics = [known_topic(ctx, permission, key) for key in keys]
+    topics = [find_cached_topic(ctx, permission, key) for key in keys]
     if not any(topic in UNKNOWN for topic in topics if isinstance(topic, ErrorCode)):
         return topics
     try:
@@ -54,14 +57,14 @@ async def find_topics(
     except KafkaError as error:
         return [error.code if topic in UNKNOWN else topic for topic in topics]
     return [
-        known_topic(ctx, permission, key) if topic in UNKNOWN else topic
+        find_cached_topic(ctx, permission, key) if topic in UNKNOWN else topic
         for key, topic in zip(keys, topics, strict=True)
     ]
 
 
-def with_partition(topic: Topic | ErrorCode, number: int) -> Topic | ErrorCode:
+def check_partition(topic: Topic | ErrorCode, partition_index: int) -> Topic | ErrorCode:
     """Return the topic if it has this partition, or else the error code that rejects the partition."""
-    if isinstance(topic, ErrorCode) or 0 <= number < topic.partitions:
+    if isinstance(topic, ErrorCode) or 0 <= partition_index < topic.partitions:
         return topic
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
@@ -70,8 +73,9 @@ def outdated(error: KafkaError, topics: Topics, by_id: bool = False) -> KafkaErr
     """Return the error of the log as clients must receive it.
 
     UNKNOWN_TOPIC_ID means that the topic was deleted and created again, and this worker has the old one in its cache.
-    If the request contains names, this error would make clients drop the batch. NOT_LEADER_OR_FOLLOWER makes all
-    clients refresh their metadata and try again.
+    So this marks the cached topics as changed. If the request contains names (not `by_id`), this error would make
+    clients drop the batch. They get NOT_LEADER_OR_FOLLOWER instead, which makes all clients refresh their metadata and
+    try again.
     """
     if error.code != ErrorCode.UNKNOWN_TOPIC_ID:
         return error

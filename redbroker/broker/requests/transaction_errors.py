@@ -9,8 +9,9 @@ FENCED_SINCE = {"InitProducerId": 4, "AddPartitionsToTxn": 2, "AddOffsetsToTxn":
 """The first version of each API whose clients know PRODUCER_FENCED. Other APIs never return it (KIP-588)."""
 
 
-def transaction_error(error: KafkaError, api: str, version: int) -> ErrorCode:
-    """Return the error code for the response of this API."""
-    if error.code is ErrorCode.PRODUCER_FENCED and version < FENCED_SINCE.get(api, version + 1):
+def translate_transaction_error(error: KafkaError, api_name: str, version: int) -> ErrorCode:
+    """Return the error code that clients of this API and version understand."""
+    knows_fenced = api_name in FENCED_SINCE and version >= FENCED_SINCE[api_name]
+    if error.code is ErrorCode.PRODUCER_FENCED and not knows_fenced:
         return ErrorCode.INVALID_PRODUCER_EPOCH
     return coordinator_error(error)

@@ -15,60 +15,74 @@ from redbroker.security.permissions import Permission
 
 ADDS_SINCE = 12
 ABORTABLE_SINCE = 11
-WAITS = frozenset({ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.COORDINATOR_NOT_AVAILABLE, *STORAGE_ERRORS})
+TEMPORARY_ERRORS = frozenset({ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.COORDINATOR_NOT_AVAILABLE, *STORAGE_ERRORS})
 """The client must wait and send the batch again."""
 
 
-async def enter_transaction(appends: Sequence[Append], name: str, ctx: RequestContext) -> list[Append]:
-    """Return the appends with the transaction of each transactional batch. An error applies to the whole request."""
-    producers: dict[ProducerEpoch, list[Append]] = {}
+async def enter_transaction(appends: Sequence[Append], transactional_id: str, ctx: RequestContext) -> list[Append]:
+    """Return the appends, with `transaction` set in each one whose batch is transactional.
+
+    Their partitions must be in the producer's open transaction. From Produce v12 on, this adds them. A KafkaError
+    applies to the whole request.
+    """
+    appends_by_producer: dict[ProducerEpoch, list[Append]] = {}
     for append in appends:
         if append.header.transactional:
             producer = ProducerEpoch(append.header.producer_id, append.header.producer_epoch)
-            producers.setdefault(producer, []).append(append)
-    if not producers:
+            appends_by_producer.setdefault(producer, []).append(append)
+    if not appends_by_producer:
         return list(appends)
-    ctx.require(Permission.WRITE_TRANSACTIONAL_ID, name)
-    words = {}
-    for producer, batches in producers.items():
-        partitions = [(each.topic, each.partition) for each in batches]
+    ctx.require(Permission.WRITE_TRANSACTIONAL_ID, transactional_id)
+    transactions = {}
+    for producer, producer_appends in appends_by_producer.items():
+        partitions = [(append.topic, append.partition) for append in producer_appends]
         try:
-            words[producer] = await ctx.engine.transactional_writes.enter(
-                name, producer, partitions, add=ctx.version >= ADDS_SINCE
+            transactions[producer] = await ctx.engine.transactional_writes.enter(
+                transactional_id, producer, partitions, add=ctx.version >= ADDS_SINCE
             )
         except KafkaError as error:
-            raise produce_error(error, ctx.version) from error
-    return [
-        append._replace(transaction=words[ProducerEpoch(append.header.producer_id, append.header.producer_epoch)])
-        if append.header.transactional
-        else append
-        for append in appends
-    ]
+            raise translate_produce_error(error, ctx.version) from error
+    entered_appends = []
+    for append in appends:
+        if append.header.transactional:
+            producer = ProducerEpoch(append.header.producer_id, append.header.producer_epoch)
+            append = append._replace(transaction=transactions[producer])
+        entered_appends.append(append)
+    return entered_appends
 
 
-async def append_again(
-    appends: Sequence[Append], results: list[Appended | KafkaError], name: str, timeout_ms: int, ctx: RequestContext
+async def retry_outdated_appends(
+    appends: Sequence[Append],
+    results: list[Appended | KafkaError],
+    transactional_id: str,
+    timeout_ms: int,
+    ctx: RequestContext,
 ) -> list[Appended | KafkaError]:
     """Return the results, after a second attempt where a partition has rejected the transaction as outdated."""
 
-    async def result_of(append: Append, result: Appended | KafkaError) -> Appended | KafkaError:
+    async def retry_if_outdated(append: Append, result: Appended | KafkaError) -> Appended | KafkaError:
+        """Return the result of a second attempt if the transaction was outdated, and otherwise the first result."""
         if not isinstance(result, KafkaError) or not append.transaction or result.code not in OUTDATED:
             return result
         writes = ctx.engine.transactional_writes
-        again = await writes.again(name, append, result, timeout_ms, add=ctx.version >= ADDS_SINCE)
-        return produce_error(again, ctx.version) if isinstance(again, KafkaError) else again
+        second_result = await writes.again(transactional_id, append, result, timeout_ms, add=ctx.version >= ADDS_SINCE)
+        if isinstance(second_result, KafkaError):
+            return translate_produce_error(second_result, ctx.version)
+        return second_result
 
     if not any(isinstance(result, KafkaError) for result in results):
         return results
-    return await asyncio.gather(*map(result_of, appends, results))  # together: later requests may follow at once
+    # All attempts begin together, because later requests may follow at once.
+    return await asyncio.gather(*map(retry_if_outdated, appends, results))
 
 
-def produce_error(error: KafkaError, version: int) -> KafkaError:
+def translate_produce_error(error: KafkaError, version: int) -> KafkaError:
     """Return the error as producers expect it. Old ones retry only after errors that every producer knows."""
     if error.code is ErrorCode.PRODUCER_FENCED:
         return KafkaError(ErrorCode.INVALID_PRODUCER_EPOCH, error.message)
     if error.code is ErrorCode.INVALID_TXN_STATE and version == ABORTABLE_SINCE:
         return KafkaError(ErrorCode.TRANSACTION_ABORTABLE, error.message)
-    if error.code in WAITS and not (version >= ADDS_SINCE and error.code is ErrorCode.CONCURRENT_TRANSACTIONS):
+    client_knows_error = version >= ADDS_SINCE and error.code is ErrorCode.CONCURRENT_TRANSACTIONS
+    if error.code in TEMPORARY_ERRORS and not client_knows_error:
         return KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS, error.message)
     return error

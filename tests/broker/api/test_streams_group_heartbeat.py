@@ -1,4 +1,4 @@
-"""StreamsGroupHeartbeat at several workers, with permissions and at its limits. The rest is in `clients/streams_groups`."""
+"""StreamsGroupHeartbeat at several workers, with permissions and at its limits. See also `clients/streams_groups`."""
 
 from __future__ import annotations
 

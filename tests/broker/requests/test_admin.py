@@ -2,60 +2,13 @@
 
 from __future__ import annotations
 
-import anyio
-import anyio.lowlevel
-
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.requests.admin import PARALLEL_MAX, for_each, repeated, short_message
-
-
-async def test_results_are_in_the_order_of_the_items() -> None:
-    async def work(item: int) -> int:
-        await anyio.sleep(0.001 * (item % 3))
-        return -item
-
-    assert await for_each(list(range(50)), work) == [-item for item in range(50)]
-    assert await for_each([], work) == []
-
-
-async def test_the_number_of_parallel_items_is_limited() -> None:
-    now = 0
-    most = 0
-
-    async def work(item: int) -> None:
-        nonlocal now, most
-        now += 1
-        most = max(most, now)
-        await anyio.lowlevel.checkpoint()
-        now -= 1
-
-    await for_each(list(range(200)), work)
-    assert most == PARALLEL_MAX
-
-
-async def test_other_tasks_run_even_if_the_work_never_waits() -> None:
-    turns = 0
-    done = False
-
-    async def other() -> None:
-        nonlocal turns
-        while not done:
-            turns += 1
-            await anyio.lowlevel.checkpoint()
-
-    async def work(item: int) -> None:
-        return None
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(other)
-        await for_each(list(range(100_000)), work)
-        done = True
-    assert turns > 100
+from redbroker.broker.requests.admin import find_duplicates, format_error_message
 
 
 def test_keys_that_occur_twice_are_returned() -> None:
-    assert repeated("abca") == {"a"}
+    assert find_duplicates("abca") == {"a"}
 
 
 def test_a_short_message_fits_into_every_string_field() -> None:
-    assert len(short_message(KafkaError(ErrorCode.INVALID_CONFIG, "é" * 40_000)).encode()) < 2**15
+    assert len(format_error_message(KafkaError(ErrorCode.INVALID_CONFIG, "é" * 40_000)).encode()) < 2**15
