@@ -196,7 +196,7 @@ def _http(url: str) -> Iterator[tuple[str, str]]:
 def _close_reasons() -> Iterator[str]:
     """Why workers close connections. Most of these labels appear only after a fault."""
     for module in Path(server.__file__).parent.rglob("*.py"):
-        for reason in re.findall(r'(?:\.closed?|CloseConnection)\(\s*"(\w+)"', module.read_text()):
+        for reason in re.findall(r'(?:\.close|\.count_closed|CloseConnection)\(\s*"(\w+)"', module.read_text()):
             yield f"redbroker_connections_closed_total reason = {reason}"
 
 
