@@ -8,7 +8,7 @@ from pathlib import Path
 
 from docs import commands, monitoring, sdk_reference, sdk_settings
 from docs.docstrings import page
-from redbroker.broker.api.__main__ import index, table
+from redbroker.broker.api.__main__ import format_api_index, format_api_tables
 from redbroker.settings.config import Settings
 from redbroker.settings.kafka_configs.tables import RULES
 from redbroker.streams import changes
@@ -85,7 +85,7 @@ def toml(value: object) -> str:
 def protocol_page() -> str:
     """docs/reference/protocol.md: the tables of APIs, and the sections that the page has after `BY_HAND`."""
     _, kept = (DOCS / "reference/protocol.md").read_text().split(BY_HAND)
-    return f"{table()}\n{BY_HAND}{kept}"
+    return f"{format_api_tables()}\n{BY_HAND}{kept}"
 
 
 def streams_page() -> str:
@@ -112,7 +112,7 @@ PAGES = {
     "reference/stream-changes.md": streams_page,
     "reference/settings.md": settings_page,
     "reference/protocol.md": protocol_page,
-    "../redbroker/broker/api_index.py": index,
+    "../redbroker/broker/api_index.py": format_api_index,
     "reference/sdk-settings.md": sdk_settings.page,
     "../redbroker/client/keywords.py": sdk_settings.module,
 }

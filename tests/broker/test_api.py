@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import APIS, Api, load, span
-from redbroker.broker.api.__main__ import table
+from redbroker.broker.api import APIS, Api, load, parse_version_range
+from redbroker.broker.api.__main__ import format_api_tables
 from tests.support.kafka_jars import jars, tool
 from tests.support.requests import VALUES, error_codes, filled
 from tests.support.tools import fetched
@@ -61,13 +61,13 @@ def test_two_apis_cannot_have_the_same_key() -> None:
 
 
 def test_a_version_range_may_be_a_single_version() -> None:
-    assert span("3") == (3, 3)
-    assert span("0-12") == (0, 12)
+    assert parse_version_range("3") == (3, 3)
+    assert parse_version_range("0-12") == (0, 12)
 
 
 def test_the_table_has_one_row_per_api_in_the_order_of_keys() -> None:
-    assert [int(key) for key in re.findall(r"^\| (\d+) \|", table(), re.MULTILINE)] == sorted(APIS)
-    assert "| 0 | Produce | 3-13 (0-13) |" in table()
+    assert [int(key) for key in re.findall(r"^\| (\d+) \|", format_api_tables(), re.MULTILINE)] == sorted(APIS)
+    assert "| 0 | Produce | 3-13 (0-13) |" in format_api_tables()
 
 
 def test_every_api_and_version_of_kafka_is_in_exactly_one_table() -> None:
@@ -80,7 +80,7 @@ def test_every_api_and_version_of_kafka_is_in_exactly_one_table() -> None:
             low, high = map(int, versions)
             assert api.name == name
             missing += [f"{key} {name} v{each}" for each in range(low, high + 1) if not api.low <= each <= api.high]
-    cells = re.findall(r"^\| (\d.*?) \|", table().partition("## Missing APIs")[2], re.MULTILINE)
+    cells = re.findall(r"^\| (\d.*?) \|", format_api_tables().partition("## Missing APIs")[2], re.MULTILINE)
     assert sorted(", ".join(cells).split(", ")) == sorted(missing)
 
 

@@ -77,8 +77,8 @@ def stored_unchanged(topic: Topic, batch: bytes, version: int) -> bool:
     """Whether the long way stores this batch at once, and without changes."""
     request = API.Request(acks=1, timeout_ms=1, topic_data=[])
     try:
-        append = produce.checked(topic, Part(0, batch), request, version)
-        return not produce.needs_thread(append, NOW_MS) and produce.converted(append, NOW_MS).batch is batch
+        append = produce.check_batch(topic, Part(0, batch), request, version)
+        return not produce.needs_thread(append, NOW_MS) and produce.convert_batch(append, NOW_MS).batch is batch
     except KafkaError:
         return False
 

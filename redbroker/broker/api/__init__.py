@@ -125,8 +125,8 @@ class Api:
     ) -> None:
         self.key = key
         self.name = name
-        self.low, self.high = span(versions)
-        self.advertised = span(advertised) if advertised else (self.low, self.high)
+        self.low, self.high = parse_version_range(versions)
+        self.advertised = parse_version_range(advertised) if advertised else (self.low, self.high)
         self.flexible = int(flexible.rstrip("+")) if flexible else NEVER_FLEXIBLE
         self.request = schema.parse(request, f"{name}Request")
         self.response = schema.parse(response, f"{name}Response")
@@ -226,7 +226,7 @@ def find_error_fields(struct: schema.Struct) -> ErrorFields:
     return tuple(fields)
 
 
-def span(versions: str) -> tuple[int, int]:
+def parse_version_range(versions: str) -> tuple[int, int]:
     """Return the lowest and the highest version of a range: (0, 2) for `"0-2"`, and (3, 3) for `"3"`."""
     low, _, high = versions.partition("-")
     return int(low), int(high or low)

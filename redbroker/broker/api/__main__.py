@@ -79,14 +79,14 @@ INDEX: Mapping[int, Entry] = {
 '''
 
 
-def table() -> str:
+def format_api_tables() -> str:
     """Return the generated part of docs/reference/protocol.md."""
     api_rows = "".join(format_row(api) for _, api in sorted(load().items()))
     missing_rows = "".join(f"| {names} | {reason} |\n" for names, reason in MISSING.items())
     return HEAD + api_rows + MISSING_HEAD + missing_rows
 
 
-def index() -> str:
+def format_api_index() -> str:
     """Return the source of redbroker/broker/api_index.py."""
     lines = []
     for key, api in sorted(load().items()):
@@ -120,4 +120,4 @@ def format_version_range(version_range: tuple[int, int]) -> str:
 
 
 if __name__ == "__main__":
-    print(table(), end="")
+    print(format_api_tables(), end="")

@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.broker.requests.config_resources import log_dir
+from redbroker.broker.requests.config_resources import format_log_dir
 from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.security.permissions import Permission
 
@@ -54,7 +54,7 @@ NAME_LENGTH_MAX = 215
 async def alter_replica_log_dirs(request: Any, ctx: RequestContext) -> Any:
     """Return for each partition whether this worker already has it in the requested directory. Nothing is moved."""
     await refresh_topics(ctx)
-    only_directory = log_dir(ctx.settings)
+    only_directory = format_log_dir(ctx.settings)
     codes: dict[str, dict[int, ErrorCode]] = defaultdict(dict)
     async for path, topic_name, index in iterate_in_turns(iterate_moves(request)):
         codes[topic_name][index] = check_move(topic_name, index, ctx, directory_exists=path == only_directory)

@@ -21,7 +21,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.broker.requests.config_resources import log_dir
+from redbroker.broker.requests.config_resources import format_log_dir
 from redbroker.broker.requests.pacing import PARTITIONS_PER_CALL
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
@@ -69,7 +69,7 @@ async def describe_log_dirs(request: Any, ctx: RequestContext) -> Any:
     """Return the only log directory, with the size of each requested partition that this worker leads."""
     await refresh_topics(ctx)
     results_by_topic: dict[str, list[Any]] = defaultdict(list)
-    result = Result(log_dir=log_dir(ctx.settings))
+    result = Result(log_dir=format_log_dir(ctx.settings))
     for chunk in split_into_chunks(list_led_partitions(request, ctx), PARTITIONS_PER_CALL):
         chunk_bounds = await ctx.engine.log.bounds(chunk)
         for (topic, partition), bounds in zip(chunk, chunk_bounds, strict=True):

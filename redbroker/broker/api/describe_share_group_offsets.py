@@ -16,7 +16,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.pacing import map_concurrently
-from redbroker.broker.requests.topic_lookup import UNKNOWN, find_topics
+from redbroker.broker.requests.topic_lookup import UNKNOWN_TOPIC_ERRORS, find_topics
 from redbroker.engine.groups.errors import coordinator_error
 from redbroker.engine.groups.lag import Lag
 from redbroker.engine.metadata.topic import Topic
@@ -110,7 +110,7 @@ def build_partition_result(index: int, topic: Topic | ErrorCode, lag: Lag | Kafk
 
     An unknown topic is no error. If the group has not read the partition, the offset is -1.
     """
-    if isinstance(topic, ErrorCode) and topic not in UNKNOWN:
+    if isinstance(topic, ErrorCode) and topic not in UNKNOWN_TOPIC_ERRORS:
         lag = KafkaError(topic)
     if isinstance(lag, KafkaError):
         return PartitionResult(

@@ -29,7 +29,7 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError, without_servers
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import UNKNOWN, find_cached_topic, find_topics, outdated
+from redbroker.broker.requests.topic_lookup import UNKNOWN_TOPIC_ERRORS, find_cached_topic, find_topics, outdated
 from redbroker.broker.requests.transactional_appends import enter_transaction, retry_outdated_appends
 from redbroker.broker.session import CloseConnection
 from redbroker.engine.log.log import Append, Appended
@@ -139,7 +139,7 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
         for topic_data in request.topic_data:
             key = topic_data.topic_id if by_id else topic_data.name
             topic = reloaded_topics.get(key) or find_cached_topic(ctx, WRITE_TOPIC, key)
-            if isinstance(topic, ErrorCode) and topic in UNKNOWN and not reloaded_topics:
+            if isinstance(topic, ErrorCode) and topic in UNKNOWN_TOPIC_ERRORS and not reloaded_topics:
                 turn = turn or order.reserve()
                 reloaded_topics = await find_all_topics(request, ctx, by_id=by_id)
                 topic = reloaded_topics[key]
@@ -148,14 +148,14 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
                 result = PartitionResult(partition_data.index)
                 partition_results.append(result)
                 try:
-                    append = checked(topic, partition_data, request, ctx.version)
+                    append = check_batch(topic, partition_data, request, ctx.version)
                     request_bytes += len(append.batch)
                     if needs_thread(append, now_ms, request_bytes):
                         turn = turn or order.reserve()
                         loop = asyncio.get_running_loop()
-                        append = await loop.run_in_executor(COMPRESSION_THREADS, converted, append, now_ms)
+                        append = await loop.run_in_executor(COMPRESSION_THREADS, convert_batch, append, now_ms)
                     else:
-                        append = converted(append, now_ms)
+                        append = convert_batch(append, now_ms)
                     appends.append(append)
                     append_results.append(result)
                 except KafkaError as error:
@@ -240,7 +240,7 @@ def write_outcomes(
     return first_error_code
 
 
-def checked(topic: Topic | ErrorCode, partition_data: Any, request: Any, version: int) -> Append:
+def check_batch(topic: Topic | ErrorCode, partition_data: Any, request: Any, version: int) -> Append:
     """Return the `Append` for the batch of one partition, or raise KafkaError. This does not read the records."""
     if not isinstance(topic, Topic):
         raise KafkaError(topic)
@@ -269,7 +269,7 @@ def checked(topic: Topic | ErrorCode, partition_data: Any, request: Any, version
 
 
 def needs_thread(append: Append, now_ms: int, request_bytes: int = 0) -> bool:
-    """Return True if `converted` would block the event loop for too long with this batch.
+    """Return True if `convert_batch` would block the event loop for too long with this batch.
 
     That is so if it must compress or decompress, which may take a second even for a small batch. It is also so if it
     must read the records, and the request is large: `request_bytes` are those of its batches up to this one.
@@ -285,7 +285,7 @@ def needs_thread(append: Append, now_ms: int, request_bytes: int = 0) -> bool:
     return topic.compacted or topic.timestamp_before_max_ms < now_ms or not is_plausible(header, now_ms)
 
 
-def converted(append: Append, now_ms: int) -> Append:
+def convert_batch(append: Append, now_ms: int) -> Append:
     """Return the append with its batch as the topic stores it: with the topic's timestamps and codec.
 
     Raise KafkaError if the topic's configs reject a record, for its timestamp or for a missing key.

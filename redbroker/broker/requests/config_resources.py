@@ -57,7 +57,7 @@ AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 """Tools look for Kafka's name to find out whether there are ACLs."""
 
 
-def log_dir(settings: Settings) -> str:
+def format_log_dir(settings: Settings) -> str:
     """Return the name of the only log directory: the storage URL without credentials and options."""
     without_query = settings.storage_url.partition("?")[0]
     # Remove the credentials before the fragment, because a password may contain "#".
@@ -67,7 +67,7 @@ def log_dir(settings: Settings) -> str:
 
 def build_static_configs(ctx: RequestContext, worker: Worker | None = None) -> dict[str, str]:
     """Return this worker's static broker configs. The node id, addresses and rack are those of `worker`, if given."""
-    directory = log_dir(ctx.settings)
+    directory = format_log_dir(ctx.settings)
     durability = ctx.engine.durability
     configs = static_configs(
         ctx.settings,

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.security.permissions import Permission
 
 
-UNKNOWN = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
+UNKNOWN_TOPIC_ERRORS = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 
 
 def find_cached_topic(ctx: RequestContext, permission: Permission | None, key: str | UUID) -> Topic | ErrorCode:
@@ -50,14 +50,14 @@ async def find_topics(
     A request may contain a million unknown topics. Therefore the worker asks Redis only once for all of them.
     """
     topics = [find_cached_topic(ctx, permission, key) for key in keys]
-    if not any(topic in UNKNOWN for topic in topics if isinstance(topic, ErrorCode)):
+    if not any(topic in UNKNOWN_TOPIC_ERRORS for topic in topics if isinstance(topic, ErrorCode)):
         return topics
     try:
         await ctx.engine.topics.reload()
     except KafkaError as error:
-        return [error.code if topic in UNKNOWN else topic for topic in topics]
+        return [error.code if topic in UNKNOWN_TOPIC_ERRORS else topic for topic in topics]
     return [
-        find_cached_topic(ctx, permission, key) if topic in UNKNOWN else topic
+        find_cached_topic(ctx, permission, key) if topic in UNKNOWN_TOPIC_ERRORS else topic
         for key, topic in zip(keys, topics, strict=True)
     ]
 

@@ -356,14 +356,14 @@ async def test_threads_decompress_records(
 ) -> None:
     """A few KiB may contain 128 MiB of records. Decompressing them would block the event loop."""
     main = []
-    converted = produce.converted
+    converted = produce.convert_batch
 
     def watched(entry: Append, now_ms: int) -> Append:
         main.append(threading.current_thread() is threading.main_thread())
         return converted(entry, now_ms)
 
     await worker.topic(**configs)
-    monkeypatch.setattr(produce, "converted", watched)
+    monkeypatch.setattr(produce, "convert_batch", watched)
     batch = a_batch(b"a", b"b", codec=codec)
     assert (await put_one(worker, batch if max_ms is None else with_max_timestamp(batch, max_ms))).error_code == 0
     assert main == [not apart]

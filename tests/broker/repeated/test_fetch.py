@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import fetch
 from redbroker.broker.connections import connection
 from redbroker.broker.repeated.fetch import Following, try_follow
-from redbroker.broker.requests.topic_lookup import UNKNOWN
+from redbroker.broker.requests.topic_lookup import UNKNOWN_TOPIC_ERRORS
 from redbroker.broker.server import Server, serving
 from redbroker.broker.state.fetch_sessions import WantedPartition
 from redbroker.engine import Engine
@@ -338,7 +338,7 @@ async def test_a_deleted_topic_is_an_error(server: Server, version: int) -> None
     unknown = ErrorCode.UNKNOWN_TOPIC_ID if version >= 13 else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     async with Both(server, version) as both:
         for response in await both.answers(partial(server.engine.topics.delete, "refunds")):
-            assert {each.error_code for each in results(response)} <= set(UNKNOWN) and results(response)
+            assert {each.error_code for each in results(response)} <= set(UNKNOWN_TOPIC_ERRORS) and results(response)
         assert [each.error_code for each in results(await both.ask())] == [unknown, unknown]
 
 

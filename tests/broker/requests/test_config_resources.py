@@ -18,7 +18,7 @@ from confluent_kafka.admin import (
 )
 
 from redbroker.broker.api import describe_configs
-from redbroker.broker.requests.config_resources import log_dir
+from redbroker.broker.requests.config_resources import format_log_dir
 from redbroker.broker.server import serving
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
@@ -37,7 +37,7 @@ from tests.support.worker import DirectWorker, only
     ],
 )
 def test_the_log_directory_is_the_storage_url_without_password(url: str, expected: str) -> None:
-    assert log_dir(Settings(storage_url=url)) == expected  # type: ignore[call-arg]  # all others have defaults
+    assert format_log_dir(Settings(storage_url=url)) == expected  # type: ignore[call-arg]  # all others have defaults
 
 
 async def test_every_worker_returns_the_address_and_rack_of_another_worker(workers: list[DirectWorker]) -> None:

@@ -17,7 +17,7 @@ import redis.connection
 from cryptography.hazmat.primitives import serialization as pem
 from valkey._parsers.url_parser import parse_url
 
-from redbroker.broker.requests.config_resources import log_dir
+from redbroker.broker.requests.config_resources import format_log_dir
 from redbroker.engine.redis.exposure import check_encryption
 from redbroker.engine.redis.target import Target, parse_target
 from redbroker.engine.redis.url_options import KNOWN_OPTIONS, log_once
@@ -183,7 +183,7 @@ def test_no_password_is_shown(sign: str, caplog: pytest.LogCaptureFixture) -> No
         for password in (f"Zq7{sign}Zq7", quote(f"Zq7{sign}Zq7", safe="")):
             settings = Settings(storage_url=form.format(password))
             try:
-                shown = repr(parse_target(settings)) + log_dir(settings)
+                shown = repr(parse_target(settings)) + format_log_dir(settings)
             except StorageError as error:
                 shown = str(error)
             assert "Zq7" not in shown + storage_name(settings.storage_url) + caplog.text, settings.storage_url
