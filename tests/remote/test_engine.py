@@ -132,8 +132,9 @@ async def test_each_missing_right_is_named_with_its_command(teams: Teams) -> Non
                 await values(consumer, 1)
         app = RedBroker(connection)
         app.topic("b.public.new"), app.topic("a.awaited")
-        with missing("create --topic b.public.new"):
+        with missing("create --topic b.public.new") as raised:
             await app.__aenter__()
+        assert raised.value.code is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "the app waits for the other team"
         assert connection.engine.topics.get("a.awaited"), "the other team may wait for this one"
 
 
