@@ -29,23 +29,25 @@ from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import report
 from redbroker.cli import login
 from redbroker.cli.application import run
-from redbroker.cli.habits import advice, check_pasted
+from redbroker.cli.habits import check_pasted, suggest_replacement
 
-SHOWN_MAX = 250
+SHOWN_CHARS_MAX = 250
 
 
 def main(words: list[str] | None = None) -> NoReturn:
     """Run one command line and exit: 0 for success, 1 for a failure, 2 for a wrong command line, 130 for Ctrl-C."""
-    given = login.with_server_first(sys.argv[1:] if words is None else words)
+    command_line = login.move_server_flag_first(sys.argv[1:] if words is None else words)
     login.remember({})
     try:
-        if not all(map(str.isascii, given)):
-            check_pasted(given)
+        if not all(map(str.isascii, command_line)):
+            check_pasted(command_line)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # `redbroker.__main__` ignores it during imports
-        run(given)
-    except SystemExit as end:
-        if end.code == 2 and (sentence := advice(end.__context__)):  # typer's error is about a word of Kafka's tools
-            report(sentence)
+        run(command_line)
+    except SystemExit as system_exit:
+        if system_exit.code == 2:  # typer's error can be about a word of Kafka's tools
+            suggestion = suggest_replacement(system_exit.__context__)
+            if suggestion:
+                report(suggestion)
         raise
     except KeyboardInterrupt:
         sys.exit(130)
@@ -54,28 +56,34 @@ def main(words: list[str] | None = None) -> NoReturn:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(0)
     except Exception as failure:
-        sys.exit(_report(failure))
+        sys.exit(_report_failure(failure))
     sys.exit(0)
 
 
-def _report(failure: Exception) -> int:
+def _report_failure(failure: Exception) -> int:
     """Print an expected failure as one sentence and return the exit code; raise anything else with its traceback."""
-    reason = expected(failure)
+    reason = require_expected_error(failure)
     notes = getattr(reason, "__notes__", ())
-    report(". ".join([str(reason).removesuffix("."), *notes]) if notes else str(reason))
+    message = str(reason)
+    if notes:
+        message = ". ".join([message.removesuffix("."), *notes])
+    report(message)
     return 2 if isinstance(reason, UsageError) else 1
 
 
-def expected(failure: Exception) -> Exception:
-    """Return the failure whose message is a sentence for the user. Raise `failure` if it is no such failure."""
+def require_expected_error(failure: Exception) -> Exception:
+    """Return the error whose message is meant for the user. Raise `failure` again if it is unexpected.
+
+    Exception groups with only one exception are unwrapped, and input that is not UTF-8 becomes a `UsageError`.
+    """
     from redbroker.settings.config import SettingsError
 
     reason = failure
     while isinstance(reason, ExceptionGroup) and len(reason.exceptions) == 1:
         reason = reason.exceptions[0]
     if isinstance(reason, UnicodeEncodeError) and reason.encoding == "utf-8":  # from the command line
-        text = reason.object.encode(errors="backslashreplace").decode()[:SHOWN_MAX]
-        return UsageError(f"{text} is not UTF-8; fix: let your terminal use UTF-8, or correct the script")
+        escaped_input = reason.object.encode(errors="backslashreplace").decode()[:SHOWN_CHARS_MAX]
+        return UsageError(f"{escaped_input} is not UTF-8; fix: let your terminal use UTF-8, or correct the script")
     if not isinstance(reason, UsageError | KafkaError | SettingsError | OSError):
         raise failure
     return reason

@@ -7,26 +7,28 @@ are all topics.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import printable
-from redbroker.cli.completion import group_names, topic_names
-from redbroker.cli.output import print_json, show
-from redbroker.cli.running import cluster_settings
+from redbroker.cli.completion import complete_groups, complete_topics
+from redbroker.cli.output import print_json, print_rows
+from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
     FormatOption,
     StorageOption,
     YesOption,
+    add_storage_name,
     check_one_name,
     confirm,
-    in_storage,
+    print_note,
+    run_with_cluster,
     warn,
-    with_cluster,
 )
 from redbroker.operations.acls import (
     Resource,
@@ -58,11 +60,11 @@ UserArgument = Annotated[str, typer.Argument(metavar="USER", help="A user, or '*
 OptionalUser = Annotated[str | None, typer.Argument(metavar="USER", help="A user, or '*' for the ACLs for all.")]
 TopicOption = Annotated[
     list[str],
-    typer.Option("--topic", "-t", metavar="NAME", autocompletion=topic_names, help="orders, 'team.*' or '*'."),
+    typer.Option("--topic", "-t", metavar="NAME", autocompletion=complete_topics, help="orders, 'team.*' or '*'."),
 ]
 GroupOption = Annotated[
     list[str],
-    typer.Option("--group", "-g", metavar="NAME", autocompletion=group_names, help="billing, 'team.*' or '*'."),
+    typer.Option("--group", "-g", metavar="NAME", autocompletion=complete_groups, help="billing, 'team.*' or '*'."),
 ]
 TransactionOption = Annotated[
     list[str], typer.Option("--transactional-id", metavar="NAME", help="The transactional id of a producer.")
@@ -95,35 +97,54 @@ def add(
 ) -> None:
     """Allow a user something, for example: redbroker acl add alice --consumer --topic orders --group billing."""
     resources = parse_resources(topic, group, transactional_id, cluster)
-    acls = build_acls(user, producer, consumer, operation, resources, host, deny)
+    acls = build_acls(
+        user, producer=producer, consumer=consumer, operations=operation, resources=resources, hosts=host, deny=deny
+    )
     "".join(map(str, acls)).encode()  # raises for bytes that are not UTF-8
     for resource in resources:
         warn(check_resource(*resource))
+    user_name = parse_user_name(user)
 
-    async def work(cluster: Cluster) -> bool:
+    async def store_acls(cluster: Cluster) -> bool:
+        """Store the ACLs, unless this is a dry run. Return True if the user has a password."""
         security = cluster.security
-        if not (known := name in await security.load_users()) and name != "*":
-            check_one_name(name, "acl add")
+        has_password = user_name in await security.load_users()
+        if not has_password and user_name != "*":
+            check_one_name(user_name, "acl add")
         if not dry_run:
             await security.add_acls(acls)
-        for each in [] if deny else await security.load_acls():
-            if each.permission is PermissionType.DENY and any(overrides(each, acl) for acl in acls):
-                print(f"note: this ACL still wins: {printable(str(each))}; fix: acl remove … --deny", file=sys.stderr)
-        return known
+        if not deny:
+            _note_overriding_acls(await security.load_acls(), acls)
+        return has_password
 
-    name = parse_user_name(user)
-    known = (dry_run and not is_doubtful(name)) or with_cluster(cluster_settings(storage), work)
-    print_acls(acls, output, "")
-    for kind, _, resource_name in resources:
-        if kind not in {acl.resource_type for acl in acls}:
-            sentence = f"these flags contain no right for the {format_resource_type(kind)} {printable(resource_name)}"
-            print(f"note: {sentence}; fix: add {USUAL_FLAGS.get(kind.name, '--operation NAME')}", file=sys.stderr)
-    if not (known or "=" in name or name in ("*", "ANONYMOUS")):
-        print(
-            f"note: there is no password for {name} yet. Users with tokens need none. The name of a client certificate"
-            f" is its whole subject, such as CN={name},O=Acme.",
-            file=sys.stderr,
+    lacks_password = False
+    if not dry_run or requires_existing_user(user_name):  # other dry runs need no connection
+        lacks_password = not run_with_cluster(load_cluster_settings(storage), store_acls)
+    print_acls(acls, output)
+    _note_unused_resources(resources, acls)
+    is_certificate_subject = "=" in user_name
+    if lacks_password and not is_certificate_subject and user_name not in ("*", "ANONYMOUS"):
+        print_note(
+            f"there is no password for {user_name} yet. Users with tokens need none. The name of a client certificate"
+            f" is its whole subject, such as CN={user_name},O=Acme."
         )
+
+
+def _note_overriding_acls(stored_acls: Iterable[AclBinding], new_acls: list[AclBinding]) -> None:
+    """Print a note for each stored ACL that denies what a new one allows."""
+    for stored_acl in stored_acls:
+        if stored_acl.permission is PermissionType.DENY and any(overrides(stored_acl, acl) for acl in new_acls):
+            print_note(f"this ACL still wins: {printable(str(stored_acl))}; fix: acl remove … --deny")
+
+
+def _note_unused_resources(resources: list[Resource], acls: list[AclBinding]) -> None:
+    """Print a note for each resource of the command line that gets no ACL, such as a group with only --producer."""
+    types_with_acls = {acl.resource_type for acl in acls}
+    for resource in resources:
+        if resource.type not in types_with_acls:
+            description = f"{format_resource_type(resource.type)} {printable(resource.name)}"
+            missing_flag = USUAL_FLAGS.get(resource.type.name, "--operation NAME")
+            print_note(f"these flags contain no permission for the {description}; fix: add {missing_flag}")
 
 
 @app.command("list")
@@ -138,17 +159,21 @@ def list_acls(
 ) -> None:
     """List the ACLs: all, or those that apply to a user, a topic or another resource."""
     resources = parse_resources(topic, group, transactional_id, cluster)
-    applying = [
-        Resource(kind, PatternType.MATCH if pattern_type is PatternType.LITERAL else pattern_type, name)
-        for kind, pattern_type, name in resources
-    ]
-    filters = build_filters(user, applying) + (build_filters("*", applying) if user else [])
-    settings = cluster_settings(storage)
-    acls = with_cluster(settings, lambda cluster: selected(cluster, filters))
-    nothing = (
-        "no such ACLs" if user or resources else "no ACLs yet: `redbroker acl add --help` shows how to allow something"
-    )
-    print_acls(acls, output, in_storage(nothing, settings))
+    patterns = []
+    for resource in resources:
+        if resource.pattern is PatternType.LITERAL:  # MATCH also finds the prefixes and wildcards that cover this name
+            resource = resource._replace(pattern=PatternType.MATCH)
+        patterns.append(resource)
+    filters = build_filters(user, patterns)
+    if user:
+        filters += build_filters("*", patterns)
+    settings = load_cluster_settings(storage)
+    acls = run_with_cluster(settings, lambda cluster: load_matching_acls(cluster, filters))
+    if user or resources:
+        if_empty = "no such ACLs"
+    else:
+        if_empty = "no ACLs yet: `redbroker acl add --help` shows how to allow something"
+    print_acls(acls, output, if_empty=add_storage_name(if_empty, settings))
     if user and format_principal(user) in settings.super_users:
         print(
             f"{parse_user_name(user)} is in super_users, so it may do everything, whatever the ACLs are",
@@ -175,30 +200,32 @@ def remove(
 ) -> None:
     """Remove ACLs: with the flags of `add`, what it added; else all of a user, or all with these resource names."""
     resources = parse_resources(topic, group, transactional_id, cluster)
-    exact = producer or consumer or operation or host or deny
-    if exact and not user:
+    has_flags_of_add = producer or consumer or operation or host or deny
+    if has_flags_of_add and not user:
         raise UsageError("remove needs the user; fix: add it, or name only topics, groups and other resources")
     if not user and not resources:
         raise UsageError("name a user or a resource, for example --topic orders")
-    settings = cluster_settings(storage)
+    settings = load_cluster_settings(storage)
 
-    async def look(cluster: Cluster) -> list[AclBinding]:
-        acls = await selected(cluster, build_filters(user, resources))
-        if not exact:
+    async def find_acls(cluster: Cluster) -> list[AclBinding]:
+        acls = await load_matching_acls(cluster, build_filters(user, resources))
+        if not has_flags_of_add:
             return acls
         assert user
-        wanted = build_acls(user, producer, consumer, operation, resources, host, deny)
-        return [acl for acl in acls if acl in wanted]
+        named_acls = build_acls(
+            user, producer=producer, consumer=consumer, operations=operation, resources=resources, hosts=host, deny=deny
+        )
+        return [acl for acl in acls if acl in named_acls]
 
-    acls = with_cluster(settings, look)
+    acls = run_with_cluster(settings, find_acls)
     if output is Format.TEXT or dry_run:
-        print_acls(acls, output, "no such ACLs")
+        print_acls(acls, output, if_empty="no such ACLs")
     if not acls or (dry_run and output is Format.JSON):
         return
     if confirm(f"remove {counted(len(acls), 'ACL')}", yes=yes, dry_run=dry_run):
-        with_cluster(settings, lambda cluster: cluster.security.remove_acls(acls))
+        run_with_cluster(settings, lambda cluster: cluster.security.remove_acls(acls))
         if output is Format.JSON:
-            print_acls(acls, output, "")
+            print_acls(acls, output)
         else:
             print(f"removed {counted(len(acls), 'ACL')}")
 
@@ -216,8 +243,8 @@ def overrides(denying: AclBinding, acl: AclBinding) -> bool:
     )
 
 
-def is_doubtful(name: str) -> bool:
-    """Return True if `add` accepts the name only for a user that exists."""
+def requires_existing_user(name: str) -> bool:
+    """Return True if the name looks like a list or a pattern (`a,b`, `a*`), so `add` needs a user with that name."""
     try:
         check_one_name(name, "acl add")
     except UsageError:
@@ -225,15 +252,22 @@ def is_doubtful(name: str) -> bool:
     return False
 
 
-async def selected(cluster: Cluster, filters: list[AclFilter]) -> list[AclBinding]:
+async def load_matching_acls(cluster: Cluster, filters: list[AclFilter]) -> list[AclBinding]:
     """Return the stored ACLs that a filter matches."""
-    return [acl for acl in await cluster.security.load_acls() if any(each.matches(acl) for each in filters)]
+    acls = await cluster.security.load_acls()
+    return [acl for acl in acls if any(acl_filter.matches(acl) for acl_filter in filters)]
 
 
-def print_acls(acls: list[AclBinding], output: Format, nothing: str) -> None:
+def print_acls(acls: list[AclBinding], output: Format, *, if_empty: str = "") -> None:
     """Print a JSON object for each ACL, or a table with a row for each user, resource and host."""
     acls = sort_acls(acls)
     if output is Format.JSON:
-        print_json([{name: getattr(value, "name", value) for name, value in acl._asdict().items()} for acl in acls])
+        print_json([_build_json_row(acl) for acl in acls])
         return
-    show([build_acl_row(each) for each in group_acls(acls)], output, nothing=nothing)
+    rows = [build_acl_row(acl_group) for acl_group in group_acls(acls)]
+    print_rows(rows, output, if_empty=if_empty)
+
+
+def _build_json_row(acl: AclBinding) -> dict[str, object]:
+    """Return the fields of an ACL, with the names of enum members instead of their numbers."""
+    return {field: getattr(value, "name", value) for field, value in acl._asdict().items()}

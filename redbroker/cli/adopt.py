@@ -8,23 +8,24 @@ import typer
 
 from redbroker.base.errors import UsageError
 from redbroker.cli.output import print_result
-from redbroker.cli.running import run, settings_for
+from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import Format, FormatOption, log_change
 
-NEXT = """The voters note which masters Redis selects. Writes with acks=all wait for all copies until the last step.
+AFTER_BEGIN = """\
+The voters note which masters Redis selects. Writes with acks=all wait for all copies until the last step.
 Next:
   1. Restart all workers and apps, one after the other, with
        REDBROKER_STORAGE_URL={voters}
   2. Let the voters select the masters: run this command again with --finish"""
-FINISHED = """The voters select the masters now. To go back, run this command again with --back."""
-RESTART = """
+AFTER_FINISH = """The voters select the masters now. To go back, run this command again with --back."""
+RESTART_SERVERS = """
 Next: restart the Redis servers, one after the other, with this on the command line:
   --replicaof 127.0.0.1 1
 Then a server that starts follows no other before a voter orders it.
   1. The replicas: {replicas}. Wait each time until `redbroker cluster status` shows all copies in sync.
   2. The master: {master}. First move its role: redbroker cluster lead 0 {next}
 Until then, keep `appendfsync always`, so that a restarted master has all its records."""
-BACK = """Redis selects the masters again, as before --finish.
+AFTER_BACK = """Redis selects the masters again, as before --finish.
 Next:
   1. Restart all workers and apps, one after the other, with
        REDBROKER_STORAGE_URL={old}
@@ -51,21 +52,24 @@ def command(
 
     if finish and back:
         raise UsageError("--finish and --back exclude each other")
-    old = settings_for(url)
-    voters_url = url_with_voters(old, voters)
-    new = settings_for(voters_url)
+    old_settings = load_redis_settings(url)
+    voters_url = url_with_voters(old_settings, voters)
+    voter_settings = load_redis_settings(voters_url)
     if finish:
-        state = run(adoption.finish(old, new))
-        text = FINISHED
+        step = "finish"
+        state = run(adoption.finish(old_settings, voter_settings))
+        instructions = AFTER_FINISH
         shard = state.shards[0]
         replicas = [copy for copy in shard.copies if copy != shard.master]
         if replicas and not state.redis_cluster:
-            text += RESTART.format(replicas=" ".join(replicas), master=shard.master, next=replicas[0])
+            instructions += RESTART_SERVERS.format(replicas=" ".join(replicas), master=shard.master, next=replicas[0])
     elif back:
-        state = run(adoption.go_back(old, new))
-        text = BACK.format(old=storage_name(url))
+        step = "back"
+        state = run(adoption.go_back(old_settings, voter_settings))
+        instructions = AFTER_BACK.format(old=storage_name(url))
     else:
-        state = run(adoption.adopt(old, new, copies_min))
-        text = NEXT.format(voters=storage_name(voters_url))
-    log_change(old if back else new, "adopt", step="finish" if finish else "back" if back else "begin")
-    print_result(output, text, {"cluster_id": state.cluster_id, "elections_by_redis": state.elections_by_redis})
+        step = "begin"
+        state = run(adoption.adopt(old_settings, voter_settings, copies_min))
+        instructions = AFTER_BEGIN.format(voters=storage_name(voters_url))
+    log_change(old_settings if back else voter_settings, "adopt", step=step)
+    print_result(output, instructions, {"cluster_id": state.cluster_id, "elections_by_redis": state.elections_by_redis})

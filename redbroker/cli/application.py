@@ -11,7 +11,7 @@ from typer.main import get_command
 
 from redbroker.app.commands import NAMES
 from redbroker.cli import login
-from redbroker.cli.service_commands import for_typer
+from redbroker.cli.service_commands import build_typer_command
 
 COMMANDS = {
     "dev": "Run a broker with embedded storage: no Redis is needed. A second one on the same folder joins the first.",
@@ -46,52 +46,58 @@ COMMANDS = {
 }
 """The first paragraph of the help of each command. `redbroker --help` shows them without importing the commands."""
 
-HELP = ["-h", "--help"]
-WIDTH_MAX = 1_000
+HELP_FLAGS = ["-h", "--help"]
+HELP_WIDTH_MAX = 1_000
 """Help is as wide as the terminal, not only 80 characters."""
 
 
 def run(words: list[str]) -> None:
     """Run a command line. Raises `SystemExit`."""
-    root: Any = get_command(_without_commands(_Root))
+    root: Any = get_command(_build_empty_app(_LazyGroup))
     for name, summary in COMMANDS.items():
         root.add_command(TyperCommand(name, short_help=summary))
     root(words, prog_name="redbroker")
 
 
-class _Root(TyperGroup):
-    """Has only names and summaries. It loads a command when a line names it, also for completion."""
+class _LazyGroup(TyperGroup):
+    """The root command, with only the names and summaries of its commands. It imports one when a line names it."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Import the command in `args[0]`, and replace its placeholder. Typer also calls this for completion."""
         if args[0] in COMMANDS:
-            loaded: Any = get_command(application(args))
-            self.add_command(_prepared(loaded.commands[args[0]]))
+            loaded_root: Any = get_command(application(args))
+            command = loaded_root.commands[args[0]]
+            _fill_short_help(command)
+            self.add_command(command)
         return super().resolve_command(ctx, args)
 
 
-def _prepared(command: Any) -> Any:
-    command.short_help = " ".join((command.help or "").partition("\n\n")[0].split())  # else, lists cut it off
-    for inner in getattr(command, "commands", {}).values():
-        _prepared(inner)
-    return command
+def _fill_short_help(command: Any) -> None:
+    """Use the first paragraph of the help as the summary of a command and its subcommands. Typer would cut it off."""
+    first_paragraph, _, _ = (command.help or "").partition("\n\n")
+    command.short_help = " ".join(first_paragraph.split())
+    for subcommand in getattr(command, "commands", {}).values():
+        _fill_short_help(subcommand)
 
 
 def application(words: list[str]) -> typer.Typer:
-    """The application with the command that `words` begin with, or else with all commands."""
-    app = _without_commands(TyperGroup)
-    for name in words[:1] if words and words[0] in COMMANDS else COMMANDS:
-        if name in NAMES:
-            app.command(name)(for_typer(name))
+    """Build the typer application with the command that `words` begin with, or else with all commands."""
+    app = _build_empty_app(TyperGroup)
+    names = words[:1] if words and words[0] in COMMANDS else list(COMMANDS)
+    for name in names:
+        if name in NAMES:  # a command of `redbroker.app.commands`
+            app.command(name)(build_typer_command(name))
             continue
         module = import_module(f"redbroker.cli.{name}")
-        if hasattr(module, "app"):
+        if hasattr(module, "app"):  # it has subcommands
             app.add_typer(module.app, name=name)
         else:
             app.command(name, cls=getattr(module, "Command", None))(module.command)
     return app
 
 
-def _without_commands(group: type[TyperGroup]) -> typer.Typer:
+def _build_empty_app(group: type[TyperGroup]) -> typer.Typer:
+    """Build the typer application with the options of `redbroker` itself, but without commands."""
     app = typer.Typer(
         name="redbroker",
         cls=group,
@@ -100,40 +106,48 @@ def _without_commands(group: type[TyperGroup]) -> typer.Typer:
         invoke_without_command=True,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,  # rich doubles the time of a call, and cuts off long flags
-        context_settings={"help_option_names": HELP, "max_content_width": WIDTH_MAX},
+        context_settings={"help_option_names": HELP_FLAGS, "max_content_width": HELP_WIDTH_MAX},
     )
-    app.callback()(_root)
+    app.callback()(_apply_root_options)
     return app
 
 
-def _login(flag: str, metavar: str, help: str) -> Any:
+def _make_login_option(flag: str, metavar: str, help: str) -> Any:
     return typer.Option(flag, metavar=metavar, help=help, show_default=False)
 
 
-def _root(
+def _apply_root_options(
     ctx: typer.Context,
     bootstrap_server: Annotated[
         str | None,
-        _login(
+        _make_login_option(
             "--bootstrap-server",
             "HOST:PORT",
             "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, dlq, queue, transaction,"
             " user, acl, quota and memory.",
         ),
     ] = None,
-    kafka_username: Annotated[str | None, _login("--user", "NAME", "Log in there as this user, with TLS.")] = None,
+    kafka_username: Annotated[
+        str | None, _make_login_option("--user", "NAME", "Log in there as this user, with TLS.")
+    ] = None,
     kafka_password_file: Annotated[
-        str | None, _login("--password-file", "FILE", "Its password or token. Default: ask for it.")
+        str | None, _make_login_option("--password-file", "FILE", "Its password or token. Default: ask for it.")
     ] = None,
     kafka_mechanism: Annotated[
-        str | None, _login("--mechanism", "NAME", "SCRAM-SHA-512 (default), SCRAM-SHA-256, PLAIN or OAUTHBEARER.")
+        str | None,
+        _make_login_option("--mechanism", "NAME", "SCRAM-SHA-512 (default), SCRAM-SHA-256, PLAIN or OAUTHBEARER."),
     ] = None,
-    kafka_tls_ca_file: Annotated[str | None, _login("--ca-file", "FILE", "The CA of the workers.")] = None,
-    kafka_tls_cert_file: Annotated[str | None, _login("--cert-file", "FILE", "A client certificate.")] = None,
-    kafka_tls_key_file: Annotated[str | None, _login("--key-file", "FILE", "Its private key.")] = None,
+    kafka_tls_ca_file: Annotated[str | None, _make_login_option("--ca-file", "FILE", "The CA of the workers.")] = None,
+    kafka_tls_cert_file: Annotated[
+        str | None, _make_login_option("--cert-file", "FILE", "A client certificate.")
+    ] = None,
+    kafka_tls_key_file: Annotated[str | None, _make_login_option("--key-file", "FILE", "Its private key.")] = None,
     version: Annotated[bool, typer.Option("--version", help="Show the versions and exit.")] = False,
 ) -> None:
-    """The options of `redbroker` itself; they also make typer expect a command name."""
+    """Remember the login options before the command, or print the versions and exit for --version.
+
+    As the callback of the application, this also makes typer expect a command name.
+    """
     login.remember(ctx.params)
     if version:
         from redbroker.cli.version import command

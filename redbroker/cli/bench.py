@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import os
 import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import typer
 
 from redbroker.admin.positions import Position, resolve_position
-from redbroker.cli.output import progress, show
-from redbroker.cli.running import connection_for, run, settings_for
+from redbroker.cli.output import print_rows, show_progress
+from redbroker.cli.running import build_connection, load_redis_settings, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption
 from redbroker.operations.wording import format_size
 
@@ -26,6 +26,14 @@ SERIAL = 500
 """Appends of one record, one after another, for the latency rows."""
 
 
+class BenchRow(TypedDict):
+    """One measurement. `bytes` is the throughput per second, or None for a latency."""
+
+    measure: str
+    value: str
+    bytes: float | str | None
+
+
 def command(
     records: Annotated[int, typer.Option("--records", "-n", min=1_000, help="Records of the batched run.")] = 200_000,
     record_bytes: Annotated[int, typer.Option("--bytes", "-b", min=1, help="Bytes of one value.")] = 1_024,
@@ -35,76 +43,97 @@ def command(
 ) -> None:
     """Measure appends and reads on this storage, in a topic that is deleted afterwards."""
 
-    settings = settings_for(storage)
+    settings = load_redis_settings(storage)
 
     from redbroker.client.producer.producer import Producer
     from redbroker.engine.interface import on_redis
 
-    async def work() -> list[dict[str, Any]]:
-        async with connection_for(settings) as connection, Producer(connection, compression="none") as producer:
+    async def measure_in_new_topic() -> list[BenchRow]:
+        async with build_connection(settings) as connection, Producer(connection, compression="none") as producer:
             engine = on_redis(connection.engine)
             topics = engine.topics
             topic = await topics.create(f"redbroker-bench-{os.getpid()}-{time.time_ns() % 1_000_000}", partitions)
             try:
-                return await measure(engine, producer, topic, records, record_bytes, output)
+                return await measure(engine, producer, topic, records=records, record_bytes=record_bytes, output=output)
             finally:
                 await topics.delete(topic.name)
 
-    show(run(work()), output)
+    print_rows(run(measure_in_new_topic()), output)
 
 
 async def measure(
-    engine: Engine, producer: Producer, topic: Topic, records: int, record_bytes: int, output: Format
-) -> list[dict[str, Any]]:
-    """The rows of the table: batched append, read, serial append."""
-    from redbroker.admin.over_redis import OverRedis
-    from redbroker.cli.produce import send
-    from redbroker.operations.records.reader import Reader
-    from redbroker.wire.records import NO_TIMESTAMP, Record
-
+    engine: Engine, producer: Producer, topic: Topic, *, records: int, record_bytes: int, output: Format
+) -> list[BenchRow]:
+    """Measure batched appends, reads and single appends in an empty topic. Return the rows of the table."""
     value = os.urandom(record_bytes)
-    record = Record(0, NO_TIMESTAMP, None, value)
-    chunk = max(topic.partitions, (1 << 20) // record_bytes)
-    began = time.perf_counter()
-    with progress("append", total=records) as advance:
-        for start in range(0, records, chunk):
-            count = min(chunk, records - start)
-            await send(producer, topic, [(at % topic.partitions, record) for at in range(count)], [])
-            advance(count)
-    rows = [_rate("append, batched", records, record_bytes, time.perf_counter() - began, output)]
-
-    cluster = OverRedis(engine)
-    partitions = range(topic.partitions)
-    ends = await resolve_position(cluster, topic, Position("end"), partitions)
-    reader = Reader(cluster, topic, dict.fromkeys(partitions, 0), ends)
-    began = time.perf_counter()
-    read = 0
-    with progress("read", total=records) as advance:
-        while not reader.is_done:
-            found = len(await reader.read_records())
-            read += found
-            advance(found)
-    rows.append(_rate("read, decoded", read, record_bytes, time.perf_counter() - began, output))
-
-    times_ms = []
-    with progress("append one by one", total=SERIAL) as advance:
-        for at in range(SERIAL):
-            began = time.perf_counter()
-            await producer.send(topic.name, value, partition=at % topic.partitions)
-            times_ms.append((time.perf_counter() - began) * 1_000)
-            advance(1)
-    times_ms.sort()
-    for name, share in (("p50", 0.5), ("p99", 0.99)):
-        rows.append(
-            {"measure": f"append one, {name}", "value": f"{times_ms[int(SERIAL * share)]:.2f} ms", "bytes": None}
-        )
+    append_s = await _time_batched_appends(producer, topic, value, records)
+    read_count, read_s = await _time_reads(engine, topic, records)
+    latencies_ms = sorted(await _time_single_appends(producer, topic, value))
+    rows = [
+        _build_rate_row("append, batched", records, record_bytes, append_s, output),
+        _build_rate_row("read, decoded", read_count, record_bytes, read_s, output),
+    ]
+    for name, quantile in (("p50", 0.5), ("p99", 0.99)):
+        latency_ms = latencies_ms[int(SERIAL * quantile)]
+        rows.append({"measure": f"append one, {name}", "value": f"{latency_ms:.2f} ms", "bytes": None})
     return rows
 
 
-def _rate(measure: str, records: int, record_bytes: int, seconds: float, output: Format) -> dict[str, Any]:
-    nbytes = records * record_bytes / seconds
+async def _time_batched_appends(producer: Producer, topic: Topic, value: bytes, count: int) -> float:
+    """Append `count` records, in chunks of about 1 MiB over all partitions. Return how many seconds that took."""
+    from redbroker.cli.produce import send
+    from redbroker.wire.records import NO_TIMESTAMP, Record
+
+    record = Record(offset=0, timestamp=NO_TIMESTAMP, key=None, value=value)
+    records_per_chunk = max(topic.partitions, (1 << 20) // len(value))
+    started_s = time.perf_counter()
+    with show_progress("append", total=count) as advance:
+        for start in range(0, count, records_per_chunk):
+            chunk_size = min(records_per_chunk, count - start)
+            await send(
+                producer, topic, [(index % topic.partitions, record) for index in range(chunk_size)], deliveries=[]
+            )
+            advance(chunk_size)
+    return time.perf_counter() - started_s
+
+
+async def _time_reads(engine: Engine, topic: Topic, expected_count: int) -> tuple[int, float]:
+    """Read and decode the whole topic. Return the number of records, and how many seconds that took."""
+    from redbroker.admin.over_redis import OverRedis
+    from redbroker.operations.records.reader import Reader
+
+    cluster = OverRedis(engine)
+    partitions = range(topic.partitions)
+    starts = dict.fromkeys(partitions, 0)
+    ends = await resolve_position(cluster, topic, Position("end"), partitions)
+    reader = Reader(cluster, topic, starts, ends)
+    started_s = time.perf_counter()
+    read_count = 0
+    with show_progress("read", total=expected_count) as advance:
+        while not reader.is_done:
+            chunk_size = len(await reader.read_records())
+            read_count += chunk_size
+            advance(chunk_size)
+    return read_count, time.perf_counter() - started_s
+
+
+async def _time_single_appends(producer: Producer, topic: Topic, value: bytes) -> list[float]:
+    """Append `SERIAL` records, each after the previous one is stored. Return their latencies in milliseconds."""
+    latencies_ms = []
+    with show_progress("append one by one", total=SERIAL) as advance:
+        for index in range(SERIAL):
+            started_s = time.perf_counter()
+            await producer.send(topic.name, value, partition=index % topic.partitions)
+            latencies_ms.append((time.perf_counter() - started_s) * 1_000)
+            advance(1)
+    return latencies_ms
+
+
+def _build_rate_row(label: str, count: int, record_bytes: int, seconds: float, output: Format) -> BenchRow:
+    """Return a row with the records and the bytes per second. The bytes are a number only for JSON."""
+    bytes_per_s = count * record_bytes / seconds
     return {
-        "measure": measure,
-        "value": f"{records / seconds:,.0f} records/s",
-        "bytes": nbytes if output is Format.JSON else f"{format_size(nbytes)}/s",
+        "measure": label,
+        "value": f"{count / seconds:,.0f} records/s",
+        "bytes": bytes_per_s if output is Format.JSON else f"{format_size(bytes_per_s)}/s",
     }

@@ -13,8 +13,8 @@ import typer
 
 from redbroker.base.errors import UsageError
 from redbroker.cli import adopt, config
-from redbroker.cli.output import console, print_json, watch
-from redbroker.cli.running import run, settings_for
+from redbroker.cli.output import make_console, print_json, watch
+from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import DryRunOption, EveryOption, Format, FormatOption, StorageOption, WatchOption, log_change
 from redbroker.operations.doctor.quorum_health import assess_health
 
@@ -23,25 +23,33 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Set the rules of the cluster. Create and change a cluster with voters.")
 app.command("adopt")(adopt.command)
-app.command("config")(config.of_cluster)
+app.command("config")(config.configure_cluster)
 
 REDIS_PORT = 6379
 VOTER_PORT = 6400
+INVALID_HOST = re.compile(r"[/\s]|^[^\[]*:|^\d*$")
+"""Finds a slash, a space, an IPv6 address without brackets, or a host that is empty or only a number."""
 
 Shard = Annotated[int, typer.Argument(metavar="SHARD", min=0, help="Its number in `redbroker cluster status`.")]
 Copy = Annotated[str, typer.Argument(metavar="HOST:PORT", help="The address of the Redis server.")]
 Voter = Annotated[str, typer.Argument(metavar="HOST:PORT", help="The address of the voter.")]
 
 
-def address(text: str, port: int) -> str:
-    """`host` or `host:port` as `host:port`. Raises `UsageError`."""
-    host, colon, number = text.strip().rpartition(":")
+def parse_address(word: str, default_port: int) -> str:
+    """Return `host` or `host:port` as `host:port`. Raises `UsageError` if it is neither."""
+    host, colon, port = word.strip().rpartition(":")
     if not colon:
-        host = text.strip()
-        number = str(port)
-    if not number.isdigit() or not 0 < int(number) < 65_536 or re.search(r"[/\s]|^[^\[]*:|^\d*$", host):
-        raise UsageError(f"{text!r} is no address; write HOST:PORT")
-    return f"{host}:{number}"
+        host = word.strip()
+        port = str(default_port)
+    is_valid_port = port.isdigit() and 0 < int(port) < 65_536
+    if not is_valid_port or INVALID_HOST.search(host):
+        raise UsageError(f"{word!r} is no address; write HOST:PORT")
+    return f"{host}:{port}"
+
+
+def parse_addresses(words: list[str], default_port: int) -> list[str]:
+    """Return each `host` or `host:port` as `host:port`. Raises `UsageError` for any other word."""
+    return [parse_address(word, default_port) for word in words]
 
 
 @app.command()
@@ -75,24 +83,24 @@ def init(
     from redbroker.engine.storage_url import storage_name, url_with_voters
 
     if "://" not in voters:
-        voters = ",".join(address(each, VOTER_PORT) for each in voters.split(","))
-    url = url_with_voters(settings_for(None), voters)
-    shards = [[address(each, REDIS_PORT) for each in copies.split(",")] for copies in shard]
-    allowed = [address(each, REDIS_PORT) for each in overwrite]
-    plan = run(create(settings_for(url), shards, copies_min, overwrite=allowed, new_voters=new_voters))
+        voters = ",".join(parse_addresses(voters.split(","), VOTER_PORT))
+    url = url_with_voters(load_redis_settings(storage=None), voters)
+    shards = [parse_addresses(copies.split(","), REDIS_PORT) for copies in shard]
+    overwritable = parse_addresses(overwrite, REDIS_PORT)
+    plan = run(create(load_redis_settings(url), shards, copies_min, overwrite=overwritable, new_voters=new_voters))
     if not plan.exists:
-        log_change(settings_for(url), "create cluster", voters=voters)
+        log_change(load_redis_settings(url), "create cluster", voters=voters)
     if output is Format.JSON:
         warnings = [str(finding) for finding in plan.findings]
-        shown = url if url == voters else storage_name(url)  # no passwords from the environment
-        print_json({"cluster_id": plan.state.cluster_id, "storage_url": shown, "warnings": warnings})
+        shown_url = url if url == voters else storage_name(url)  # no passwords from the environment
+        print_json({"cluster_id": plan.state.cluster_id, "storage_url": shown_url, "warnings": warnings})
         return
-    from redbroker.cli.cluster_view import findings
+    from redbroker.cli.cluster_view import render_findings
 
     if plan.findings:
-        console().print(findings(plan.findings))
+        make_console().print(render_findings(plan.findings))
     print("the cluster exists already, with the same servers" if plan.exists else "created")
-    print_spare(len(plan.state.voters))
+    warn_of_even_voter_count(len(plan.state.voters))
     print(f"for workers, apps and other commands: export REDBROKER_STORAGE_URL={storage_name(url)}")
     print("the copies receive the data now; see: redbroker cluster status --watch")
 
@@ -109,25 +117,25 @@ def status(
     Exit code 0: all is well. 3: a voter or a copy is missing. 4: writes with acks=all stop, or no master can be
     selected. 1: no voter replies.
     """
-    from redbroker.cli.cluster_view import render, rows
+    from redbroker.cli.cluster_view import build_status_json, render
     from redbroker.engine.quorum.overview import overview
 
-    settings = settings_for(storage)
+    settings = load_redis_settings(storage)
     if watching and output is Format.JSON:
 
-        async def read() -> dict[str, Any]:
-            return rows(await overview(settings))
+        async def load_json() -> dict[str, Any]:
+            return build_status_json(await overview(settings))
 
-        run(watch(read, str, every_s, output))
+        run(watch(load_json, render=str, every_s=every_s, output=output))
     elif watching:
         run(watch(lambda: overview(settings), render, every_s, output))
-    seen = run(overview(settings))
+    cluster_overview = run(overview(settings))
     if output is Format.JSON:
-        print_json(rows(seen))
+        print_json(build_status_json(cluster_overview))
     else:
-        console().print(render(seen))
-    if code := assess_health(seen).code:
-        raise typer.Exit(code)
+        make_console().print(render(cluster_overview))
+    if exit_code := assess_health(cluster_overview).code:
+        raise typer.Exit(exit_code)
 
 
 @app.command("add-copy")
@@ -140,11 +148,11 @@ def add_copy(
     """Add an empty Redis server to a shard. It receives all data, and is then in sync."""
     from redbroker.engine.quorum.copy_changes import add_copy
 
-    name = address(copy, REDIS_PORT)
-    settings = settings_for(storage)
-    run(add_copy(settings, shard, name, overwrite=overwrite))
-    log_change(settings, "add copy", shard=shard, copy=name)
-    print(f"{name} is a copy of shard {shard}, and receives the data now; see: redbroker cluster status --watch")
+    address = parse_address(copy, REDIS_PORT)
+    settings = load_redis_settings(storage)
+    run(add_copy(settings, shard, address, overwrite=overwrite))
+    log_change(settings, "add copy", shard=shard, copy=address)
+    print(f"{address} is a copy of shard {shard}, and receives the data now; see: redbroker cluster status --watch")
 
 
 @app.command("remove-copy")
@@ -152,11 +160,11 @@ def remove_copy(shard: Shard, copy: Copy, storage: StorageOption = None) -> None
     """Remove a copy from a shard. Its server may be stopped when the command ends."""
     from redbroker.engine.quorum.copy_changes import remove_copy
 
-    name = address(copy, REDIS_PORT)
-    settings = settings_for(storage)
-    run(remove_copy(settings, shard, name))
-    log_change(settings, "remove copy", shard=shard, copy=name)
-    print(f"{name} is no longer a copy of shard {shard}; its server may be stopped")
+    address = parse_address(copy, REDIS_PORT)
+    settings = load_redis_settings(storage)
+    run(remove_copy(settings, shard, address))
+    log_change(settings, "remove copy", shard=shard, copy=address)
+    print(f"{address} is no longer a copy of shard {shard}; its server may be stopped")
 
 
 @app.command()
@@ -164,11 +172,11 @@ def lead(shard: Shard, copy: Copy, storage: StorageOption = None) -> None:
     """Make a copy the master, for example before maintenance of the present one. No write is lost or rejected."""
     from redbroker.engine.quorum.copy_changes import lead
 
-    name = address(copy, REDIS_PORT)
-    settings = settings_for(storage)
-    run(lead(settings, shard, name))
-    log_change(settings, "select master", shard=shard, copy=name)
-    print(f"{name} is the master of shard {shard}")
+    address = parse_address(copy, REDIS_PORT)
+    settings = load_redis_settings(storage)
+    run(lead(settings, shard, address))
+    log_change(settings, "select master", shard=shard, copy=address)
+    print(f"{address} is the master of shard {shard}")
 
 
 @app.command()
@@ -182,19 +190,19 @@ def elect(
     """Make a copy the master that is not in sync. Only if no copy in sync will ever be back."""
     from redbroker.engine.quorum.copy_changes import check_lost, elect
 
-    name = address(copy, REDIS_PORT)
-    settings = settings_for(storage)
-    found, _ = run(check_lost(settings, shard, name))
-    others = ", ".join(copy for copy in found.in_sync if copy != name) or "it"
-    loss = f"{name} may lack acknowledged writes that {others} had, and they are lost then"
+    address = parse_address(copy, REDIS_PORT)
+    settings = load_redis_settings(storage)
+    shard_state, _ = run(check_lost(settings, shard, address))
+    in_sync_copies = ", ".join(other for other in shard_state.in_sync if other != address) or "it"
+    loss = f"{address} may lack acknowledged writes that {in_sync_copies} had, and they are lost then"
     if dry_run:
         print(f"dry run: {loss}")
         return
     if not accept_loss:
-        raise UsageError(f"not done: {loss}; fix: start {others}, or add --accept-loss")
-    run(elect(settings, shard, name))
-    log_change(settings, "select master and accept loss", shard=shard, copy=name)
-    print(f"{name} is the master of shard {shard}; acknowledged writes may be lost")
+        raise UsageError(f"not done: {loss}; fix: start {in_sync_copies}, or add --accept-loss")
+    run(elect(settings, shard, address))
+    log_change(settings, "select master and accept loss", shard=shard, copy=address)
+    print(f"{address} is the master of shard {shard}; acknowledged writes may be lost")
 
 
 @app.command("copies-min")
@@ -205,7 +213,7 @@ def copies_min(
     """Set how many copies stay in sync. With fewer, writes with acks=all stop."""
     from redbroker.engine.quorum.copy_changes import set_copies_min
 
-    settings = settings_for(storage)
+    settings = load_redis_settings(storage)
     run(set_copies_min(settings, number))
     log_change(settings, "set copies-min", number=number)
     print(f"writes with acks=all need {number} {'copy' if number == 1 else 'copies'} in sync")
@@ -216,11 +224,11 @@ def add_voter(voter: Voter, storage: StorageOption = None) -> None:
     """Add a running voter."""
     from redbroker.engine.quorum.voter_changes import add_voter
 
-    name = address(voter, VOTER_PORT)
-    settings = settings_for(storage)
-    state = run(add_voter(settings, name))
-    log_change(settings, "add voter", voter=name)
-    print(f"{name} is a voter")
+    address = parse_address(voter, VOTER_PORT)
+    settings = load_redis_settings(storage)
+    state = run(add_voter(settings, address))
+    log_change(settings, "add voter", voter=address)
+    print(f"{address} is a voter")
     print_voters(state)
 
 
@@ -229,22 +237,22 @@ def remove_voter(voter: Voter, storage: StorageOption = None) -> None:
     """Remove a voter, also one that is lost."""
     from redbroker.engine.quorum.voter_changes import remove_voter
 
-    name = address(voter, VOTER_PORT)
-    settings = settings_for(storage)
-    state = run(remove_voter(settings, name))
-    log_change(settings, "remove voter", voter=name)
-    print(f"{name} is no longer a voter; it may be stopped")
+    address = parse_address(voter, VOTER_PORT)
+    settings = load_redis_settings(storage)
+    state = run(remove_voter(settings, address))
+    log_change(settings, "remove voter", voter=address)
+    print(f"{address} is no longer a voter; it may be stopped")
     print_voters(state)
 
 
 def print_voters(state: QuorumState) -> None:
-    """Which voters `storage_url` should name. Until workers restart, they use those that they know."""
+    """Print the voters that `storage_url` should name. Until workers restart, they use those that they know."""
     voters = list(state.voters.values())
     print(f"at the next restart of workers and apps, change the voters in storage_url to {','.join(voters)}")
-    print_spare(len(voters))
+    warn_of_even_voter_count(len(voters))
 
 
-def print_spare(voters: int) -> None:
-    """Warn if one voter less would be as good."""
-    if voters % 2 == 0:
-        print(f"use an odd number of voters: of {voters}, no more may fail than of {voters - 1}")
+def warn_of_even_voter_count(voter_count: int) -> None:
+    """Print advice if the number of voters is even: one voter less would survive as many failures."""
+    if voter_count % 2 == 0:
+        print(f"use an odd number of voters: of {voter_count}, no more may fail than of {voter_count - 1}")

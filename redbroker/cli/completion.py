@@ -16,81 +16,87 @@ import typer
 from redbroker.admin.reports import catalog
 from redbroker.base.timeouts import timeout
 from redbroker.cli import login
-from redbroker.cli.running import cluster_settings
-from redbroker.cli.shared import with_cluster
+from redbroker.cli.running import load_cluster_settings
+from redbroker.cli.shared import run_with_cluster
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.settings.config import Settings
 
 SAFE_NAME = re.compile(r"[\w./:@+][\w./:@+-]*")
 TIMEOUT_MS = 1_000
-Names = Callable[["Cluster"], Awaitable[Iterable[str]]]
+NameLoader = Callable[["Cluster"], Awaitable[Iterable[str]]]
 
 
-def completes(names: Names) -> Callable[[typer.Context, str], list[str]]:
-    """Make a completion for typer: those of the `names` that begin with the typed text."""
+def as_completion(load_names: NameLoader) -> Callable[[typer.Context, str], list[str]]:
+    """Turn a function that loads names from the cluster into a completion function for typer."""
 
     def complete(ctx: typer.Context, incomplete: str) -> list[str]:
-        return _found(ctx, incomplete, names)
+        return _find_completions(ctx, incomplete, load_names)
 
     return complete
 
 
-@completes
-async def topic_names(cluster: Cluster) -> Iterable[str]:
+@as_completion
+async def complete_topics(cluster: Cluster) -> Iterable[str]:
     return cluster.topics()
 
 
-@completes
-async def group_names(cluster: Cluster) -> Iterable[str]:
-    return [each.name for each in await cluster.groups()]
+@as_completion
+async def complete_groups(cluster: Cluster) -> Iterable[str]:
+    return [group.name for group in await cluster.groups()]
 
 
-@completes
-async def queue_names(cluster: Cluster) -> Iterable[str]:
+@as_completion
+async def complete_queues(cluster: Cluster) -> Iterable[str]:
     from redbroker.admin.queues import list_queue_names
 
     return await list_queue_names(cluster)
 
 
-@completes
-async def application_ids(cluster: Cluster) -> Iterable[str]:
+@as_completion
+async def complete_applications(cluster: Cluster) -> Iterable[str]:
     return await cluster.list_applications()
 
 
-@completes
-async def transactional_ids(cluster: Cluster) -> Iterable[str]:
-    return [each["transactional_id"] for each in await cluster.load_report(catalog.ALL_TRANSACTIONS)]
+@as_completion
+async def complete_transactional_ids(cluster: Cluster) -> Iterable[str]:
+    transactions = await cluster.load_report(catalog.ALL_TRANSACTIONS)
+    return [transaction["transactional_id"] for transaction in transactions]
 
 
-@completes
-async def user_names(cluster: Cluster) -> Iterable[str]:
+@as_completion
+async def complete_users(cluster: Cluster) -> Iterable[str]:
 
     return await cluster.security.load_users()
 
 
-def _found(ctx: typer.Context, incomplete: str, names: Names) -> list[str]:
-    from redbroker.engine.storage_url import embedded_directory, is_embedded
+def _find_completions(ctx: typer.Context, incomplete: str, load_names: NameLoader) -> list[str]:
+    """Return the sorted names that begin with `incomplete` and are safe in a shell. After any error, return none."""
 
-    async def work(cluster: Cluster) -> Iterable[str]:
+    async def load_in_time(cluster: Cluster) -> Iterable[str]:
         async with timeout(TIMEOUT_MS / 1_000):
-            return await names(cluster)
+            return await load_names(cluster)
 
     logging.disable()
     try:
         login.remember(ctx.find_root().params)
-        settings = cluster_settings(ctx.params.get("storage"), storage_timeout_ms=TIMEOUT_MS)
-        if settings.bootstrap_server is not None:
-            if not settings.kafka_password_file and (
-                settings.kafka_username or settings.kafka_mechanism == "OAUTHBEARER"
-            ):
-                return []
-        elif is_embedded(settings.storage_url) and not embedded_directory(settings.storage_url).exists():
+        settings = load_cluster_settings(ctx.params.get("storage"), storage_timeout_ms=TIMEOUT_MS)
+        if not _can_connect_silently(settings):
             return []
-        return sorted(
-            each for each in with_cluster(settings, work) if each.startswith(incomplete) and SAFE_NAME.fullmatch(each)
-        )
+        names = run_with_cluster(settings, load_in_time)
+        return sorted(name for name in names if name.startswith(incomplete) and SAFE_NAME.fullmatch(name))
     except Exception:  # a traceback would appear in the middle of the command line
         return []
     finally:
         logging.disable(logging.NOTSET)
+
+
+def _can_connect_silently(settings: Settings) -> bool:
+    """Return False if connecting would ask for a password, or create an embedded storage."""
+    from redbroker.engine.storage_url import embedded_directory, is_embedded
+
+    if settings.bootstrap_server is not None:
+        needs_password = bool(settings.kafka_username) or settings.kafka_mechanism == "OAUTHBEARER"
+        return not needs_password or bool(settings.kafka_password_file)
+    return not is_embedded(settings.storage_url) or embedded_directory(settings.storage_url).exists()

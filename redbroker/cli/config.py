@@ -16,10 +16,18 @@ import typer
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
 from redbroker.base.logs import printable
-from redbroker.cli.completion import group_names
-from redbroker.cli.output import show
-from redbroker.cli.running import settings_for
-from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, pairs, warn_of, with_engine
+from redbroker.cli.completion import complete_groups
+from redbroker.cli.output import print_rows
+from redbroker.cli.running import load_redis_settings
+from redbroker.cli.shared import (
+    DryRunOption,
+    Format,
+    FormatOption,
+    StorageOption,
+    parse_pairs,
+    run_with_engine,
+    warn_of_effects,
+)
 from redbroker.engine.storage_url import storage_name
 from redbroker.operations.names import check_unquoted
 from redbroker.operations.wording import counted
@@ -30,46 +38,49 @@ from redbroker.settings.kafka_configs.values import HIDDEN, static_configs, topi
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.own_rules import Values
+    from redbroker.operations.rules import RuleRow
 
 SetOption = Annotated[list[str], typer.Option("--set", metavar="NAME=VALUE", help="For example log.retention.ms=2d.")]
 UnsetOption = Annotated[list[str], typer.Option("--unset", metavar="NAME", help="Use the default again.")]
-TYPOS_MAX = 200  # the search for each takes milliseconds
-TYPO = 0.94
+TYPO_CHECKS_MAX = 200  # the search for each takes milliseconds
+TYPO_SIMILARITY = 0.94
 """How similar a misspelt name is. Files of Kafka have many other names that are a little less similar."""
 
 
 def command(
     group: Annotated[
         str | None,
-        typer.Option("--group", "-g", metavar="GROUP", help="The configs of this group.", autocompletion=group_names),
+        typer.Option(
+            "--group", "-g", metavar="GROUP", help="The configs of this group.", autocompletion=complete_groups
+        ),
     ] = None,
-    put: SetOption = [],  # noqa: B006  typer copies it
+    assignments: SetOption = [],  # noqa: B006  typer copies it
     unset: UnsetOption = [],  # noqa: B006
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     dry_run: DryRunOption = False,
 ) -> None:
     """Show or change the configs of a group, or the broker configs that are set (see `cluster config`)."""
-    changes = pairs(put, "--set")
+    changes = parse_pairs(assignments, "--set")
     if group:
         check_unquoted(group, "--group")
 
-    async def work(engine: Engine) -> dict[str, str]:
+    async def change_configs(engine: Engine) -> dict[str, str]:
         if group is None:
-            return await _change_broker(engine, changes, unset, dry_run=dry_run)
-        after = _after(engine.topics.configs.of_group(group), without_units(changes), unset)
+            return await _change_broker_configs(engine, changes, unset, dry_run=dry_run)
+        after = _preview_change(engine.topics.configs.of_group(group), without_units(changes), unset)
         await engine.topics.configs.change_group(group, without_units(changes), unset, validate_only=dry_run)
         return after
 
-    found = with_engine(settings_for(storage), work)
+    configs = run_with_engine(load_redis_settings(storage), change_configs)
     if dry_run and output is Format.TEXT:
         print("dry run: nothing was changed. The configs would be:")
-    rows = [{"config": name, "value": value} for name, value in sorted(found.items())]
-    show(rows, output, nothing="all have their defaults")
+    rows = [{"config": name, "value": value} for name, value in sorted(configs.items())]
+    print_rows(rows, output, if_empty="all have their defaults")
 
 
-def of_cluster(
-    put: SetOption = [],  # noqa: B006  typer copies it
+def configure_cluster(
+    assignments: SetOption = [],  # noqa: B006  typer copies it
     unset: UnsetOption = [],  # noqa: B006
     load: Annotated[
         Path | None,
@@ -81,90 +92,119 @@ def of_cluster(
 ) -> None:
     """Show or change the rules of the cluster and other broker configs. They apply to all workers and apps at once."""
     from redbroker.operations.config_files import to_config_name
-    from redbroker.operations.rules import build_change_rows, build_rule_rows, format_process_names
+    from redbroker.operations.rules import build_change_rows, build_rule_rows
 
-    settings = settings_for(storage)
+    settings = load_redis_settings(storage)
     loaded = {} if load is None else _load(load, settings, storage_is_given=storage is not None)
-    changes = {name: value for name, value in loaded.items() if name not in map(to_config_name, unset)}
-    changes |= pairs(put, "--set")
+    unset_names = {to_config_name(name) for name in unset}
+    changes = {name: value for name, value in loaded.items() if name not in unset_names}
+    changes |= parse_pairs(assignments, "--set")
 
-    async def work(engine: Engine) -> tuple[dict[str, str], dict[str, str], Values]:
-        before = _visible(engine.topics.configs.broker)
-        own = await engine.own_rules.read()
-        return before, await _change_broker(engine, changes, unset, dry_run=dry_run), own
+    async def change_configs(engine: Engine) -> tuple[dict[str, str], dict[str, str], Values]:
+        before = _hide_unknown_values(engine.topics.configs.broker)
+        process_settings = await engine.own_rules.read()
+        after = await _change_broker_configs(engine, changes, unset, dry_run=dry_run)
+        return before, after, process_settings
 
-    before, after, own = with_engine(settings, work)
-    if output is Format.TEXT and (changes or unset):
-        print(f"{'dry run: nothing was changed in' if dry_run else 'storage:'} {storage_name(settings.storage_url)}")
-        show(build_change_rows(before, after), output, nothing="the cluster has these values already")
-        return
-    rules = build_rule_rows(after, own)
-    rows = [dict(rule) for rule in rules]
-    if output is Format.TEXT:
-        for row, rule in zip(rows, rules, strict=True):
-            named = [f"{value} in {format_process_names(names)}" for value, names in rule["own_settings"].items()]
-            del row["own_settings"]
-            row |= {"own_settings": "; ".join(named)} if own else {}
-    show(rows, output)
+    before, after, process_settings = run_with_engine(settings, change_configs)
+    if output is Format.JSON:
+        print_rows(build_rule_rows(after, process_settings), output)
+    elif changes or unset:
+        heading = "dry run: nothing was changed in" if dry_run else "storage:"
+        print(f"{heading} {storage_name(settings.storage_url)}")
+        print_rows(build_change_rows(before, after), output, if_empty="the cluster has these values already")
+    else:
+        rules = build_rule_rows(after, process_settings)
+        print_rows([_format_rule(rule, with_own_settings=bool(process_settings)) for rule in rules], output)
+
+
+def _format_rule(rule: RuleRow, *, with_own_settings: bool) -> dict[str, object]:
+    """Return a rule as a table row. `with_own_settings` adds the values that processes have in their own settings."""
+    from redbroker.operations.rules import format_process_names
+
+    row = dict(rule)
+    del row["own_settings"]
+    if with_own_settings:
+        phrases = [f"{value} in {format_process_names(names)}" for value, names in rule["own_settings"].items()]
+        row["own_settings"] = "; ".join(phrases)
+    return row
 
 
 def _load(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str, str]:
-    """Return the configs in a file, and report its other names."""
-    from redbroker.operations.config_files import looks_like_name, read_file
+    """Return the configs of the cluster in a file, and print a note about its other entries.
 
-    configs, others = read_file(path)
-    for name, value in others.items():
-        if (place := setting_name(name)) in ("storage_url", "key_prefix") and value != getattr(settings, place):
+    Raises `UsageError` if the file has only other entries, or if it names another storage and --storage is not given.
+    """
+    from redbroker.operations.config_files import read_file
+
+    configs, other_entries = read_file(path)
+    for name, value in other_entries.items():
+        setting = setting_name(name)
+        if setting in ("storage_url", "key_prefix") and value != getattr(settings, setting):
             if not storage_is_given:
-                fix = f"set {ENV_PREFIX}{place.upper()} as in the file, or select another cluster with --storage"
-                raise UsageError(f"{path} has another {place} than this command; fix: {fix}")
-            print(f"warning: {path} has another {place} than this command", file=sys.stderr)
-    if others:
-        shown = [name for name in others if looks_like_name(name)]
-        shown += [counted(len(others) - len(shown), "other line")] if len(shown) < len(others) else []
-        print(f"note: not loaded, because the cluster does not store them: {', '.join(shown)}", file=sys.stderr)
-    for name in [name for name in others if name not in BROKER_CONFIGS][:TYPOS_MAX]:
-        if meant := get_close_matches(name[:100], [*RULES, *BROKER_CONFIGS], 1, TYPO):
-            print(printable(f"warning: {name} is not a config; did you mean {meant[0]}?"), file=sys.stderr)
-    if others and not configs:
-        raise UsageError(f"{path} has no config of the cluster; `redbroker cluster config` shows their names")
+                fix = f"set {ENV_PREFIX}{setting.upper()} as in the file, or select another cluster with --storage"
+                raise UsageError(f"{path} has another {setting} than this command; fix: {fix}")
+            print(f"warning: {path} has another {setting} than this command", file=sys.stderr)
+    if other_entries:
+        _report_ignored_names(list(other_entries))
+        if not configs:
+            raise UsageError(f"{path} has no config of the cluster; `redbroker cluster config` shows their names")
     return configs
 
 
-async def _change_broker(
-    engine: Engine, given: Mapping[str, str], unset: list[str], *, dry_run: bool
+def _report_ignored_names(names: list[str]) -> None:
+    """Print the names of a file that are not loaded, and warn of those that look like a misspelt config."""
+    from redbroker.operations.config_files import looks_like_name
+
+    shown_names = [name for name in names if looks_like_name(name)]
+    if hidden_count := len(names) - len(shown_names):
+        shown_names.append(counted(hidden_count, "other line"))
+    print(f"note: not loaded, because the cluster does not store them: {', '.join(shown_names)}", file=sys.stderr)
+    unknown_names = [name for name in names if name not in BROKER_CONFIGS]
+    for name in unknown_names[:TYPO_CHECKS_MAX]:
+        if similar_names := get_close_matches(name[:100], [*RULES, *BROKER_CONFIGS], n=1, cutoff=TYPO_SIMILARITY):
+            print(printable(f"warning: {name} is not a config; did you mean {similar_names[0]}?"), file=sys.stderr)
+
+
+async def _change_broker_configs(
+    engine: Engine, raw_changes: Mapping[str, str], unset: list[str], *, dry_run: bool
 ) -> dict[str, str]:
-    """Change broker configs, and return all that are set then."""
+    """Change broker configs, unless this is a dry run. Return all that are set after the change.
+
+    It warns of what the new defaults do to existing topics. Raises INVALID_CONFIG for an unknown name or a wrong value.
+    """
     from redbroker.admin.over_redis import OverRedis
     from redbroker.operations.config_files import parse_broker_configs, to_config_name
     from redbroker.operations.rules import format_process_names, list_older_workers
 
-    changes = parse_broker_configs(given)
+    changes = parse_broker_configs(raw_changes)
     unset = [to_config_name(name) for name in unset]
-    after = _after(engine.topics.configs.broker, changes, unset)
+    after = _preview_change(engine.topics.configs.broker, changes, unset)
     for name in changes.keys() - BROKER_CONFIGS.keys():  # Kafka's clients may set them, for plugins
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{did_you_mean(name, BROKER_CONFIGS)}")
     await engine.topics.configs.change_broker(changes, unset, validate_only=True)
     cluster = OverRedis(engine)
     defaults = topic_defaults(after, static_configs(engine.settings))
-    for name, topic in sorted(engine.topics.all().items()) if changes or unset else ():
-        await warn_of(cluster, "configure", name, after=replace(topic, defaults=defaults))
+    if changes or unset:
+        for name, topic in sorted(engine.topics.all().items()):
+            await warn_of_effects(cluster, "configure", name, after=replace(topic, defaults=defaults))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
-    if changes.keys() & OWN_DYNAMIC.keys() and (older := list_older_workers(engine)):
-        print(
-            f"warning: these workers use their own settings until you update them: {format_process_names(older)}",
-            file=sys.stderr,
-        )
-    return _visible(after)
+    changes_rules = changes.keys() & OWN_DYNAMIC.keys()
+    older_workers = list_older_workers(engine) if changes_rules else []
+    if older_workers:
+        worker_names = format_process_names(older_workers)
+        print(f"warning: these workers use their own settings until you update them: {worker_names}", file=sys.stderr)
+    return _hide_unknown_values(after)
 
 
-def _visible(configs: Mapping[str, str]) -> dict[str, str]:
+def _hide_unknown_values(configs: Mapping[str, str]) -> dict[str, str]:
+    """Return the configs without the values of unknown ones: those of plugins can be passwords."""
     return {name: value if name in BROKER_CONFIGS else HIDDEN for name, value in configs.items()}
 
 
-def _after(now: Mapping[str, str], changes: Mapping[str, str], unset: list[str]) -> dict[str, str]:
+def _preview_change(current: Mapping[str, str], changes: Mapping[str, str], unset: list[str]) -> dict[str, str]:
     """Return the configs after a change. Raises INVALID_CONFIG if one in `unset` is not set."""
     for name in unset:
-        if name not in now:
-            raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not set here{did_you_mean(name, now)}")
-    return {name: value for name, value in now.items() if name not in unset} | dict(changes)
+        if name not in current:
+            raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not set here{did_you_mean(name, current)}")
+    return {name: value for name, value in current.items() if name not in unset} | dict(changes)

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.cli.running import run, settings_for
+from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import StorageOption
 
 HOST = "127.0.0.1"
@@ -26,7 +26,7 @@ def command(
     from redbroker.base.logs import configure
     from redbroker.console.hosting.serving import serve
 
-    settings = settings_for(storage)
+    settings = load_redis_settings(storage)
     try:
         listener = socket.create_server((HOST, port))
     except OSError as error:

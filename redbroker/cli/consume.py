@@ -16,11 +16,11 @@ from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import json_for, text_or_base64
-from redbroker.cli.completion import topic_names
+from redbroker.cli.completion import complete_topics
 from redbroker.cli.grep import Grep
-from redbroker.cli.output import for_terminal
-from redbroker.cli.running import cluster_settings
-from redbroker.cli.shared import Format, FormatOption, StorageOption, note, with_cluster
+from redbroker.cli.output import escape_for_terminal
+from redbroker.cli.running import load_cluster_settings
+from redbroker.cli.shared import Format, FormatOption, StorageOption, print_note, run_with_cluster
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -30,9 +30,11 @@ if TYPE_CHECKING:
     from redbroker.wire.records import Record
 
 
-Print = Callable[[int, "Record"], bytes]
+Formatter = Callable[[int, "Record"], bytes]
+"""Takes a partition and a record, and returns the bytes to print."""
+RecordFilter = Callable[["Record"], bool]
 
-JOINED = re.compile(r"-(?=.)[FkH]*([np]\d+|o(-?\d+|start|end|@.+))?")
+JOINED_SHORT_OPTIONS = re.compile(r"-(?=.)[FkH]*([np]\d+|o(-?\d+|start|end|@.+))?")
 """Short options in one word, such as `-kH` and `-n1`. Other words that begin with `-` are keys."""
 
 
@@ -40,19 +42,22 @@ class Command(TyperCommand):
     """`--key` without a value prints the keys, as in earlier versions."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        options = {each for param in self.get_params(ctx) for each in param.opts if each.startswith("-")}
-        words = [
-            "--keys" if word == "--key" and (after.split("=")[0] in options or JOINED.fullmatch(after)) else word
-            for word, after in pairwise([*args, "--keys"])
-        ]
-        found, _, _ = self.make_parser(ctx).parse_args([*words])
-        if not isinstance(found.get("name"), str):  # the topic follows the flag
+        """Parse the arguments, after replacing each `--key` that has no value by `--keys`."""
+        options: set[str] = set()
+        for param in self.get_params(ctx):
+            options.update(flag for flag in param.opts if flag.startswith("-"))
+        words = []
+        for word, next_word in pairwise([*args, "--keys"]):  # the added option marks the end
+            next_is_option = next_word.split("=")[0] in options or JOINED_SHORT_OPTIONS.fullmatch(next_word)
+            words.append("--keys" if word == "--key" and next_is_option else word)
+        parsed_values, _, _ = self.make_parser(ctx).parse_args([*words])
+        if not isinstance(parsed_values.get("name"), str):  # `--key` has taken the topic as its value
             words = ["--keys" if word == "--key" else word for word in words]
         return super().parse_args(ctx, words)
 
 
 def command(
-    name: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=topic_names)],
+    name: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics)],
     offset: Annotated[
         str,
         typer.Option(
@@ -77,7 +82,7 @@ def command(
         typer.Option("--grep", "-g", metavar="REGEX", help="Only records where key, value or a header match."),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-F", help="Wait for new records at the end.")] = False,
-    form: Annotated[
+    format_string: Annotated[
         str | None,
         typer.Option(
             "-f", metavar="FORMAT", help=r"%t topic %p partition %o offset %T time %k key %s value %h headers \n \t"
@@ -94,86 +99,121 @@ def command(
     A terminal shows control characters as \\x1b. A file or pipe gets the data unchanged.
     With REDBROKER_SCHEMA_REGISTRY_URL, Avro, Protobuf and JSON Schema are printed as JSON.
     """
-    position = Position.parse(offset)
-    last = Position.parse(until or "end")
+    start_position = Position.parse(offset)
+    end_position = Position.parse(until or "end")
     if follow and until:
         raise UsageError("--until stops at a position and --follow never stops: choose one of them")
-    wanted = record_filter(key, grep)
-    settings = cluster_settings(storage)
+    matches = build_filter(key, grep)
+    settings = load_cluster_settings(storage)
     schemas = None
     if settings.schema_registry_url is not None and not raw:
         from redbroker.operations.records.schema_values import SchemaValues
 
         schemas = SchemaValues(settings)
     if output is Format.JSON:
-        printer: Print = json_printer(name, schemas)
+        formatter = build_json_formatter(name, schemas)
+    elif format_string is not None:
+        formatter = build_text_formatter(name, format_string)
     else:
-        columns = [*(["%k"] if keys else []), *(["%h"] if headers else []), "%s"]
-        printer = text_printer(name, form if form is not None else "\\t".join(columns) + "\\n")
+        formatter = build_text_formatter(name, _build_default_format(keys=keys, headers=headers))
     if sys.stdout.isatty():
-        printer = terminal_printer(printer, output)
+        formatter = build_terminal_formatter(formatter, output)
     if schemas is not None:
-        printer, wanted = with_schemas(schemas, printer, wanted, output)
+        formatter, matches = add_schema_decoding(schemas, formatter, matches, output)
 
     from redbroker.operations.records.reader import RETRY_S, Reader, wait_for_log_ends
 
-    async def work(cluster: Cluster) -> None:
+    async def consume(cluster: Cluster) -> None:
         topic = await find_topic(cluster, name)
         await cluster.require_readable(name)
-        note(position.future_warning)
-        starts = await resolve_position(cluster, topic, position, partition or range(topic.partitions), committed=True)
-        ends = None if follow else await resolve_position(cluster, topic, last, starts, until=True, committed=True)
+        print_note(start_position.future_warning)
+        partitions = partition or range(topic.partitions)
+        starts = await resolve_position(cluster, topic, start_position, partitions, committed=True)
+        ends = None
+        if not follow:
+            ends = await resolve_position(cluster, topic, end_position, starts, until=True, committed=True)
         reader = Reader(cluster, topic, starts, ends)
-        left = count
-        warned = False
-        out = sys.stdout.buffer
-        while left != 0 and not reader.is_done:
-            for found in await reader.read_batches():
-                records: Iterable[Record] = reader.decode_records(found)
-                if schemas is not None:
-                    records = list(records)
-                    if (problem := await schemas.load(records)) and not warned:
-                        warn_of_registry(problem)
-                        warned = True
-                lines = [printer(found.partition, record) for record in records if wanted(record)][:left]
-                left = None if left is None else left - len(lines)
-                out.writelines(lines)
-                await asyncio.sleep(0)
-            out.flush()
+        await _print_records(reader, formatter, matches, schemas, count_max=count)
         report_open_transactions(reader)
         if reader.is_done and until is None:
-            _, hidden = await wait_for_log_ends(cluster, topic, starts, RETRY_S)
-            if hidden:
-                sentence = (
-                    f"{counted(hidden, 'record')} after these cannot be read until the replicas have stored them."
-                )
-                print(sentence, file=sys.stderr)
+            _, unreplicated_count = await wait_for_log_ends(cluster, topic, starts, RETRY_S)
+            if unreplicated_count:
+                records = counted(unreplicated_count, "record")
+                print(f"{records} after these cannot be read until the replicas have stored them.", file=sys.stderr)
 
-    with_cluster(settings, work)
+    run_with_cluster(settings, consume)
 
 
-def with_schemas(
-    schemas: SchemaValues, printer: Print, wanted: Callable[[Record], bool], output: Format
-) -> tuple[Print, Callable[[Record], bool]]:
-    """The same printer and filter for decoded records. JSON keeps the bytes, so that `produce --json` can copy them."""
+def _build_default_format(*, keys: bool, headers: bool) -> str:
+    """Return the format string if there is no -f: the key and the headers if asked for, and the value, with tabs."""
+    columns = []
+    if keys:
+        columns.append("%k")
+    if headers:
+        columns.append("%h")
+    columns.append("%s")
+    return "\\t".join(columns) + "\\n"
 
-    def printed(index: int, record: Record) -> bytes:
-        return printer(index, schemas.decode_record(record))
 
-    return printer if output is Format.JSON else printed, lambda record: wanted(schemas.decode_record(record))
+async def _print_records(
+    reader: Reader, formatter: Formatter, matches: RecordFilter, schemas: SchemaValues | None, *, count_max: int | None
+) -> None:
+    """Write the matching records to standard output, until the reader is done or `count_max` are printed."""
+    remaining = count_max  # None: no limit
+    has_warned = False
+    stdout = sys.stdout.buffer
+    while remaining != 0 and not reader.is_done:
+        for batch in await reader.read_batches():
+            records: Iterable[Record] = reader.decode_records(batch)
+            if schemas is not None:
+                records = list(records)
+                registry_problem = await schemas.load(records)
+                if registry_problem and not has_warned:
+                    warn_of_registry(registry_problem)
+                    has_warned = True
+            lines = [formatter(batch.partition, record) for record in records if matches(record)]
+            if remaining is not None:
+                lines = lines[:remaining]
+                remaining -= len(lines)
+            stdout.writelines(lines)
+            await asyncio.sleep(0)  # lets the event loop handle Ctrl-C
+        stdout.flush()
+
+
+def add_schema_decoding(
+    schemas: SchemaValues, formatter: Formatter, matches: RecordFilter, output: Format
+) -> tuple[Formatter, RecordFilter]:
+    """Return a formatter and a filter that first decode keys and values that have a schema.
+
+    For JSON, the formatter stays as it is: it keeps the bytes, so that `produce --json` can copy them.
+    """
+
+    def format_decoded(partition: int, record: Record) -> bytes:
+        return formatter(partition, schemas.decode_record(record))
+
+    def matches_decoded(record: Record) -> bool:
+        return matches(schemas.decode_record(record))
+
+    if output is Format.JSON:
+        return formatter, matches_decoded
+    return format_decoded, matches_decoded
 
 
 def warn_of_registry(problem: str) -> None:
     """Print why records are not decoded."""
-    print(f"warning: {for_terminal(problem.encode()).decode()} Records are printed as bytes.", file=sys.stderr)
+    print(f"warning: {escape_for_terminal(problem.encode()).decode()} Records are printed as bytes.", file=sys.stderr)
 
 
-def decoded_fields(schemas: SchemaValues, record: Record) -> dict[str, Any]:
-    """`decoded_key` and `decoded_value` for a JSON object, if these have a schema. Numbers keep their digits."""
+def build_decoded_fields(schemas: SchemaValues, record: Record) -> dict[str, Any]:
+    """Return the JSON fields `decoded_key` and `decoded_value`, for those parts of a record that have a schema."""
     import orjson
 
-    parts = {f"decoded_{part}": schemas.decode(record, part) for part in ("key", "value")}
-    return {name: orjson.Fragment(each.json.translate(None, b"\r\n")) for name, each in parts.items() if each}
+    fields = {}
+    for part in ("key", "value"):
+        if decoded := schemas.decode(record, part):
+            single_line = decoded.json.translate(None, delete=b"\r\n")
+            fields[f"decoded_{part}"] = orjson.Fragment(single_line)  # not parsed, so numbers keep their digits
+    return fields
 
 
 def report_open_transactions(reader: Reader) -> None:
@@ -186,86 +226,102 @@ def report_open_transactions(reader: Reader) -> None:
         )
 
 
-def record_filter(key: str | None, grep: str | None) -> Callable[[Record], bool]:
-    """A filter for records that have this key, and match this regular expression in key, value or a header."""
-    found = Grep(grep) if grep is not None else None
+def build_filter(key: str | None, expression: str | None) -> RecordFilter:
+    """Return a filter for records that have this key, and match this regular expression in key, value or a header."""
+    grep = None if expression is None else Grep(expression)
     key_bytes = None if key is None else key.encode()
 
-    def wanted(record: Record) -> bool:
-        return (key_bytes is None or record.key == key_bytes) and (found is None or found(record))
+    def matches(record: Record) -> bool:
+        if key_bytes is not None and record.key != key_bytes:
+            return False
+        return grep is None or grep(record)
 
-    return wanted
+    return matches
 
 
-def text_printer(topic: str, form: str) -> Print:
-    """A printer for a format string like kcat's. Unknown letters after % or \\ are printed as they are."""
-    values: dict[str, Print] = {
-        "t": lambda index, record: topic.encode(),
-        "p": lambda index, record: b"%d" % index,
-        "o": lambda index, record: b"%d" % record.offset,
-        "T": lambda index, record: b"%d" % record.timestamp,
-        "k": lambda index, record: _shown(record.key),
-        "s": lambda index, record: _shown(record.value),
-        "h": lambda index, record: b",".join(name.encode() + b"=" + _shown(value) for name, value in record.headers),
+def build_text_formatter(topic: str, format_string: str) -> Formatter:
+    """Return a formatter for a format string like kcat's. Unknown letters after % or \\ are printed as they are."""
+    field_formatters: dict[str, Formatter] = {
+        "t": lambda partition, record: topic.encode(),
+        "p": lambda partition, record: b"%d" % partition,
+        "o": lambda partition, record: b"%d" % record.offset,
+        "T": lambda partition, record: b"%d" % record.timestamp,
+        "k": lambda partition, record: _or_null(record.key),
+        "s": lambda partition, record: _or_null(record.value),
+        "h": lambda partition, record: b",".join(
+            name.encode() + b"=" + _or_null(value) for name, value in record.headers
+        ),
     }
-    if form == "%s\\n":
-        return lambda index, record: _shown(record.value) + b"\n"  # the default, three times as fast
-    parts = [(part, None) if isinstance(part, bytes) else (b"", values[part]) for part in _parts(form)]
-    return lambda index, record: b"".join(value(index, record) if value else part for part, value in parts)
+    if format_string == "%s\\n":
+        return lambda partition, record: _or_null(record.value) + b"\n"  # the default, three times as fast
+    # Each part is literal bytes, or the formatter of a field. Pairs save a call for each literal of each record.
+    parts = [
+        (part, None) if isinstance(part, bytes) else (b"", field_formatters[part])
+        for part in _split_format(format_string)
+    ]
+    return lambda partition, record: b"".join(
+        field(partition, record) if field else literal for literal, field in parts
+    )
 
 
-def _shown(data: bytes | None) -> bytes:
+def _or_null(data: bytes | None) -> bytes:
     return b"NULL" if data is None else data
 
 
-def terminal_printer(printer: Print, output: Format) -> Print:
-    """The same printer for a terminal: data must not control it. The format is the user's own, and may."""
+def build_terminal_formatter(formatter: Formatter, output: Format) -> Formatter:
+    """Wrap a formatter so that it escapes the control characters of records, which must not control the terminal.
+
+    Those of the format string stay, because the user has chosen them.
+    """
     if output is Format.JSON:
-        return lambda index, record: json_for(sys.stdout, printer(index, record).decode()).encode()
+        return lambda partition, record: json_for(sys.stdout, formatter(partition, record).decode()).encode()
 
-    def printed(index: int, record: Record) -> bytes:
-        key, value = (part and for_terminal(part) for part in (record.key, record.value))
-        headers = [(for_terminal(name.encode()).decode(), part and for_terminal(part)) for name, part in record.headers]
-        return printer(index, record._replace(key=key, value=value, headers=headers))
+    def format_escaped(partition: int, record: Record) -> bytes:
+        key = escape_for_terminal(record.key) if record.key else record.key
+        value = escape_for_terminal(record.value) if record.value else record.value
+        headers = []
+        for name, header_value in record.headers:
+            escaped_name = escape_for_terminal(name.encode()).decode()
+            escaped_value = escape_for_terminal(header_value) if header_value else header_value
+            headers.append((escaped_name, escaped_value))
+        return formatter(partition, record._replace(key=key, value=value, headers=headers))
 
-    return printed
+    return format_escaped
 
 
-def _parts(form: str) -> Iterator[bytes | str]:
-    """The format string as literal bytes, and single letters for values."""
-    escapes = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
-    at = 0
-    while at < len(form):
-        pair = form[at : at + 2]
-        if pair[0] == "%" and pair[1:] in tuple("tpoTksh"):
+def _split_format(format_string: str) -> Iterator[bytes | str]:
+    """Yield the parts of a format string: literals as bytes, and each field such as `%k` as its letter, a `str`."""
+    escapes = {"\\n": b"\n", "\\t": b"\t", "\\r": b"\r", "\\0": b"\0", "\\\\": b"\\", "%%": b"%"}
+    index = 0
+    while index < len(format_string):
+        pair = format_string[index : index + 2]
+        if pair in ("%t", "%p", "%o", "%T", "%k", "%s", "%h"):
             yield pair[1]
-        elif pair == "%%":
-            yield b"%"
-        elif pair[0] == "\\" and pair[1:] in escapes:
-            yield escapes[pair[1]]
+            index += 2
+        elif pair in escapes:
+            yield escapes[pair]
+            index += 2
         else:
             yield pair[0].encode()
-            at -= 1
-        at += 2
+            index += 1
 
 
-def json_printer(topic: str, schemas: SchemaValues | None = None) -> Print:
-    """A printer of one JSON object per line. Bytes that are not UTF-8 become `{"base64": …}`."""
+def build_json_formatter(topic: str, schemas: SchemaValues | None = None) -> Formatter:
+    """Return a formatter that makes a line of JSON. Bytes that are not UTF-8 become `{"base64": …}`."""
     import orjson
 
-    def printed(index: int, record: Record) -> bytes:
-        return orjson.dumps(
-            {
-                "topic": topic,
-                "partition": index,
-                "offset": record.offset,
-                "timestamp": record.timestamp,
-                "key": text_or_base64(record.key),
-                "value": text_or_base64(record.value),
-                "headers": [[name, text_or_base64(value)] for name, value in record.headers],
-                **({} if schemas is None else decoded_fields(schemas, record)),
-            },
-            option=orjson.OPT_APPEND_NEWLINE,
-        )
+    def format_as_json(partition: int, record: Record) -> bytes:
+        fields = {
+            "topic": topic,
+            "partition": partition,
+            "offset": record.offset,
+            "timestamp": record.timestamp,
+            "key": text_or_base64(record.key),
+            "value": text_or_base64(record.value),
+            "headers": [[name, text_or_base64(value)] for name, value in record.headers],
+        }
+        if schemas is not None:
+            fields |= build_decoded_fields(schemas, record)
+        return orjson.dumps(fields, option=orjson.OPT_APPEND_NEWLINE)
 
-    return printed
+    return format_as_json

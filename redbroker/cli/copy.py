@@ -20,14 +20,14 @@ from redbroker.admin.counts import count_records_between
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.cli.completion import topic_names
+from redbroker.cli.completion import complete_topics
 from redbroker.cli.consume import report_open_transactions
-from redbroker.cli.output import print_json, progress
-from redbroker.cli.running import settings_for
-from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, over_redis
+from redbroker.cli.output import Progress, print_json, show_progress
+from redbroker.cli.running import load_redis_settings
+from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, run_over_redis
 from redbroker.operations.wording import counted
 from redbroker.wire.compression import NAMES
-from redbroker.wire.records import Record, build_batch, read_header, with_producer
+from redbroker.wire.records import build_batch, read_header, with_producer
 
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 
 APPEND_TIMEOUT_MS = 30_000
 RETRY_S = 0.1
-RECOGNISED = 5
+DEDUPLICATED_BATCHES = 5
 """Number of newest batches per producer and partition that the log recognises as duplicates."""
 
 
 def command(
-    source: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=topic_names)],
+    source: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics)],
     name: Annotated[str, typer.Argument(metavar="NEW_TOPIC", help="The topic to create.")],
     to_storage: Annotated[
         str | None, typer.Option("--to-storage", metavar="URL", help="The Redis of NEW_TOPIC. Default: --storage.")
@@ -57,77 +57,82 @@ def command(
     from redbroker.engine import Engine
     from redbroker.operations.records.reader import Reader
 
-    async def work(cluster: OverRedis) -> dict[str, Any]:
+    async def copy_topic(cluster: OverRedis) -> dict[str, Any]:
         topic = get_topic(cluster, source)
         starts = await resolve_position(cluster, topic, Position("start"), range(topic.partitions))
-        ends = await readable_ends(cluster, topic)
-        offsets = sum(ends.values()) - sum(starts.values())
+        ends = await wait_for_readable_ends(cluster, topic)
+        offset_count = sum(ends.values()) - sum(starts.values())
         async with AsyncExitStack() as stack:
-            target = engine = cluster.engine
+            source_engine = cluster.engine
+            target_engine = source_engine
             if to_storage is not None:
-                target = await stack.enter_async_context(Engine.open(settings_for(to_storage)))
-                target.changes.author = engine.changes.author
-                target.changes.api = engine.changes.api
-            made = await target.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
-            facts = {"topic": source, "copy": name, "partitions": made.partitions}
+                target_engine = await stack.enter_async_context(Engine.open(load_redis_settings(to_storage)))
+                target_engine.changes.author = source_engine.changes.author
+                target_engine.changes.api = source_engine.changes.api
+            new_topic = await target_engine.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
+            result = {"topic": source, "copy": name, "partitions": new_topic.partitions}
             if dry_run:
-                return {**facts, "records": sum((await count_records_between(cluster, topic, starts, ends)).values())}
+                counts = await count_records_between(cluster, topic, starts, ends)
+                return {**result, "records": sum(counts.values())}
             reader = Reader(cluster, topic, starts, ends)
-            writer = BatchWriter(target, made)
+            writer = BatchWriter(target_engine, new_topic)
             try:
-                with progress(f"copy {source}", total=offsets) as advance:
-                    await move(reader, writer, advance)
+                with show_progress(f"copy {source}", total=offset_count) as advance:
+                    await copy_batches(reader, writer, advance)
             except BaseException:
                 print(f"{name} is incomplete; fix: delete it, then copy again.", file=sys.stderr)
                 raise
             report_open_transactions(reader)
-            return {**facts, "records": writer.count}
+            return {**result, "records": writer.count}
 
     began_s = time.monotonic()
-    facts = over_redis(settings_for(storage), work)
+    result = run_over_redis(load_redis_settings(storage), copy_topic)
     if output is Format.JSON:
-        print_json(facts)
+        print_json(result)
     elif dry_run:
-        print(f"would copy {source} to {name} with at most {counted(facts['records'], 'record')}")
+        print(f"would copy {source} to {name} with at most {counted(result['records'], 'record')}")
     else:
-        print(
-            f"copied {counted(facts['records'], 'record')} of {source} to {name} in {time.monotonic() - began_s:.1f} s"
-        )
+        elapsed_s = time.monotonic() - began_s
+        print(f"copied {counted(result['records'], 'record')} of {source} to {name} in {elapsed_s:.1f} s")
 
 
-async def readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, int]:
-    """The current log end offset of each partition, as soon as all records before it are readable.
+async def wait_for_readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, int]:
+    """Return the log end offset of each partition, as soon as all records before it are readable.
 
     Raises NOT_ENOUGH_REPLICAS if they do not become readable, because the copy would lack the newest records.
     """
     from redbroker.operations.records.reader import wait_for_log_ends
 
-    ends, hidden = await wait_for_log_ends(
+    ends, unreplicated_count = await wait_for_log_ends(
         cluster, topic, range(topic.partitions), cluster.settings.storage_timeout_ms / 1_000
     )
-    if hidden:
+    if unreplicated_count:
         raise KafkaError(
             ErrorCode.NOT_ENOUGH_REPLICAS,
-            f"the newest {counted(hidden, 'record')} of {topic.name} cannot be read until replicas have stored them;"
-            " fix: start the missing replicas, `redbroker doctor` shows their master",
+            f"the newest {counted(unreplicated_count, 'record')} of {topic.name} cannot be read until replicas have"
+            " stored them; fix: start the missing replicas, `redbroker doctor` shows their master",
         )
     return ends
 
 
-async def move(reader: Reader, writer: BatchWriter, advance: Any) -> None:
-    """Append the reader's batches unchanged; if one starts before the log start offset, without its deleted records."""
+async def copy_batches(reader: Reader, writer: BatchWriter, advance: Progress) -> None:
+    """Append all batches of the reader to the writer's topic, and report the number of records to `advance`.
+
+    Batches stay as they are. Only one that begins before the log start offset is rebuilt without its deleted records.
+    """
     while not reader.is_done:
         batches: list[tuple[int, bytes]] = []
-        for found in await reader.read_batches():
-            batch = bytes(found.stored.batch)
-            if found.start > found.stored.base_offset:
-                kept = [Record(place, *record[1:]) for place, record in enumerate(reader.decode_records(found))]
-                batch = build_batch(kept, NAMES[found.header.codec]) if kept else b""
+        for fetched in await reader.read_batches():
+            batch = bytes(fetched.stored.batch)
+            if fetched.start > fetched.stored.base_offset:
+                records = reader.decode_records(fetched)
+                renumbered = [record._replace(offset=index) for index, record in enumerate(records)]
+                batch = build_batch(renumbered, NAMES[fetched.header.codec]) if renumbered else b""
             if batch:
-                batches.append((found.partition, batch))
-        before = writer.count
+                batches.append((fetched.partition, batch))
+        count_before = writer.count
         await writer.store(batches)
-        advance(writer.count - before)
+        advance(writer.count - count_before)
 
 
 class BatchWriter:
@@ -141,39 +146,53 @@ class BatchWriter:
         self._sequences = [0] * topic.partitions
 
     async def store(self, batches: Iterable[tuple[int, bytes]]) -> None:
-        """Append (partition, batch) pairs, in order within each partition. Returns when they are stored."""
-        from redbroker.engine.log.log import Append
+        """Append (partition, batch) pairs, in order within each partition. Return when they are stored.
 
-        waiting: list[Append] = []
-        for index, batch in batches:
-            batch = with_producer(batch, self._producer_id, 0, self._sequences[index])
-            header = read_header(batch)
-            self._sequences[index] = (self._sequences[index] + header.last_offset_delta + 1) & 0x7FFFFFFF
-            waiting.append(Append(self.topic, index, batch, header))
+        Retriable errors are retried for `APPEND_TIMEOUT_MS`, and then raised. Other errors are raised at once.
+        """
+        pending = [self._prepare_append(partition, batch) for partition, batch in batches]
         deadline_s = time.monotonic() + APPEND_TIMEOUT_MS / 1_000
-        while waiting:
-            now, later = _portion(waiting)
-            results = await self.engine.log.append(now, acks=-1, timeout_ms=APPEND_TIMEOUT_MS)
-            again: list[Append] = []
-            for entry, result in zip(now, results, strict=True):
+        while pending:
+            chunk, rest = _split_off_chunk(pending)
+            results = await self.engine.log.append(chunk, acks=-1, timeout_ms=APPEND_TIMEOUT_MS)  # -1: acks=all
+            retries: list[Append] = []
+            for append, result in zip(chunk, results, strict=True):
                 if not isinstance(result, KafkaError):
-                    self.count += entry.header.count
+                    self.count += append.header.count
                     continue
-                follows = any(entry.partition == failed.partition for failed in again)  # so it is out of sequence
-                if not (result.retriable or follows) or time.monotonic() > deadline_s:
+                # After a failed batch, the next ones of its partition are out of sequence until it is stored.
+                follows_failure = any(append.partition == failed.partition for failed in retries)
+                can_retry = result.retriable or follows_failure
+                if not can_retry or time.monotonic() > deadline_s:
                     raise result
-                again.append(entry)
-            waiting = again + later
-            if again:
+                retries.append(append)
+            pending = retries + rest
+            if retries:
                 await asyncio.sleep(RETRY_S)
 
+    def _prepare_append(self, partition: int, batch: bytes) -> Append:
+        """Give a batch this writer's producer id, and use up the next sequence numbers of the partition for it."""
+        from redbroker.engine.log.log import Append
 
-def _portion(waiting: list[Append]) -> tuple[list[Append], list[Append]]:
-    """Split into batches to append now and later: per partition, at most as many as the log recognises."""
-    now: list[Append] = []
-    later: list[Append] = []
-    taken: Counter[int] = Counter()
-    for entry in waiting:
-        taken[entry.partition] += 1
-        (now if taken[entry.partition] <= RECOGNISED else later).append(entry)
-    return now, later
+        base_sequence = self._sequences[partition]
+        batch = with_producer(batch, self._producer_id, epoch=0, base_sequence=base_sequence)
+        header = read_header(batch)
+        self._sequences[partition] = (base_sequence + header.last_offset_delta + 1) & 0x7FFFFFFF  # wraps as in Kafka
+        return Append(self.topic, partition, batch, header)
+
+
+def _split_off_chunk(pending: list[Append]) -> tuple[list[Append], list[Append]]:
+    """Return the batches to append now, and the rest.
+
+    The chunk has at most `DEDUPLICATED_BATCHES` for each partition, so that the log recognises all in a retry.
+    """
+    chunk: list[Append] = []
+    rest: list[Append] = []
+    count_by_partition: Counter[int] = Counter()
+    for append in pending:
+        count_by_partition[append.partition] += 1
+        if count_by_partition[append.partition] <= DEDUPLICATED_BATCHES:
+            chunk.append(append)
+        else:
+            rest.append(append)
+    return chunk, rest

@@ -12,10 +12,10 @@ from typing import Annotated
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.cli.running import run, settings_for
+from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.worker import AdvertiseOption, HostOption, HttpPortOption, PortOption
 
-TIER_MS = 10_000
+TIER_INTERVAL_MS = 10_000
 """Records are copied, and leave Redis, after so short a time that one can watch it."""
 
 
@@ -37,10 +37,12 @@ def command(
 ) -> None:
     """Run a broker with embedded storage: no Redis is needed. A second one on the same folder joins the first."""
     storage = "embedded:" if data_dir is None else f"embedded:{data_dir}"
-    settings = settings_for(storage, port=port, host=host, advertise=advertise, http_port=http_port)
+    settings = load_redis_settings(storage, port=port, host=host, advertise=advertise, http_port=http_port)
     if tier is not None:
-        soon = {name: min(TIER_MS, getattr(settings, name)) for name in ("tier_upload_ms", "retention_check_ms")}
-        settings = settings.model_copy(update={"tier_url": tier.resolve().as_uri(), **soon})
+        short_intervals = {
+            name: min(TIER_INTERVAL_MS, getattr(settings, name)) for name in ("tier_upload_ms", "retention_check_ms")
+        }
+        settings = settings.model_copy(update={"tier_url": tier.resolve().as_uri(), **short_intervals})
     if settings.workers > 1:
         from redbroker.engine.storage_url import storage_name
 

@@ -22,17 +22,17 @@ async def serve_cluster(settings: Settings, copies: int) -> None:
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # until the worker handles it
     cluster = LocalCluster(embedded_directory(settings.storage_url) / "cluster", copies)
-    logins = dict.fromkeys(("storage_username", "credential_provider"))
-    passwords = dict.fromkeys(PASSWORD_SETTINGS, cluster.password_file)
-    settings = settings.model_copy(update={"storage_url": cluster.url, **logins, **passwords})
+    no_login = dict.fromkeys(("storage_username", "credential_provider"))
+    password_files = dict.fromkeys(PASSWORD_SETTINGS, cluster.password_file)
+    settings = settings.model_copy(update={"storage_url": cluster.url, **no_login, **password_files})
     async with cluster.running(settings):
-        print(introduction(cluster), flush=True)
+        print(format_introduction(cluster), flush=True)
         await serve(settings, dev=True)
 
 
-def introduction(cluster: LocalCluster) -> str:
-    """What to type in a second terminal."""
-    kills = "\n".join(f"  kill -9 {copy.pid:<8}  # {copy.name}, {copy.address}" for copy in cluster.copies)
+def format_introduction(cluster: LocalCluster) -> str:
+    """Return the commands to type in a second terminal, to watch the cluster and to kill a copy."""
+    kill_commands = "\n".join(f"  kill -9 {copy.pid:<8}  # {copy.name}, {copy.address}" for copy in cluster.copies)
     return f"""\
 {len(cluster.copies)} copies of the data and {len(cluster.voters)} voters run. In a second terminal:
 
@@ -41,5 +41,5 @@ def introduction(cluster: LocalCluster) -> str:
 
 Kill any copy. The others continue, and it starts again after a few seconds:
 
-{kills}
+{kill_commands}
 """

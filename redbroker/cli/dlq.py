@@ -18,25 +18,24 @@ from redbroker.base.errors import UsageError
 from redbroker.base.logs import report, text_or_base64
 from redbroker.base.text_files import as_utf8
 from redbroker.base.types import record_name
-from redbroker.cli.completion import topic_names
-from redbroker.cli.consume import decoded_fields, warn_of_registry
-from redbroker.cli.output import console, print_json, progress, show
-from redbroker.cli.running import cluster_settings, connection_for, port_for, run
+from redbroker.cli.completion import complete_topics
+from redbroker.cli.consume import build_decoded_fields, warn_of_registry
+from redbroker.cli.output import make_console, print_json, print_rows, show_progress
+from redbroker.cli.running import build_connection, load_cluster_settings, open_kafka_port, run
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
     FormatOption,
     StorageOption,
     YesOption,
+    add_storage_name,
     confirm,
-    in_storage,
-    with_cluster,
+    run_with_cluster,
 )
 from redbroker.operations.wording import counted, format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
-    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.dead_letters.letters import DeadLetter
     from redbroker.operations.dead_letters.resending import ResendOutcome
     from redbroker.operations.dead_letters.senders import Sender
@@ -45,155 +44,182 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Show dead letters, and send them to their topics again.")
 
-Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=topic_names, help="The dead-letter topic.")]
+Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics, help="The dead-letter topic.")]
 
-CAUSE_SHOWN = 80
+CAUSE_CHARS_MAX = 80
 VALUE_BYTES_MAX = 32 << 20
 """The size of a producer's buffer."""
 
 
 @app.command("list")
-def list_letters(
+def list_dead_letters(
     name: Annotated[
         str | None,
-        typer.Argument(metavar="TOPIC", autocompletion=topic_names, help="Default: list the dead-letter topics."),
+        typer.Argument(metavar="TOPIC", autocompletion=complete_topics, help="Default: list the dead-letter topics."),
     ] = None,
-    count: Annotated[int, typer.Option("--count", "-n", min=1, help="Number of letters to show.")] = 20,
+    count: Annotated[int, typer.Option("--count", "-n", min=1, help="Number of dead letters to show.")] = 20,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the newest dead letters of a topic, or all topics whose newest record is a dead letter."""
+    settings = load_cluster_settings(storage)
+    if name is None:
+        _list_topics(settings, output)
+    else:
+        _list_newest(settings, name, count, output)
 
-    async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        return (
-            await _topics(cluster) if name is None else await _newest(cluster, await find_topic(cluster, name), count)
-        )
 
-    settings = cluster_settings(storage)
-    rows = with_cluster(settings, work)
-    if name is None and output is Format.TEXT:
-        rows = [{"topic": row["topic"], "not resent": row["waiting"], "resent": row["resent"]} for row in rows]
-    elif output is Format.TEXT:
+def _list_topics(settings: Settings, output: Format) -> None:
+    """Print each dead-letter topic, with how many of its dead letters were resent, and how many were not."""
+    from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
+
+    async def load_rows(cluster: Cluster) -> list[dict[str, object]]:
+        waiting_column = "waiting" if output is Format.JSON else "not resent"
+        rows: list[dict[str, object]] = []
+        for topic in await find_dead_letter_topics(cluster):
+            waiting_count, resent_count = await count_dead_letters(cluster, topic)
+            rows.append({"topic": topic.name, waiting_column: waiting_count, "resent": resent_count})
+        return rows
+
+    topic_rows = run_with_cluster(settings, load_rows)
+    print_rows(topic_rows, output, if_empty=add_storage_name("no topic has dead letters", settings))
+
+
+def _list_newest(settings: Settings, topic_name: str, count: int, output: Format) -> None:
+    """Print the newest `count` dead letters of a topic."""
+    rows = run_with_cluster(settings, lambda cluster: _load_newest(cluster, topic_name, count))
+    if output is Format.TEXT:
         rows = [
             {
                 "letter": f"{row['partition']}:{row['offset']}",
-                "failed": _ago(row["timestamp"]),
+                "failed": _format_age(row["timestamp"]),
                 "from": row["topic"],
                 "group": row["group"],
                 "attempts": row["attempts"],
                 "resent": "yes" if row["resent"] else None,
-                "cause": row["cause"][:CAUSE_SHOWN],
+                "cause": row["cause"][:CAUSE_CHARS_MAX],
             }
             for row in rows
         ]
-    nothing = in_storage("no topic has dead letters", settings) if name is None else f"{name} has no dead letters"
-    show(rows, output, nothing=nothing)
+    print_rows(rows, output, if_empty=f"{topic_name} has no dead letters")
 
 
-async def _topics(cluster: Cluster) -> list[dict[str, Any]]:
-    from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
-
-    return [
-        {"topic": topic.name, "waiting": waiting, "resent": resent}
-        for topic in await find_dead_letter_topics(cluster)
-        for waiting, resent in [await count_dead_letters(cluster, topic)]
-    ]
-
-
-async def _newest(cluster: Cluster, topic: Topic, count: int) -> list[dict[str, Any]]:
+async def _load_newest(cluster: Cluster, topic_name: str, count: int) -> list[dict[str, Any]]:
+    """Return summaries of the newest `count` dead letters of a topic, the oldest of them first."""
     from redbroker.operations.dead_letters.letters import load_resent_offsets, read_dead_letters, resolve_newest_span
 
-    resent = await load_resent_offsets(cluster, topic)
-    rows = [
-        _summary(letter) | {"resent": letter.record.offset in resent[letter.partition]}
-        async for letter in read_dead_letters(cluster, topic, await resolve_newest_span(cluster, topic, count))
-    ]
-    return sorted(rows, key=lambda row: int(row["timestamp"]))[-count:]
+    topic = await find_topic(cluster, topic_name)
+    resent_offsets = await load_resent_offsets(cluster, topic)
+    span = await resolve_newest_span(cluster, topic, count)  # `count` of each partition
+    rows = []
+    async for dead_letter in read_dead_letters(cluster, topic, span):
+        is_resent = dead_letter.record.offset in resent_offsets[dead_letter.partition]
+        rows.append(_summarize(dead_letter) | {"resent": is_resent})
+    rows.sort(key=lambda row: int(row["timestamp"]))
+    return rows[-count:]
 
 
-def _summary(letter: DeadLetter) -> dict[str, Any]:
+def _summarize(dead_letter: DeadLetter) -> dict[str, Any]:
+    """Return the JSON fields that `list` and `show` share. `topic` is the topic that the record came from."""
     return {
-        "partition": letter.partition,
-        "offset": letter.record.offset,
-        "timestamp": letter.record.timestamp,
-        "topic": letter.history.topic,
-        "group": letter.get_failure_header("group"),
-        "attempts": letter.history.attempts,
-        "cause": letter.get_failure_header("cause"),
+        "partition": dead_letter.partition,
+        "offset": dead_letter.record.offset,
+        "timestamp": dead_letter.record.timestamp,
+        "topic": dead_letter.history.topic,
+        "group": dead_letter.get_failure_header("group"),
+        "attempts": dead_letter.history.attempts,
+        "cause": dead_letter.get_failure_header("cause"),
     }
 
 
-def _ago(timestamp_ms: int) -> str:
-    return f"{format_duration(max(0, round(time.time() - timestamp_ms / 1_000)))} ago"
+def _format_age(timestamp_ms: int) -> str:
+    """Format a time as its age, such as `5 s ago`."""
+    age_s = max(0, round(time.time() - timestamp_ms / 1_000))
+    return f"{format_duration(age_s)} ago"
 
 
 @app.command("show")
-def show_letter(
+def show_dead_letter(
     name: Name,
-    place: Annotated[str | None, typer.Argument(metavar="PARTITION:OFFSET", help="Default: the newest.")] = None,
+    position: Annotated[str | None, typer.Argument(metavar="PARTITION:OFFSET", help="Default: the newest.")] = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show one dead letter: why it failed, where it came from, and the record itself."""
     from redbroker.operations.records.schema_values import SchemaValues
 
-    chosen = [] if place is None else [_place(place)]
-    settings = cluster_settings(storage)
+    chosen_positions = [] if position is None else [_parse_position(position)]
+    settings = load_cluster_settings(storage)
     schemas = SchemaValues(settings)
 
     from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_newest_span, resolve_span
 
-    async def work(cluster: Cluster) -> DeadLetter:
+    async def load_dead_letter(cluster: Cluster) -> DeadLetter:
         topic = await find_topic(cluster, name)
-        span = await resolve_span(cluster, topic, chosen) if chosen else await resolve_newest_span(cluster, topic, 1)
-        found = [letter async for letter in read_dead_letters(cluster, topic, span)]
-        if not found:
-            raise UsageError(f"{name} has no dead letter {place or ''}".rstrip() + f"; see `redbroker dlq list {name}`")
-        letter = max(found, key=lambda letter: letter.record.timestamp)
-        if problem := await schemas.load([letter.record]):
+        if chosen_positions:
+            span = await resolve_span(cluster, topic, chosen_positions)
+        else:
+            span = await resolve_newest_span(cluster, topic, count=1)
+        candidates = [dead_letter async for dead_letter in read_dead_letters(cluster, topic, span)]
+        if not candidates:
+            sentence = f"{name} has no dead letter {position or ''}".rstrip()
+            raise UsageError(f"{sentence}; see `redbroker dlq list {name}`")
+        dead_letter = max(candidates, key=lambda dead_letter: dead_letter.record.timestamp)
+        if problem := await schemas.load([dead_letter.record]):
             warn_of_registry(problem)
-        return letter
+        return dead_letter
 
-    letter = with_cluster(settings, work)
+    dead_letter = run_with_cluster(settings, load_dead_letter)
     if output is Format.TEXT:
-        screen = console()
-        for line in _page(letter, schemas.decode_record(letter.record)):
+        screen = make_console()
+        for line in _format_page(dead_letter, schemas.decode_record(dead_letter.record)):
             screen.print(line)
         return
-    content = {"key": text_or_base64(letter.record.key), "value": text_or_base64(letter.record.value)}
-    content |= decoded_fields(schemas, letter.record)
-    headers = [[name, text_or_base64(value)] for name, value in letter.headers]
-    print_json({**_summary(letter), "traceback": letter.get_failure_header("traceback"), **content, "headers": headers})
+    content = {"key": text_or_base64(dead_letter.record.key), "value": text_or_base64(dead_letter.record.value)}
+    content |= build_decoded_fields(schemas, dead_letter.record)
+    headers = [[name, text_or_base64(value)] for name, value in dead_letter.headers]
+    print_json(
+        {
+            **_summarize(dead_letter),
+            "traceback": dead_letter.get_failure_header("traceback"),
+            **content,
+            "headers": headers,
+        }
+    )
 
 
-def _page(letter: DeadLetter, record: Record) -> Iterator[str]:
-    """The lines of a letter as text. `record`: its record, decoded."""
-    came = letter.history
-    yield f"cause      {letter.get_failure_header('cause')}"
-    group = letter.get_failure_header("group")
-    yield f"failed     {format_time(record.timestamp)}, attempt {came.attempts} of group {group}"
-    yield f"came from  {record_name(came.topic, came.partition, came.offset)}, {format_time(came.timestamp_ms)}"
-    yield f"key        {_text(record.key)}"
-    yield from (f"header     {name}={_text(value)}" for name, value in letter.headers)
-    for part in (_text(record.value), letter.get_failure_header("traceback")):
+def _format_page(dead_letter: DeadLetter, record: Record) -> Iterator[str]:
+    """Yield the lines that show a dead letter to people. `record` is its record, decoded if it has a schema."""
+    history = dead_letter.history
+    yield f"cause      {dead_letter.get_failure_header('cause')}"
+    group = dead_letter.get_failure_header("group")
+    yield f"failed     {format_time(record.timestamp)}, attempt {history.attempts} of group {group}"
+    origin = record_name(history.topic, history.partition, history.offset)
+    yield f"came from  {origin}, {format_time(history.timestamp_ms)}"
+    yield f"key        {_decode_or_null(record.key)}"
+    yield from (f"header     {name}={_decode_or_null(value)}" for name, value in dead_letter.headers)
+    for part in (_decode_or_null(record.value), dead_letter.get_failure_header("traceback")):
         if part:
             yield from ("", *part.split("\n"))
 
 
-def _text(data: bytes | None) -> str:
+def _decode_or_null(data: bytes | None) -> str:
     return "NULL" if data is None else bytes(data).decode(errors="replace")
 
 
-def _place(word: str) -> tuple[int, int]:
-    """Partition and offset of a letter as `list` shows it: `0:17` -> (0, 17)."""
-    found = re.fullmatch(r"(\d{1,9}):(\d{1,18})", word)
-    if not found:
+def _parse_position(word: str) -> tuple[int, int]:
+    """Parse the position of a dead letter as `list` shows it: `0:17` is partition 0, offset 17."""
+    match = re.fullmatch(r"(\d{1,9}):(\d{1,18})", word)
+    if not match:
         raise UsageError(f"{word!r} is not a dead letter: use PARTITION:OFFSET, such as 0:17")
-    return int(found[1]), int(found[2])
+    return int(match[1]), int(match[2])
 
 
-def _content(file: Path) -> bytes:
-    """The bytes of a file without the byte order mark, and without the line end at its end, that editors add."""
+def _read_value(file: Path) -> bytes:
+    """Read a corrected value from a file, or from standard input for `-`. Raises `UsageError` if it is too large.
+
+    This removes what editors add: the byte order mark, and one line end at the end.
+    """
     with nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as source:
         content = source.read(VALUE_BYTES_MAX + 1)
     if len(content) > VALUE_BYTES_MAX:
@@ -204,11 +230,13 @@ def _content(file: Path) -> bytes:
 @app.command()
 def resend(
     name: Name,
-    places: Annotated[
+    positions: Annotated[
         list[str] | None,
-        typer.Argument(metavar="PARTITION:OFFSET", help="The letters to send, even if they were sent before."),
+        typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to send, even if they were sent before."),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", "-a", help="All letters that were not sent before.")] = False,
+    resend_all: Annotated[
+        bool, typer.Option("--all", "-a", help="All dead letters that were not sent before.")
+    ] = False,
     value: Annotated[
         Path | None,
         typer.Option(
@@ -217,7 +245,7 @@ def resend(
             exists=True,
             dir_okay=False,
             allow_dash=True,
-            help="Send one letter with the corrected value in this file; - is standard input.",
+            help="Send one dead letter with the corrected value in this file; - is standard input.",
         ),
     ] = None,
     storage: StorageOption = None,
@@ -230,48 +258,55 @@ def resend(
     The records get a new timestamp, and their key selects the partition.
     Every group that reads the topic receives them, not only the one that failed.
     The dead-letter topic keeps them, marked as resent.
-    Ctrl-C stops after the letters that are being sent. If the process is killed,
-    the next --all may send up to 100 letters twice.
+    Ctrl-C stops after the dead letters that are being sent. If the process is killed,
+    the next --all may send up to 100 dead letters twice.
     """
-    chosen = {_place(place) for place in places or ()}
-    if every == bool(chosen):
-        raise UsageError("name letters as PARTITION:OFFSET, or choose all with --all")
-    if value is not None and len(chosen) != 1:
-        raise UsageError("--value corrects one letter: name it as PARTITION:OFFSET")
-    corrected = None if value is None else _content(value)
+    chosen_positions = {_parse_position(position) for position in positions or ()}
+    if resend_all == bool(chosen_positions):
+        raise UsageError("name dead letters as PARTITION:OFFSET, or choose all with --all")
+    if value is not None and len(chosen_positions) != 1:
+        raise UsageError("--value corrects one dead letter: name it as PARTITION:OFFSET")
+    corrected = None if value is None else _read_value(value)
     if corrected == b"":
         print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
-    settings = cluster_settings(storage)
+    settings = load_cluster_settings(storage)
 
     from redbroker.operations.dead_letters.letters import count_dead_letters
 
-    async def plan(cluster: Cluster) -> int:
-        return len(chosen) or (await count_dead_letters(cluster, await find_topic(cluster, name)))[0]
+    async def count_selected(cluster: Cluster) -> int:
+        if chosen_positions:
+            return len(chosen_positions)
+        topic = await find_topic(cluster, name)
+        waiting_count, _ = await count_dead_letters(cluster, topic)
+        return waiting_count
 
-    count = with_cluster(settings, plan)
+    count = run_with_cluster(settings, count_selected)
     if not confirm(f"resend {counted(count, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
     from redbroker.operations.dead_letters.resending import Selection, resend
 
-    async def work() -> ResendOutcome:
-        async with sender_for(settings, name) as sender:
-            with progress(f"resend {name}", total=count) as advance:
-                return await resend(
-                    sender, Selection(frozenset(chosen), again=bool(chosen), corrected=corrected), advance
-                )
+    async def resend_selected() -> ResendOutcome:
+        async with open_sender(settings, name) as sender:
+            with show_progress(f"resend {name}", total=count) as advance:
+                selection = Selection(frozenset(chosen_positions), again=bool(chosen_positions), corrected=corrected)
+                return await resend(sender, selection, advance)
 
-    outcome = run(work())
-    sent = outcome.sent
-    left = outcome.skipped
-    missing = outcome.missing
+    _report_outcome(name, run(resend_selected()), output)
+
+
+def _report_outcome(topic_name: str, outcome: ResendOutcome, output: Format) -> None:
+    """Print what was resent. If a dead letter was skipped or is missing, print that, too, and exit with code 1."""
+    missing = [f"{partition}:{offset}" for partition, offset in outcome.missing]
     if output is Format.JSON:
-        print_json({"topic": name, "sent": sent, "left": left, "missing": [f"{at}:{offset}" for at, offset in missing]})
+        print_json({"topic": topic_name, "sent": outcome.sent, "left": outcome.skipped, "missing": missing})
     else:
-        to = ", ".join(f"{number:,} to {topic}" for topic, number in sent.items())
-        print(f"resent {counted(sent.total(), 'record')}{': ' if to else ''}{to}")
-    problems = [f"{counted(number, 'record')} not sent: {reason}" for reason, number in left.items()]
-    problems += [f"{name} has no dead letter {partition}:{offset}" for partition, offset in missing]
+        sentence = f"resent {counted(outcome.sent.total(), 'record')}"
+        if outcome.sent:
+            sentence += ": " + ", ".join(f"{count:,} to {topic}" for topic, count in outcome.sent.items())
+        print(sentence)
+    problems = [f"{counted(count, 'record')} not sent: {reason}" for reason, count in outcome.skipped.items()]
+    problems += [f"{topic_name} has no dead letter {position}" for position in missing]
     for problem in problems:
         report(problem)
     if problems:
@@ -279,15 +314,16 @@ def resend(
 
 
 @asynccontextmanager
-async def sender_for(settings: Settings, name: str) -> AsyncIterator[Sender]:
-    """For the letters of a topic: over Redis, or through the Kafka port."""
+async def open_sender(settings: Settings, name: str) -> AsyncIterator[Sender]:
+    """Connect, and yield a sender for the dead letters of a topic: over Redis, or through the Kafka port."""
     from redbroker.admin.over_redis import OverRedis
     from redbroker.engine.interface import on_redis
     from redbroker.operations.dead_letters.senders import PortSender, RedisSender
 
     if settings.bootstrap_server is None:
-        async with connection_for(settings) as connection:
-            yield RedisSender(connection, await find_topic(OverRedis(on_redis(connection.engine)), name))
+        async with build_connection(settings) as connection:
+            cluster = OverRedis(on_redis(connection.engine))
+            yield RedisSender(connection, await find_topic(cluster, name))
     else:
-        async with port_for(settings) as port:
+        async with open_kafka_port(settings) as port:
             yield PortSender(port, await find_topic(port, name))

@@ -10,9 +10,9 @@ import typer
 
 from redbroker.base import earlier_names
 from redbroker.base.errors import UsageError
-from redbroker.cli.output import console, print_json
-from redbroker.cli.running import run, settings_for
-from redbroker.cli.shared import Format, FormatOption, StorageOption, over_redis
+from redbroker.cli.output import make_console, print_json
+from redbroker.cli.running import load_redis_settings, run
+from redbroker.cli.shared import Format, FormatOption, StorageOption, run_over_redis
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def command(
 
     Exit code 0: no risk found. 3: records can be lost. 1: the check failed.
     """
-    settings = settings_for(storage)
+    settings = load_redis_settings(storage)
     if redis_acl is not None:
         _print_acl(settings, redis_acl)
         return
@@ -54,41 +54,50 @@ def command(
     from redbroker.operations.doctor.findings import examine
     from redbroker.operations.doctor.interpreter import describe_interpreter
 
-    own = check_settings(settings)  # before Redis is asked: a wrong listener is an error
+    settings_findings = check_settings(settings)  # before Redis is asked: a wrong listener is an error
     if forget_worker is not None:
-        _forget(settings, forget_worker)
-    facts, found = run(examine(settings))
+        _forget_worker(settings, forget_worker)
+    facts, storage_findings = run(examine(settings))
     facts["python"] = describe_interpreter()
-    findings = sorted([*found, *own], key=lambda finding: finding.level != "risk")
+    findings = sorted([*storage_findings, *settings_findings], key=lambda finding: finding.level != "risk")
     risks = [finding for finding in findings if finding.level == "risk"]
     if output is Format.JSON:
-        shown = [{name: getattr(finding, field) for name, field in FIELDS.items()} for finding in findings]
-        advice = [each for each in shown if each["level"] == "advice"]
-        print_json({**facts, "findings": [each for each in shown if each not in advice], "advice": advice})
+        rows = [_build_json_row(finding) for finding in findings]
+        advice = [row for row in rows if row["level"] == "advice"]
+        risks_and_notes = [row for row in rows if row["level"] != "advice"]
+        print_json({**facts, "findings": risks_and_notes, "advice": advice})
     else:
-        _print(facts, findings, strict=strict)
+        _print_report(facts, findings, strict=strict)
     if risks or (strict and any(finding.level == "note" for finding in findings)):
-        raise typer.Exit(AT_RISK)
+        raise typer.Exit(EXIT_AT_RISK)
 
 
-def _forget(settings: Settings, address: str) -> None:
-    async def work(cluster: OverRedis) -> None:
+def _build_json_row(finding: Finding) -> dict[str, object]:
+    """Return a finding as a JSON object, also with the keys of earlier versions."""
+    return {key: getattr(finding, attribute) for key, attribute in ATTRIBUTE_BY_JSON_KEY.items()}
+
+
+def _forget_worker(settings: Settings, address: str) -> None:
+    """Remove a worker from the list of missing ones. Raises `UsageError` if it is not in that list."""
+
+    async def forget(cluster: OverRedis) -> None:
         if not await cluster.forget_worker(address):
             missing = ", ".join(await cluster.engine.workers.missing())
             fix = f"; fix: use one of {missing}" if missing else ", and neither is any other"
             raise UsageError(f"the worker {address} is not missing{fix}")
 
-    over_redis(settings, work)
+    run_over_redis(settings, forget)
 
 
 def _print_acl(settings: Settings, user: RedisUser) -> None:
+    """Print the ACL SETUSER command that gives a Redis user the permissions of a worker, an app or a voter."""
     from redbroker.engine.redis.permissions import acl_rules, voter_rules
 
-    worker = user is RedisUser.WORKER
-    name = settings.storage_username or ("redbroker" if worker else f"redbroker-{user}")
-    rules = voter_rules() if user is RedisUser.VOTER else acl_rules(settings.key_prefix, worker=worker)
+    is_worker = user is RedisUser.WORKER
+    name = settings.storage_username or ("redbroker" if is_worker else f"redbroker-{user}")
+    rules = voter_rules() if user is RedisUser.VOTER else acl_rules(settings.key_prefix, worker=is_worker)
     print(f"ACL SETUSER {name} {rules}")
-    if settings.storage_username and not worker:
+    if settings.storage_username and not is_worker:
         print(
             f"note: {name} (storage_username) gets the permissions of {user}s only, so workers cannot use it;"
             " fix: for another user, set REDBROKER_STORAGE_USERNAME",
@@ -96,41 +105,56 @@ def _print_acl(settings: Settings, user: RedisUser) -> None:
         )
 
 
-AT_RISK = 3
-FIELDS = {**{name: name for name in ("level", "server", "sentence", "loses", "fix")}, **earlier_names.FINDINGS}
+EXIT_AT_RISK = 3
+ATTRIBUTE_BY_JSON_KEY = {
+    **{name: name for name in ("level", "server", "sentence", "loses", "fix")},
+    **earlier_names.FINDINGS,
+}
 
 
-def _print(facts: StorageFacts, findings: list[Finding], *, strict: bool) -> None:
+def _print_report(facts: StorageFacts, findings: list[Finding], *, strict: bool) -> None:
+    """Print the facts, the findings with their fixes, and a verdict. With `strict`, notes count as failures."""
     from rich.text import Text
 
-    from redbroker.engine.metadata.durability import KNOWN_FROM
     from redbroker.operations.doctor.findings import group_alike_findings
 
-    screen = console()
-    lines = dict(facts)
-    if source := facts.get("replicas_known_from"):
-        lines["replicas"] = f"{facts['replicas']} ({KNOWN_FROM[source]})"
-        del lines["replicas_known_from"]
-    for name, value in lines.items():
-        if isinstance(value, dict):
-            value = [f"{each} {number}" for each, number in value.items()]
-        shown = ", ".join(value) or "none" if isinstance(value, list) else str(value)
-        screen.print(f"{name.replace('_', ' '):<20} {shown}")
+    screen = make_console()
+    for line in _format_facts(facts):
+        screen.print(line)
     screen.print()
-    distinct = group_alike_findings(findings)
-    for each, servers in distinct:
-        mark = ("✗ risk", "red") if each.level == "risk" else (f"· {each.level}", "yellow")
-        screen.print(Text.assemble(mark, f"  {', '.join(servers)}: {each.sentence}"))
-        screen.print(f"        {each.loses}")
-        if each.fix:
-            screen.print(Text.assemble("        fix: ", (each.fix, "bold")))
-    if any(each.fix.startswith("CONFIG SET") for each, _ in distinct):
+    grouped_findings = group_alike_findings(findings)
+    for finding, servers in grouped_findings:
+        mark = ("✗ risk", "red") if finding.level == "risk" else (f"· {finding.level}", "yellow")
+        screen.print(Text.assemble(mark, f"  {', '.join(servers)}: {finding.sentence}"))
+        screen.print(f"        {finding.loses}")
+        if finding.fix:
+            screen.print(Text.assemble("        fix: ", (finding.fix, "bold")))
+    if any(finding.fix.startswith("CONFIG SET") for finding, _ in grouped_findings):
         screen.print("CONFIG SET lasts until the server restarts; CONFIG REWRITE keeps it.")
-    risks = sum(each.level == "risk" for each, _ in distinct)
-    notes = sum(each.level == "note" for each, _ in distinct)
-    if risks:
-        screen.print(counted(risks, "risk"), style="red")
-    elif strict and notes:
-        screen.print(f"no risk found, but {counted(notes, 'note')}, which --strict does not accept", style="red")
+    levels = [finding.level for finding, _ in grouped_findings]
+    risk_count = levels.count("risk")
+    note_count = levels.count("note")
+    if risk_count:
+        screen.print(counted(risk_count, "risk"), style="red")
+    elif strict and note_count:
+        screen.print(f"no risk found, but {counted(note_count, 'note')}, which --strict does not accept", style="red")
     else:
         screen.print("✓ no risk found", style="green")
+
+
+def _format_facts(facts: StorageFacts) -> list[str]:
+    """Return a line for each fact about the storage, with its name and its value."""
+    from redbroker.engine.metadata.durability import KNOWN_FROM
+
+    values = dict(facts)
+    if source := facts.get("replicas_known_from"):
+        values["replicas"] = f"{facts['replicas']} ({KNOWN_FROM[source]})"
+        del values["replicas_known_from"]
+    lines = []
+    for name, value in values.items():
+        if isinstance(value, dict):
+            value = [f"{key} {count}" for key, count in value.items()]
+        if isinstance(value, list):
+            value = ", ".join(value) or "none"
+        lines.append(f"{name.replace('_', ' '):<20} {value}")
+    return lines

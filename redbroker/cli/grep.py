@@ -25,37 +25,46 @@ CHARS_MIN = 10_000
 
 
 class Grep:
-    """Whether the value, the key or a header of a record matches a regular expression."""
+    """A filter for records whose value, key or a header value matches a regular expression.
+
+    Creating it starts a timer of the process, which raises `UsageError` in a search that is too slow.
+    """
 
     def __init__(self, expression: str) -> None:
         try:
             self._search = re.compile(expression).search
-        except re.error as fault:
-            raise UsageError(f"--grep takes a regular expression, not {expression!r}: {fault}") from None
-        self._searching = False
-        self._chars = 0
-        self._slow = 0
-        signal.signal(signal.SIGVTALRM, self._check)
+        except re.error as error:
+            raise UsageError(f"--grep takes a regular expression, not {expression!r}: {error}") from None
+        self._is_searching = False
+        self._searched_chars = 0
+        self._slow_ticks = 0
+        signal.signal(signal.SIGVTALRM, self._check_speed)
         signal.setitimer(signal.ITIMER_VIRTUAL, TICK_S, TICK_S)
 
     def __call__(self, record: Record) -> bool:
         for data in (record.value, record.key, *(value for _, value in record.headers)):
             if data is not None:
-                text = bytes(data).decode(errors="replace")
-                self._searching = True
-                found = self._search(text)
-                self._searching = False
-                self._chars += len(text)
-                if found:
+                string = bytes(data).decode(errors="replace")
+                self._is_searching = True
+                match = self._search(string)
+                self._is_searching = False
+                self._searched_chars += len(string)
+                if match:
                     return True
         return False
 
-    def _check(self, *_: object) -> None:
-        """Raise `UsageError` if nearly all time is spent in searches of little text."""
-        self._slow = self._slow + 1 if self._searching and self._chars < CHARS_MIN else 0
-        self._chars = 0
-        if self._slow >= TICKS_MAX:
-            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+    def _check_speed(self, *_: object) -> None:
+        """Handle a tick of the timer. Raise `UsageError` after `TICKS_MAX` slow ticks in a row.
+
+        A tick is slow if it interrupts a search, and fewer than `CHARS_MIN` characters were searched since the last.
+        """
+        if self._is_searching and self._searched_chars < CHARS_MIN:
+            self._slow_ticks += 1
+        else:
+            self._slow_ticks = 0
+        self._searched_chars = 0
+        if self._slow_ticks >= TICKS_MAX:
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)  # stops the timer
             raise UsageError(
                 "--grep is too slow with this regular expression; fix: use no repetition inside another one, as in"
                 " (a+)+, which is a+"

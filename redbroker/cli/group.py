@@ -10,9 +10,9 @@ import typer
 from redbroker.admin.positions import Position
 from redbroker.base.errors import UsageError, did_you_mean
 from redbroker.base.logs import printable
-from redbroker.cli.completion import group_names, topic_names
-from redbroker.cli.output import print_page, print_result, show
-from redbroker.cli.running import cluster_settings
+from redbroker.cli.completion import complete_groups, complete_topics
+from redbroker.cli.output import print_page, print_result, print_rows
+from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     EveryOption,
@@ -21,11 +21,11 @@ from redbroker.cli.shared import (
     StorageOption,
     WatchOption,
     YesOption,
+    add_storage_name,
     confirm,
-    in_storage,
-    note,
-    warn_of,
-    with_cluster,
+    print_note,
+    run_with_cluster,
+    warn_of_effects,
 )
 from redbroker.operations.names import check_unquoted
 from redbroker.operations.wording import counted
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Show, move and delete consumer groups.")
 
-Name = Annotated[str, typer.Argument(metavar="GROUP", autocompletion=group_names)]
-STATE_STAYS = (
+Name = Annotated[str, typer.Argument(metavar="GROUP", autocompletion=complete_groups)]
+KAFKA_STREAMS_NOTE = (
     "the internal topics of Kafka Streams stay as they are, so records that are read again count twice;"
     " kafka-streams-application-reset.sh also deletes the state"
 )
@@ -52,17 +52,18 @@ def list_groups(
 ) -> None:
     """List the groups."""
 
-    async def work(cluster: Cluster) -> list[dict[str, Any]]:
-        wanted = " ".join(state).lower().replace(",", " ").split()
+    async def load_rows(cluster: Cluster) -> list[dict[str, Any]]:
+        states = " ".join(state).lower().replace(",", " ").split()  # also --state Stable,Empty
+        groups = sorted(await cluster.groups())
         return [
-            {"group": each.name, "type": each.type, "protocol": each.protocol_type or None, "state": each.state}
-            for each in sorted(await cluster.groups())
-            if not wanted or each.state.lower() in wanted
+            {"group": group.name, "type": group.type, "protocol": group.protocol_type or None, "state": group.state}
+            for group in groups
+            if not states or group.state.lower() in states
         ]
 
-    settings = cluster_settings(storage)
-    nothing = f"no groups in state {' or '.join(state)}" if state else "no groups yet: a consumer creates its group"
-    show(with_cluster(settings, work), output, nothing=in_storage(nothing, settings))
+    settings = load_cluster_settings(storage)
+    if_empty = f"no groups in state {' or '.join(state)}" if state else "no groups yet: a consumer creates its group"
+    print_rows(run_with_cluster(settings, load_rows), output, if_empty=add_storage_name(if_empty, settings))
 
 
 @app.command()
@@ -77,13 +78,13 @@ def describe(
     from redbroker.admin.groups import snapshot
     from redbroker.cli.group_view import render, watch_group
 
-    async def work(cluster: Cluster) -> None:
+    async def print_group(cluster: Cluster) -> None:
         if watch:
             await watch_group(cluster, name, every_s, output)
         else:
             print_page(output, await snapshot(cluster, name), render)
 
-    with_cluster(cluster_settings(storage), work)
+    run_with_cluster(load_cluster_settings(storage), print_group)
 
 
 @app.command()
@@ -101,7 +102,7 @@ def seek(
             "--topic",
             "-t",
             metavar="TOPIC[:P]",
-            autocompletion=topic_names,
+            autocompletion=complete_topics,
             help="Default: every partition with a committed offset, without retry topics and internal topics.",
         ),
     ] = [],  # noqa: B006  typer copies it
@@ -115,45 +116,49 @@ def seek(
 
     if (to is None) == (by is None):
         raise UsageError("choose the new offsets with --to WHERE or --by N")
-    position = Position("shift", by or 0) if to is None else Position.parse(to)
-    words = f"by {by:+,}" if to is None else f"to {to}"
-    settings = cluster_settings(storage)
+    if to is None:
+        position = Position("shift", by or 0)
+        destination = f"by {by:+,}"
+    else:
+        position = Position.parse(to)
+        destination = f"to {to}"
+    empties_backlog = position.kind == "end"
+    settings = load_cluster_settings(storage)
 
-    async def plan(cluster: Cluster) -> list[groups.Move]:
+    async def plan_moves(cluster: Cluster) -> list[groups.Move]:
         await groups.require_no_streams(cluster, name, f"streams reset {name} --to {to or 'start'}")
-        partitions, left_out = await groups.select_partitions(cluster, name, topic)
-        if left_out:
-            print(f"retry topics are not moved: {', '.join(left_out)}", file=sys.stderr)
+        partitions, retry_topics = await groups.select_partitions(cluster, name, topic)
+        if retry_topics:
+            print(f"retry topics are not moved: {', '.join(retry_topics)}", file=sys.stderr)
         if await groups.load_internal_topics(cluster, name):
-            note(STATE_STAYS)
-        note(position.future_warning)
-        rows = await groups.plan_seek(cluster, name, position, partitions)
-        offsets = groups.get_target_offsets(rows)
-        await warn_of(cluster, "seek", name, offsets, emptied=offsets if position.kind == "end" else ())
-        if name not in (known := [each.name for each in await cluster.groups()]):
-            note(f"this creates the group {printable(name)}{did_you_mean(name, known)}")
-        return rows
+            print_note(KAFKA_STREAMS_NOTE)
+        print_note(position.future_warning)
+        moves = await groups.plan_seek(cluster, name, position, partitions)
+        offsets = groups.get_target_offsets(moves)
+        await warn_of_effects(cluster, "seek", name, offsets, emptied=offsets if empties_backlog else ())
+        existing_names = [group.name for group in await cluster.groups()]
+        if name not in existing_names:
+            print_note(f"this creates the group {printable(name)}{did_you_mean(name, existing_names)}")
+        return moves
 
-    rows = with_cluster(settings, plan)
-    if all(row["from"] is None for row in rows):  # a new group
+    moves = run_with_cluster(settings, plan_moves)
+    if all(move["from"] is None for move in moves):  # a new group
         check_unquoted(name, "group seek")
     if output is Format.TEXT:
-        show(rows, output)
-    sentence = f"move {counted(len(rows), 'partition')} of group {name} {words}"
+        print_rows(moves, output)
+    sentence = f"move {counted(len(moves), 'partition')} of group {name} {destination}"
     if output is Format.JSON and dry_run:
-        show(rows, output)
+        print_rows(moves, output)
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
-    with_cluster(
-        settings, lambda cluster: groups.apply_plan(cluster, name, rows, remove_delayed=position.kind == "end")
-    )
-    print_result(output, f"moved {counted(len(rows), 'partition')} of {printable(name)}", rows)
+    run_with_cluster(settings, lambda cluster: groups.apply_plan(cluster, name, moves, remove_delayed=empties_backlog))
+    print_result(output, f"moved {counted(len(moves), 'partition')} of {printable(name)}", moves)
 
 
 @app.command()
 def delete(
-    groups: Annotated[list[str], typer.Argument(metavar="GROUP", autocompletion=group_names)],
+    groups: Annotated[list[str], typer.Argument(metavar="GROUP", autocompletion=complete_groups)],
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
@@ -162,22 +167,28 @@ def delete(
     """Delete groups with their committed offsets. Stop their members first."""
     from redbroker.admin.groups import delete_groups, load_internal_topics, load_offsets, require_deletable
 
-    settings = cluster_settings(storage)
+    settings = load_cluster_settings(storage)
 
-    async def look(cluster: Cluster) -> int:
+    async def check_groups(cluster: Cluster) -> int:
+        """Raise if a group cannot be deleted, and warn of the effects. Return the number of committed offsets."""
         for name in groups:
             await require_deletable(cluster, name)
-        offsets = sum([len(await load_offsets(cluster, name)) for name in groups])
-        if any([await load_internal_topics(cluster, name) for name in groups]):
-            note(STATE_STAYS)
+        offset_count = 0
         for name in groups:
-            await warn_of(cluster, "delete group", name)
-        return offsets
+            offset_count += len(await load_offsets(cluster, name))
+        internal_topics = []
+        for name in groups:
+            internal_topics += await load_internal_topics(cluster, name)
+        if internal_topics:
+            print_note(KAFKA_STREAMS_NOTE)
+        for name in groups:
+            await warn_of_effects(cluster, "delete group", name)
+        return offset_count
 
-    offsets = with_cluster(settings, look)
-    sentence = f"delete {', '.join(groups)} with {counted(offsets, 'committed offset')}"
+    offset_count = run_with_cluster(settings, check_groups)
+    sentence = f"delete {', '.join(groups)} with {counted(offset_count, 'committed offset')}"
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
 
-    with_cluster(settings, lambda cluster: delete_groups(cluster, groups))
+    run_with_cluster(settings, lambda cluster: delete_groups(cluster, groups))
     print_result(output, f"deleted {', '.join(map(printable, groups))}", [{"deleted": name} for name in groups])

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import snapshot
-from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot
-from redbroker.cli.output import select_columns, table, watch
+from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
+from redbroker.cli.output import build_table, select_columns, watch
 from redbroker.cli.shared import Format
 from redbroker.operations.wording import counted, format_duration, format_ranges
 
@@ -21,84 +21,96 @@ if TYPE_CHECKING:
 CHANGES_SHOWN = 8
 
 
-# --- for people ---------------------------------------------------------------------------------------------------
-
-
-def headline(seen: GroupSnapshot) -> str:
-    """One line about the whole group."""
-    members = seen["members"]
-    parts = [
-        f"{seen['group']}  {seen['state']}",
-        f"{seen['type']}" + (f", {seen['protocol']}" if seen["protocol"] else ""),
-        *([f"{'generation' if seen['type'] == 'classic' else 'epoch'} {seen['epoch']}"] if seen["epoch"] else []),
-        f"{counted(len(members), 'member')} on {counted(len({each['host'] for each in members}), 'host')}"
-        if members
-        else "no members",
-        f"lag {counted(seen['lag'], 'record')}, {format_duration(seen['lag_s'])}",
-        *([f"coordinator {seen['coordinator']}"] if seen["coordinator"] else []),
-    ]
+def format_headline(group: GroupSnapshot) -> str:
+    """Return one line about the whole group: its state, protocol, members, lag and coordinator."""
+    parts = [group["group"], group["state"]]
+    if group["protocol"]:
+        parts.append(f"{group['type']}, {group['protocol']}")
+    else:
+        parts.append(group["type"])
+    if group["epoch"]:
+        epoch_name = "generation" if group["type"] == "classic" else "epoch"
+        parts.append(f"{epoch_name} {group['epoch']}")
+    if members := group["members"]:
+        hosts = {member["host"] for member in members}
+        parts.append(f"{counted(len(members), 'member')} on {counted(len(hosts), 'host')}")
+    else:
+        parts.append("no members")
+    parts.append(f"lag {counted(group['lag'], 'record')}, {format_duration(group['lag_s'])}")
+    if group["coordinator"]:
+        parts.append(f"coordinator {group['coordinator']}")
     return "  ".join(parts)
 
 
-def render(seen: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
-    """A snapshot as text: partitions, members without partitions, and recent changes."""
+def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
+    """Return the page of a group: a headline, partitions and members, and the recent changes in `history`."""
     from rich.console import Group as Lines
 
-    return Lines(headline(seen), *details(seen), *(["", *history] if history else []))
+    lines: list[RenderableType] = [format_headline(group), *render_details(group)]
+    if history:
+        lines += ["", *history]
+    return Lines(*lines)
 
 
-def details(seen: GroupSnapshot) -> list[RenderableType]:
-    """The partitions, and the members if they are not in the same table."""
-    shared = seen["type"] == "share"
-    more = BACKLOG_KEYS if shared else ("member", "host")
-    columns = ("topic", "partition", "committed", "end", "lag", "lag_s", *more)
-    rows = [select_columns(row, columns) for row in seen["partitions"]]
-    readers = [
-        {
-            "member": each["member"],
-            "client": each["client"],
-            "host": each["host"],
-            "running": each["running"],
-            "reads": by_topic(each["assigned"]),
-        }
-        for each in seen["members"]
-        if shared and each["partitions"]
-    ]
-    others = [
-        f"standby  {each['member']}  {each['host']}  {by_topic(each['standby'])}"
-        if each.get("standby")
-        else f"idle  {each['member']}  {each['host']}"
-        for each in seen["members"]
-        if each.get("standby") or not each["partitions"]
-    ]
-    shown = table(rows) if rows else "no assigned partitions and no committed offsets"
-    sentence = seen.get("problem")
-    problem = [sentence] if sentence else []
-    return [*problem, shown, *(["", table(readers)] if readers else []), *others]
+def render_details(group: GroupSnapshot) -> list[RenderableType]:
+    """Return the group's problem, if any, the table of its partitions, and the members that this table lacks.
+
+    A share group gets a second table for its members, because several can read one partition.
+    """
+    is_share_group = group["type"] == "share"
+    lines: list[RenderableType] = []
+    if problem := group.get("problem"):
+        lines.append(problem)
+    extra_columns = BACKLOG_KEYS if is_share_group else ("member", "host")
+    columns = ("topic", "partition", "committed", "end", "lag", "lag_s", *extra_columns)
+    partition_rows = [select_columns(row, columns) for row in group["partitions"]]
+    lines.append(build_table(partition_rows) if partition_rows else "no assigned partitions and no committed offsets")
+    if is_share_group:
+        member_rows = [_build_share_member_row(member) for member in group["members"] if member["partitions"]]
+        if member_rows:
+            lines += ["", build_table(member_rows)]
+    for member in group["members"]:
+        if member.get("standby"):
+            lines.append(f"standby  {member['member']}  {member['host']}  {format_partitions(member['standby'])}")
+        elif not member["partitions"]:
+            lines.append(f"idle  {member['member']}  {member['host']}")
+    return lines
 
 
-def by_topic(partitions: Mapping[str, Sequence[int]]) -> str:
-    """Partitions as text, such as `orders 0–2; payments 1`."""
-    return "; ".join(f"{topic} {format_ranges(numbers)}" for topic, numbers in partitions.items())
+def _build_share_member_row(member: MemberRow) -> dict[str, object]:
+    row = select_columns(member, ("member", "client", "host", "running"))
+    row["reads"] = format_partitions(member["assigned"])
+    return row
 
 
-def changes(before: GroupSnapshot | None, now: GroupSnapshot) -> list[str]:
-    """The differences between two snapshots, one phrase each."""
+def format_partitions(partitions_by_topic: Mapping[str, Sequence[int]]) -> str:
+    """Format partitions by their topic, such as `orders 0–2; payments 1`."""
+    return "; ".join(f"{topic} {format_ranges(partitions)}" for topic, partitions in partitions_by_topic.items())
+
+
+def describe_changes(before: GroupSnapshot | None, now: GroupSnapshot) -> list[str]:
+    """Return a phrase for each difference between two snapshots of a group. Without `before`, there is none."""
     if before is None:
         return []
-    found = []
-    were, are = ({each["member"]: each for each in seen["members"]} for seen in (before, now))
-    found += [f"{name} joined from {are[name]['host']}" for name in are if name not in were]
-    found += [f"{name} left" for name in were if name not in are]
+    old_members = {member["member"]: member for member in before["members"]}
+    new_members = {member["member"]: member for member in now["members"]}
+    phrases = [
+        f"{name} joined from {member['host']}" for name, member in new_members.items() if name not in old_members
+    ]
+    phrases += [f"{name} left" for name in old_members if name not in new_members]
     if before["coordinator"] != now["coordinator"]:
-        found.append(f"coordinator {before['coordinator']} -> {now['coordinator']}")
+        phrases.append(f"coordinator {before['coordinator']} -> {now['coordinator']}")
     if (before["state"], before["epoch"]) != (now["state"], now["epoch"]):
-        found.append(f"{before['state']} {before['epoch']} -> {now['state']} {now['epoch']}")
-    owned = [{(row["topic"], row["partition"]): row["member"] for row in seen["partitions"]} for seen in (before, now)]
-    moved = sum(1 for key, member in owned[1].items() if member and owned[0].get(key) not in (None, member))
-    if moved:
-        found.append(f"{counted(moved, 'partition')} moved")
-    return found
+        phrases.append(f"{before['state']} {before['epoch']} -> {now['state']} {now['epoch']}")
+    old_owners = {(row["topic"], row["partition"]): row["member"] for row in before["partitions"]}
+    moved_count = 0
+    for row in now["partitions"]:
+        old_owner = old_owners.get((row["topic"], row["partition"]))
+        if row["member"] and old_owner is not None and old_owner != row["member"]:
+            moved_count += 1
+    if moved_count:
+        phrases.append(f"{counted(moved_count, 'partition')} moved")
+    return phrases
 
 
 async def watch_group(cluster: Cluster, name: str, every_s: float, output: Format) -> None:
@@ -106,12 +118,12 @@ async def watch_group(cluster: Cluster, name: str, every_s: float, output: Forma
     before: GroupSnapshot | None = None
     history: list[str] = []
 
-    async def read() -> GroupSnapshot:
+    async def load_and_note_changes() -> GroupSnapshot:
         nonlocal before
-        seen = await snapshot(cluster, name)
-        history.extend(f"{time.strftime('%H:%M:%S')}  {each}" for each in changes(before, seen))
+        group = await snapshot(cluster, name)
+        history.extend(f"{time.strftime('%H:%M:%S')}  {change}" for change in describe_changes(before, group))
         del history[:-CHANGES_SHOWN]
-        before = seen
-        return seen
+        before = group
+        return group
 
-    await watch(read, lambda seen: render(seen, history), every_s, output)
+    await watch(load_and_note_changes, lambda group: render(group, history), every_s, output)

@@ -8,10 +8,10 @@ import sys
 from redbroker.base.errors import UsageError
 
 DASH = "[\u2010-\u2015\u2212]"
-PASTED = re.compile(f"^{DASH}|(?:^|=)[\u2018-\u201f\u00ab]|[\u00a0\u2007\u200b\u202f\ufeff]")
+PASTED_CHARACTER = re.compile(f"^{DASH}|(?:^|=)[\u2018-\u201f\u00ab]|[\u00a0\u2007\u200b\u202f\ufeff]")
 """Dashes and quotes of word processors where the shell needs others, and spaces that separate no words."""
 
-INSTEAD = {
+REPLACEMENTS = {
     **dict.fromkeys(
         ("--user", "--password-file", "--mechanism", "--ca-file", "--cert-file", "--key-file"),
         "no flag; or for a login, the same option before the command",
@@ -50,20 +50,29 @@ INSTEAD = {
 }
 
 
-def advice(failure: BaseException | None) -> str | None:
-    """What to type instead of the unknown flag or command in this error of typer."""
-    unknown = re.match(r"No such (?:option|command):? '?([\w-]+)", str(failure))
-    instead = INSTEAD.get(unknown[1]) if unknown else None
-    return f"instead of {unknown[1]}, use {instead}" if unknown and instead else None
+def suggest_replacement(failure: BaseException | None) -> str | None:
+    """Return what to type instead of the unknown flag or command in this error of typer, or None if we do not know."""
+    match = re.match(r"No such (?:option|command):? '?([\w-]+)", str(failure))
+    if match is None:
+        return None
+    unknown_word = match[1]
+    if unknown_word not in REPLACEMENTS:
+        return None
+    return f"instead of {unknown_word}, use {REPLACEMENTS[unknown_word]}"
 
 
 def check_pasted(words: list[str]) -> None:
-    """Raise `UsageError` for `–partitions`, which would be the name of a topic. Warn of others: they may be meant."""
-    for before, word in zip(["", *words], words, strict=False):
-        if found := PASTED.search(word):
-            where = f"the command has the character U+{ord(found[0][-1]):04X} {found[0][-1]!r}"
-            sentence = f"{where} of a word processor or web page; fix: type -, ' or a space instead"
-            if re.match(f"{DASH}+-?[a-z]", word) and not before.startswith("-"):
+    """Report the first dash, quote or space of a word processor in a command line.
+
+    Raises `UsageError` for a flag such as `–partitions`, which would be taken as the name of a topic. Other such
+    characters get only a warning, because they may be meant.
+    """
+    for previous_word, word in zip(["", *words], words, strict=False):
+        if match := PASTED_CHARACTER.search(word):
+            character = match[0][-1]
+            finding = f"the command has the character U+{ord(character):04X} {character!r}"
+            sentence = f"{finding} of a word processor or web page; fix: type -, ' or a space instead"
+            if re.match(f"{DASH}+-?[a-z]", word) and not previous_word.startswith("-"):
                 raise UsageError(sentence)
             print(f"warning: {sentence}, unless it is meant.", file=sys.stderr)
             return

@@ -4,51 +4,55 @@ from __future__ import annotations
 
 import codecs
 
-from redbroker.cli.json_records import elements_of
+from redbroker.cli.json_records import split_array
 
-BYTES_MAX = 64 << 20
+OBJECT_BYTES_MAX = 64 << 20
 """The longest pretty-printed object: larger than a record."""
 
 
-class Documents:
-    """Joins and splits lines of JSON, so that each text has one object.
+class JsonSplitter:
+    """Joins and splits lines of JSON, so that each result is one object.
 
-    `first` is the number of the line where an open object begins; 0 if none is open.
+    `open_line_number` is the line where an unfinished, pretty-printed object begins, or None if there is none.
     """
 
     def __init__(self) -> None:
-        self.first = 0
+        self.open_line_number: int | None = None
         self._lines: list[bytes] = []
         self._indent = 0
         self._nbytes = 0
 
-    def of(self, line: bytes, number: int) -> list[bytes]:
-        """Return the objects that end in this line. Raises ValueError."""
-        text = line.strip().removeprefix(codecs.BOM_UTF8)
-        if self.first or text == b"{":
-            return self._joined(text, len(line) - len(line.lstrip()), number)
-        if text in (b"", b"[", b"]"):  # the elements of an array are in the lines between
+    def feed(self, line: bytes, line_number: int) -> list[bytes]:
+        """Take the next line, and return the objects that end in it. Raises ValueError for wrong input."""
+        stripped = line.strip().removeprefix(codecs.BOM_UTF8)
+        if self.open_line_number or stripped == b"{":
+            indent = len(line) - len(line.lstrip())
+            return self._add_to_open_object(stripped, indent, line_number)
+        if stripped in (b"", b"[", b"]"):  # the elements of an array are in the lines between
             return []
-        text = text.removesuffix(b",")
-        return elements_of(text) if text.startswith(b"[") else [text]
+        stripped = stripped.removesuffix(b",")
+        return split_array(stripped) if stripped.startswith(b"[") else [stripped]
 
-    def _joined(self, text: bytes, indent: int, number: int) -> list[bytes]:
-        """The object, if this is its last line: it has the same indent as the first one."""
-        if not self.first:
-            self.first = number
+    def _add_to_open_object(self, stripped: bytes, indent: int, line_number: int) -> list[bytes]:
+        """Collect a line of a pretty-printed object. Return a list with the object if it is complete, else [].
+
+        The last line is a `}` with the same indent as the first line. Raises ValueError if the object is too large.
+        """
+        if not self.open_line_number:
+            self.open_line_number = line_number
             self._lines = []
             self._indent = indent
             self._nbytes = 0
-        self._lines.append(text)
-        self._nbytes += len(text)
-        if self._nbytes > BYTES_MAX:
-            self.end()
-        if text not in (b"}", b"},") or indent != self._indent:
+        self._lines.append(stripped)
+        self._nbytes += len(stripped)
+        if self._nbytes > OBJECT_BYTES_MAX:
+            self.require_closed()  # raises
+        if stripped not in (b"}", b"},") or indent != self._indent:
             return []
-        self.first = 0
+        self.open_line_number = None
         return [b"\n".join(self._lines).removesuffix(b",")]
 
-    def end(self) -> None:
+    def require_closed(self) -> None:
         """Raise ValueError if an object is still open."""
-        if self.first:
+        if self.open_line_number:
             raise ValueError("the object that begins here has no end; fix: jq -c . FILE")

@@ -16,151 +16,171 @@ from redbroker.wire.records import NO_TIMESTAMP, Record
 Headers = list[tuple[str, bytes | None]]
 
 FIELDS = ("value", "key", "headers", "partition", "timestamp")
-WHOLE = 'To store each object as a value: jq -c "{value: .}" FILE'
-NAMES = {"payload": "value", "content": "value", "ts": "timestamp"}
+WHOLE_OBJECT_FIX = 'To store each object as a value: jq -c "{value: .}" FILE'
+FIELD_ALIASES = {"payload": "value", "content": "value", "ts": "timestamp"}
 """Other names of fields: those of kcat and of Kafka UI."""
-UTF_16 = "iconv -f UTF-16LE -t UTF-8 FILE"
-EXCERPT = 20
+UTF_16_FIX = "iconv -f UTF-16LE -t UTF-8 FILE"
+EXCERPT_CHARS = 20
 
 
-def record_of(line: bytes, headers: Headers, partition: int | None) -> tuple[int | None, Record]:
-    """Return the record, and its partition if the line or the argument names one. Raises ValueError or TypeError."""
-    fields = _parsed(line)
+def parse_record(line: bytes, headers: Headers, default_partition: int | None) -> tuple[int | None, Record]:
+    """Parse a JSON object, and return its partition and its record. Raises ValueError or TypeError.
+
+    `headers` come before those of the object. An object with an offset counts as exported by another tool, whose names
+    of fields and form of bytes are accepted, too.
+    """
+    fields = _parse(line)
     # orjson rounds long numbers, and drops all but the last of equal names. Lines without them come back as they were.
-    exact = fields if orjson.dumps(fields) == line else _exact(line)
-    exported = isinstance(fields, dict) and "offset" in map(str.lower, fields)
-    if exported and "value" not in fields:
-        fields = _renamed(fields)
-        exact = _renamed(exact)
+    exact_fields = fields if orjson.dumps(fields) == line else _parse_exactly(line)
+    is_exported = isinstance(fields, dict) and "offset" in map(str.lower, fields)
+    if is_exported and "value" not in fields:
+        fields = _rename_fields(fields)
+        exact_fields = _rename_fields(exact_fields)
     if not isinstance(fields, dict) or "value" not in fields:
         raise ValueError(
             'expected an object with "value"; fix: jq -c "{value: .}" FILE, or for an array, ".[] | {value: .}"'
         )
-    at = fields.get("partition", partition)
     time_ms = fields.get("timestamp")
-    to_bytes = _bytes
-    if exported:
-        to_bytes = _exported_bytes
-    if not (exported and isinstance(time_ms, int)):  # others can have another unit
-        time_ms = _timestamp(time_ms)
-    record = Record(
-        0,
-        time_ms,
-        to_bytes(exact.get("key")),
-        to_bytes(exact["value"]),
-        headers + [(name, to_bytes(value)) for name, value in _headers(exact.get("headers"))],
-    )
-    return (None if at is None else _whole("partition", at)), record
+    if not (is_exported and isinstance(time_ms, int)):  # others can have another unit
+        time_ms = _parse_timestamp(time_ms)
+    to_bytes = _exported_to_bytes if is_exported else _to_bytes
+    key = to_bytes(exact_fields.get("key"))
+    value = to_bytes(exact_fields["value"])
+    line_headers = [(name, to_bytes(data)) for name, data in _parse_headers(exact_fields.get("headers"))]
+    partition = fields.get("partition", default_partition)
+    if partition is not None:
+        partition = _parse_integer("partition", partition)
+    return partition, Record(offset=0, timestamp=time_ms, key=key, value=value, headers=headers + line_headers)
 
 
-def unused(line: bytes) -> list[str]:
-    """Return the fields of a record that are not stored. Other tools export more fields, and always the offset."""
-    names = _parsed(line)
-    return [repr(name) for name in names if name not in (*FIELDS, "topic") and "offset" not in map(str.lower, names)]
+def list_unused_fields(line: bytes) -> list[str]:
+    """Return the quoted names of the fields of a JSON object that are not stored in a record.
+
+    An object with an offset has none: it was exported by another tool, and these always write more fields.
+    """
+    names = _parse(line)
+    if "offset" in map(str.lower, names):
+        return []
+    return [repr(name) for name in names if name not in (*FIELDS, "topic")]
 
 
-def elements_of(line: bytes) -> list[bytes]:
+def split_array(line: bytes) -> list[bytes]:
     """Return each element of a JSON array as JSON. Raises ValueError."""
-    _parsed(line)
-    return [orjson.dumps(each) for each in _exact(line)]
+    _parse(line)  # only for its error, which names a fix
+    return [orjson.dumps(element) for element in _parse_exactly(line)]
 
 
-def _parsed(line: bytes) -> Any:
+def _parse(line: bytes) -> Any:
+    """Parse JSON. Raises ValueError with the reason and a fix."""
     try:
         return orjson.loads(line)
-    except orjson.JSONDecodeError as fault:
-        raise ValueError(_reason(line, fault)) from None
+    except orjson.JSONDecodeError as error:
+        raise ValueError(_explain_error(line, error)) from None
 
 
-def _exact(line: bytes) -> Any:
+def _parse_exactly(line: bytes) -> Any:
     """Parse JSON so that `orjson.dumps` returns each number, and equal names in a value, as they are in the line."""
 
-    def of(pairs: list[tuple[str, Any]]) -> Any:
-        found = dict(pairs)
-        if len(found) == len(pairs):
-            return found
-        return orjson.Fragment(b"{%s}" % b",".join(orjson.dumps(name) + b":" + orjson.dumps(it) for name, it in pairs))
+    def build_object(members: list[tuple[str, Any]]) -> Any:
+        """Return a dict, or finished JSON if a name is repeated: a dict would keep only its last value."""
+        fields = dict(members)
+        if len(fields) == len(members):
+            return fields
+        encoded_members = [orjson.dumps(name) + b":" + orjson.dumps(value) for name, value in members]
+        return orjson.Fragment(b"{%s}" % b",".join(encoded_members))
 
-    found = json.loads(line, object_pairs_hook=of, parse_float=orjson.Fragment, parse_int=orjson.Fragment)
-    if isinstance(found, orjson.Fragment) and line.startswith(b"{"):
+    document = json.loads(line, object_pairs_hook=build_object, parse_float=orjson.Fragment, parse_int=orjson.Fragment)
+    if isinstance(document, orjson.Fragment) and line.startswith(b"{"):
         raise ValueError("it has the same field twice")
-    return found
+    return document
 
 
-def _renamed(fields: dict[str, Any]) -> dict[str, Any]:
-    """The fields of another tool with our names."""
-    found = {NAMES.get(name.lower(), name.lower()): value for name, value in fields.items()}
-    if isinstance(headers := found.get("headers"), dict) and all(isinstance(each, list) for each in headers.values()):
-        found["headers"] = [[name, value] for name, values in headers.items() for value in values]
-    return found
+def _rename_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of another tool with our names. Headers with a list of values become one pair per value."""
+    renamed = {FIELD_ALIASES.get(name.lower(), name.lower()): value for name, value in fields.items()}
+    headers = renamed.get("headers")
+    if isinstance(headers, dict) and all(isinstance(values, list) for values in headers.values()):
+        renamed["headers"] = []
+        for name, values in headers.items():
+            renamed["headers"] += [[name, value] for value in values]
+    return renamed
 
 
-def _timestamp(given: Any) -> int:
-    """Milliseconds since 1970 from a number or an ISO time. Few digits are milliseconds: topics for tests have them."""
-    if given is None:
+def _parse_timestamp(value: Any) -> int:
+    """Return milliseconds since 1970 for a number or an ISO time, and `NO_TIMESTAMP` for None. Raises ValueError."""
+    if value is None:
         return NO_TIMESTAMP
-    word = str(int(given) if isinstance(given, float) and given.is_integer() else given)
+    is_whole_float = isinstance(value, float) and value.is_integer()
+    word = str(int(value)) if is_whole_float else str(value)
     try:
-        return int(word) if len(word) < 10 and word.lstrip("-").isdecimal() else parse_time_ms(word)
+        if len(word) < 10 and word.lstrip("-").isdecimal():  # few digits are milliseconds: topics for tests have them
+            return int(word)
+        return parse_time_ms(word)
     except ValueError:
-        raise ValueError(f"timestamp {given!r} is not a time; fix: use milliseconds since 1970") from None
+        raise ValueError(f"timestamp {value!r} is not a time; fix: use milliseconds since 1970") from None
 
 
-def _whole(name: str, given: Any) -> int:
+def _parse_integer(field: str, value: Any) -> int:
+    """Return 3 for `3`, `3.0` or `"3"`. For a fraction, a bool or anything else, raise ValueError about the field."""
     with suppress(ValueError, TypeError):
-        if not isinstance(given, bool) and (number := int(given)) == float(given):
-            return number
-    raise ValueError(f"{name} {given!r} is not a whole number")
+        if not isinstance(value, bool) and int(value) == float(value):
+            return int(value)
+    raise ValueError(f"{field} {value!r} is not a whole number")
 
 
-def _headers(given: Any) -> Iterable[tuple[str, Any]]:
-    """Headers as pairs: from `{name: value}`, `[[name, value]]`, `[{"key": name, "value": value}]`, `[name, value]`."""
-    if not given:
+def _parse_headers(headers: Any) -> Iterable[tuple[str, Any]]:
+    """Return headers as pairs of name and JSON value. Raises ValueError for an unknown form.
+
+    The forms are `{name: value}`, `[[name, value], …]`, `[{"key": name, "value": value}, …]` and `[name, value, …]`.
+    """
+    if not headers:
         return ()
-    if isinstance(given, dict):
-        return given.items()
+    if isinstance(headers, dict):
+        return headers.items()
     pairs: list[tuple[Any, Any]] = []
-    if isinstance(given, list):
-        if all(isinstance(each, list) and len(each) == 2 for each in given):
-            pairs = [(name, value) for name, value in given]
-        elif all(isinstance(each, dict) and {"key"} <= each.keys() <= {"key", "value"} for each in given):
-            pairs = [(each["key"], each.get("value")) for each in given]
-        elif len(given) % 2 == 0:
-            pairs = [*zip(given[::2], given[1::2], strict=True)]
+    if isinstance(headers, list):
+        if all(isinstance(header, list) and len(header) == 2 for header in headers):
+            pairs = [(name, value) for name, value in headers]
+        elif all(isinstance(header, dict) and {"key"} <= header.keys() <= {"key", "value"} for header in headers):
+            pairs = [(header["key"], header.get("value")) for header in headers]
+        elif len(headers) % 2 == 0:
+            pairs = [*zip(headers[::2], headers[1::2], strict=True)]
     if not pairs or not all(isinstance(name, str | int | orjson.Fragment) for name, _ in pairs):
         raise ValueError('expected headers as {"name": "value"} or [["name", "value"]]')
     return [(name if isinstance(name, str) else orjson.dumps(name).decode(), value) for name, value in pairs]
 
 
-def _bytes(value: Any) -> bytes | None:
-    """A JSON value as bytes: strings as they are, `{"base64": …}` decoded, null as null, anything else as JSON."""
-    if value is None or isinstance(value, str):
-        return None if value is None else value.encode()
+def _to_bytes(value: Any) -> bytes | None:
+    """Convert a JSON value: a string is encoded, `{"base64": …}` decoded, null is None, anything else stays JSON."""
+    if value is None:
+        return None
+    if isinstance(value, str):
+        return value.encode()
     if isinstance(value, dict) and value.keys() == {"base64"}:
         return b64decode(value["base64"], validate=True)
     return orjson.dumps(value)
 
 
-def _exported_bytes(value: Any) -> bytes | None:
-    """The same for exported records, in which Node.js writes bytes as `{"type": "Buffer", "data": [1, 2]}`."""
+def _exported_to_bytes(value: Any) -> bytes | None:
+    """Convert a JSON value of an exported record to bytes, also Node.js's `{"type": "Buffer", "data": [1, 2]}`."""
     if isinstance(value, dict) and value.keys() == {"type", "data"} and value["type"] == "Buffer":
-        return bytes(orjson.loads(orjson.dumps(value["data"])))
-    return _bytes(value)
+        return bytes(orjson.loads(orjson.dumps(value["data"])))  # the numbers can be unparsed fragments
+    return _to_bytes(value)
 
 
-def _reason(line: bytes, fault: orjson.JSONDecodeError) -> str:
-    """Why a line is not JSON, and how to fix it."""
+def _explain_error(line: bytes, error: orjson.JSONDecodeError) -> str:
+    """Return why a line is not JSON, and how to fix it."""
     if b"\0" in line:
-        return f"it has zero bytes, as UTF-16 text; fix: {UTF_16}"
+        return f"it has zero bytes, as UTF-16 text; fix: {UTF_16_FIX}"
     try:
         line.decode()
     except UnicodeDecodeError:
         return "it is not UTF-8 text; fix: iconv -f WINDOWS-1252 -t UTF-8 FILE"
     if b"\r" in line:
         return "its lines end as on old Macs; fix: tr '\\r' '\\n' < FILE"
-    rest = fault.doc[fault.pos :]
+    rest = error.doc[error.pos :]
     if not rest:
         return "the JSON continues in the next line; fix: jq -c . FILE"
     if rest.lstrip("-").startswith(("NaN", "Infinity")):
         return f"{rest.split(',')[0].rstrip('}] ')} is not JSON; fix: use null or a string"
-    return f"{fault.msg}: {rest[:EXCERPT]}"
+    return f"{error.msg}: {rest[:EXCERPT_CHARS]}"

@@ -14,10 +14,10 @@ import typer
 
 from redbroker.base.errors import UsageError
 from redbroker.base.units import TIMES, time_ms
-from redbroker.cli.completion import group_names
-from redbroker.cli.output import print_page, table, watch
-from redbroker.cli.running import cluster_settings
-from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOption, WatchOption, with_cluster
+from redbroker.cli.completion import complete_groups
+from redbroker.cli.output import build_table, print_page, select_columns, watch
+from redbroker.cli.running import load_cluster_settings
+from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOption, WatchOption, run_with_cluster
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.reports.lag import LagRow
 
-UNREADABLE = 1
-TOO_FAR = 3
+EXIT_UNREADABLE = 1
+EXIT_TOO_FAR_BEHIND = 3
 
 
 def command(
     groups: Annotated[
-        list[str] | None, typer.Argument(metavar="GROUP", autocompletion=group_names, help="Default: all groups.")
+        list[str] | None, typer.Argument(metavar="GROUP", autocompletion=complete_groups, help="Default: all groups.")
     ] = None,
-    most: Annotated[
+    max_lag: Annotated[
         str | None,
         typer.Option(
             "--max", metavar="LIMIT", help="Exit code 3 if a group is further behind: RECORDS, or a time (5m)."
@@ -45,32 +45,32 @@ def command(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show how far groups are behind, in records and in time. The time is the age of the oldest uncommitted record."""
-    limit = None if most is None else parse_limit(most)
+    limit = None if max_lag is None else parse_limit(max_lag)
     if watching and limit:
         raise UsageError("--max ends with a result and --watch never: choose one of them")
 
     from redbroker.admin.lag import load_lag_rows
 
-    async def work(cluster: Cluster) -> list[LagRow]:
+    async def load_or_watch(cluster: Cluster) -> list[LagRow]:
         if watching:
             await watch(lambda: load_lag_rows(cluster, groups or []), render, every_s, output)
         return await load_lag_rows(cluster, groups or [])
 
-    settings = cluster_settings(storage)
-    rows = with_cluster(settings, work)
+    settings = load_cluster_settings(storage)
+    rows = run_with_cluster(settings, load_or_watch)
     print_page(output, rows, render)
     if not rows and settings.bootstrap_server is not None:
         print("note: this shows only the groups that your user may describe", file=sys.stderr)
     if limit:
         column, maximum = limit
         if any((row[column] or 0) > maximum for row in rows):
-            raise typer.Exit(TOO_FAR)
+            raise typer.Exit(EXIT_TOO_FAR_BEHIND)
     if any(row["error"] for row in rows):
-        raise typer.Exit(UNREADABLE)
+        raise typer.Exit(EXIT_UNREADABLE)
 
 
 def parse_limit(word: str) -> tuple[Literal["lag", "lag_s"], float]:
-    """The column to compare and its limit: `1000` is a number of records, `5m` a time."""
+    """Parse --max, and return the column to compare and its limit: `1000` is a number of records, `5m` a time."""
     if re.fullmatch(r"\d{1,18}", word, re.ASCII):
         return "lag", int(word)
     limit_ms = time_ms(word)
@@ -80,15 +80,15 @@ def parse_limit(word: str) -> tuple[Literal["lag", "lag_s"], float]:
 
 
 def render(rows: list[LagRow]) -> RenderableType:
-    """The rows as a table, and below it the errors."""
+    """Return the rows as a table, and below it the errors."""
     from rich.console import Group as Lines
 
     if not rows:
         return "no groups yet: a consumer with a group.id creates one"
-    shown = [{name: row[name] for name in ("group", "state", "topic", "lag", "lag_s")} for row in rows]
-    errors = [
-        (f"{row['topic']} of " if row["topic"] else "") + f"{row['group']}: {row['error']}"
-        for row in rows
-        if row["error"]
-    ]
-    return Lines(table(shown), *errors)
+    table_rows = [select_columns(row, ("group", "state", "topic", "lag", "lag_s")) for row in rows]
+    errors = []
+    for row in rows:
+        if row["error"]:
+            subject = f"{row['topic']} of {row['group']}" if row["topic"] else row["group"]
+            errors.append(f"{subject}: {row['error']}")
+    return Lines(build_table(table_rows), *errors)

@@ -13,7 +13,7 @@ from redbroker.base.text_files import MARKS
 READ_BYTES = 1 << 20
 """Maximum bytes read from the input at once; bounds the records in flight."""
 CR_FIX = r"tr -s '\r' '\n' < FILE"
-NOT_TEXT = {
+FIX_BY_FILE_SIGNATURE = {
     b"\x1f\x8b\x08": "gunzip -c FILE",
     b"PK\x03\x04": "unzip -p FILE, or if it is a spreadsheet, save it as text",
     b"\x28\xb5\x2f\xfd": "zstd -dc FILE",
@@ -26,67 +26,82 @@ NOT_TEXT = {
 
 
 async def read_line_chunks(
-    source: int, line_bytes_max: int, advance: Callable[[int], None]
+    descriptor: int, line_bytes_max: int, advance: Callable[[int], None]
 ) -> AsyncIterator[list[bytes]]:
-    """Yield the lines of a file descriptor in portions, as soon as they are there. `advance` gets the bytes read.
+    """Yield the lines of a file descriptor in chunks, as soon as they are there. `advance` gets the bytes read.
 
     Raises `UsageError` for a line that is too long, before it is read to its end.
     """
-    number = 1
-    rest = bytearray()
-    async for text in _texts(source, advance):
-        whole, newline, tail = text.rpartition(b"\n")
+    line_number = 1
+    unfinished_line = bytearray()
+    async for chunk in _read_utf8_chunks(descriptor, advance):
+        complete_lines, newline, tail = chunk.rpartition(b"\n")
         if newline:
-            lines = bytes(rest + whole).split(b"\n")
-            number += len(lines)
+            lines = bytes(unfinished_line + complete_lines).split(b"\n")
+            line_number += len(lines)
             yield lines
-            rest = bytearray()
-        rest += tail
-        if len(rest) > line_bytes_max:
-            fix = f"one record per line (if they end in CR: {CR_FIX})" if b"\r" in rest[:-1] else "one record per line"
+            unfinished_line = bytearray()
+        unfinished_line += tail
+        if len(unfinished_line) > line_bytes_max:
+            fix = "one record per line"
+            if b"\r" in unfinished_line[:-1]:
+                fix += f" (if they end in CR: {CR_FIX})"
             raise UsageError(
-                f"line {number} has more than {line_bytes_max:,} bytes, and the topic does not accept such records;"
-                f" fix: write {fix}, or raise max.message.bytes with `redbroker topic config`"
+                f"line {line_number} has more than {line_bytes_max:,} bytes, and the topic does not accept such"
+                f" records; fix: write {fix}, or raise max.message.bytes with `redbroker topic config`"
             )
-    if rest:
-        yield [bytes(rest)]
+    if unfinished_line:
+        yield [bytes(unfinished_line)]
 
 
-async def _texts(source: int, advance: Callable[[int], None]) -> AsyncIterator[bytes]:
+async def _read_utf8_chunks(descriptor: int, advance: Callable[[int], None]) -> AsyncIterator[bytes]:
     """Yield the input in UTF-8 without a byte order mark. PowerShell writes UTF-16, and Notepad may write the mark."""
-    chunk = await _chunk(source)
-    while chunk and any(len(chunk) < len(mark) and mark.startswith(chunk) for mark in (*MARKS, *NOT_TEXT)):
-        if not (more := await _chunk(source)):
-            break
-        chunk += more
-    for start, fix in NOT_TEXT.items():
-        if chunk.startswith(start):
+    chunk = await _read_first_chunk(descriptor)
+    for signature, fix in FIX_BY_FILE_SIGNATURE.items():
+        if chunk.startswith(signature):
             raise UsageError(f"the input is not text, but a compressed or binary file; fix: {fix}")
     mark = next((mark for mark in MARKS if chunk.startswith(mark)), b"")
     encoding = MARKS.get(mark, "utf-8")
     decoder = None if encoding == "utf-8" else codecs.getincrementaldecoder(encoding)()
-    text = chunk[len(mark) :]
+    content = chunk[len(mark) :]
     while chunk:
         advance(len(chunk))
-        yield _utf8(decoder, text) if decoder else text
-        text = chunk = await _chunk(source)
+        yield _convert_to_utf8(decoder, content) if decoder else content
+        chunk = await _read_chunk(descriptor)
+        content = chunk
     if decoder:
-        _utf8(decoder, b"", final=True)
+        _convert_to_utf8(decoder, b"", final=True)  # raises if the input ends within a character
 
 
-def _utf8(decoder: codecs.IncrementalDecoder, text: bytes, *, final: bool = False) -> bytes:
+async def _read_first_chunk(descriptor: int) -> bytes:
+    """Read the start of the input: enough bytes to see whether it has a byte order mark or a file signature."""
+    signatures = (*MARKS, *FIX_BY_FILE_SIGNATURE)
+    chunk = await _read_chunk(descriptor)
+    while chunk and any(len(chunk) < len(signature) and signature.startswith(chunk) for signature in signatures):
+        next_chunk = await _read_chunk(descriptor)
+        if not next_chunk:
+            break
+        chunk += next_chunk
+    return chunk
+
+
+def _convert_to_utf8(decoder: codecs.IncrementalDecoder, content: bytes, *, final: bool = False) -> bytes:
+    """Convert the next chunk of UTF-16 input to UTF-8. Raises `UsageError` if it is not valid."""
     try:
-        return decoder.decode(text, final).encode()
+        return decoder.decode(content, final).encode()
     except UnicodeError as error:
         raise UsageError(f"the input begins as UTF-16, but is not: {error}; fix: convert it to UTF-8") from None
 
 
-async def _chunk(source: int) -> bytes:
-    """The available bytes, at most READ_BYTES; empty at the end. Waiting for a pipe or a terminal can be cancelled."""
+async def _read_chunk(descriptor: int) -> bytes:
+    """Read the available bytes, at most `READ_BYTES`, or none at the end of the input.
+
+    Waiting for a pipe or a terminal can be cancelled.
+    """
     import anyio
 
-    mode = os.fstat(source).st_mode
-    if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(source):
-        await anyio.wait_readable(source)
-        return os.read(source, READ_BYTES)
-    return await anyio.to_thread.run_sync(os.read, source, READ_BYTES)
+    mode = os.fstat(descriptor).st_mode
+    if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(descriptor):
+        await anyio.wait_readable(descriptor)
+        return os.read(descriptor, READ_BYTES)
+    return await anyio.to_thread.run_sync(os.read, descriptor, READ_BYTES)

@@ -13,51 +13,59 @@ from redbroker.base.errors import UsageError
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-SERVER = "--bootstrap-server"
-SEARCHES = ("--grep", "-g", "--key")
-"""Any text can follow these options."""
+SERVER_FLAG = "--bootstrap-server"
+SEARCH_FLAGS = ("--grep", "-g", "--key")
+"""Any string can follow these options."""
 TERMINAL = "/dev/tty"
 """Standard input can have the records."""
 
-given: dict[str, Any] = {}
+flag_settings: dict[str, Any] = {}
 """The settings that the options of this command line have set."""
 
 
 def remember(options: Mapping[str, Any]) -> None:
-    """Set `given`. The names of `options` are those of the settings."""
-    given.clear()
-    given.update({name: value for name, value in options.items() if name != "version" and value is not None})
+    """Store the options before the command in `flag_settings`, and forget a password that was read before.
+
+    The names of `options` are those of the settings.
+    """
+    flag_settings.clear()
+    flag_settings.update({name: value for name, value in options.items() if name != "version" and value is not None})
     _read_once.cache_clear()
 
 
-def with_server_first(words: list[str]) -> list[str]:
+def move_server_flag_first(words: list[str]) -> list[str]:
     """Return the command line with --bootstrap-server before the command. Users of Kafka's tools write it after it."""
-    for at, word in enumerate(words):
-        end = at + (1 if "=" in word else 2)
+    for index, word in enumerate(words):
         if word == "--":
             break
-        if word.partition("=")[0] == SERVER and end <= len(words) and not (at and words[at - 1] in SEARCHES):
-            return [*words[at:end], *words[:at], *words[end:]]
+        is_server_flag = word.partition("=")[0] == SERVER_FLAG
+        is_searched_string = index > 0 and words[index - 1] in SEARCH_FLAGS
+        end = index + 1 if "=" in word else index + 2  # after the value of the flag
+        if is_server_flag and not is_searched_string and end <= len(words):
+            return [*words[index:end], *words[:index], *words[end:]]
     return words
 
 
-def password_of(settings: Settings) -> str:
-    """The password, or the token. A file is read for each login, a pipe or the terminal only once."""
+def load_password(settings: Settings) -> str:
+    """Return the password or the token. A file is read for each login, a pipe or the terminal only once."""
     from redbroker.remote.target import read_password
 
     file = settings.kafka_password_file
-    return read_password(file) if file is not None and file.is_file() else _read_once(file, settings.kafka_username)
+    if file is not None and file.is_file():
+        return read_password(file)
+    return _read_once(file, settings.kafka_username)
 
 
 @functools.cache
 def _read_once(file: Path | None, user: str | None) -> str:
+    """Read the password from a pipe, or without a `file`, ask for it on the terminal. The result is cached."""
     import getpass
 
     from redbroker.remote.target import read_password
 
     if file is not None:
         return read_password(file)
-    interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)  # the event loop does not run meanwhile
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # the event loop does not run meanwhile
     try:
         with open(TERMINAL, "rb"):
             return getpass.getpass(f"Password of {user}: " if user else "Token: ")
@@ -67,4 +75,4 @@ def _read_once(file: Path | None, user: str | None) -> str:
     except (EOFError, UnicodeDecodeError):
         raise UsageError("the login needs a password, in UTF-8") from None
     finally:
-        signal.signal(signal.SIGINT, interrupt)
+        signal.signal(signal.SIGINT, previous_handler)

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import catalog
-from redbroker.cli.output import print_page, table
-from redbroker.cli.running import cluster_settings
-from redbroker.cli.shared import Format, FormatOption, StorageOption, with_cluster
+from redbroker.cli.output import build_table, print_page
+from redbroker.cli.running import load_cluster_settings
+from redbroker.cli.shared import Format, FormatOption, StorageOption, run_with_cluster
 from redbroker.operations.wording import counted, format_size
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from redbroker.admin.reports.memory import MemoryReport
+    from redbroker.admin.reports.memory import MemoryReport, MemoryRow
 
 ROWS_MAX = 30
 
@@ -26,35 +26,57 @@ def command(storage: StorageOption = None, output: FormatOption = Format.TEXT) -
     with one hash tag, distort them; what is missed is "not assigned". With more than 5,000 keys, references of joins to
     rows that do not exist are not counted.
     """
-    print_page(
-        output, with_cluster(cluster_settings(storage), lambda cluster: cluster.load_report(catalog.MEMORY)), render
-    )
+    settings = load_cluster_settings(storage)
+    report = run_with_cluster(settings, lambda cluster: cluster.load_report(catalog.MEMORY))
+    print_page(output, report, render)
 
 
-def render(seen: MemoryReport) -> RenderableType:
-    """The largest parts, and advice for their kinds."""
+def render(report: MemoryReport) -> RenderableType:
+    """Return the page of `redbroker memory`: the largest parts, and advice for their kinds."""
     from rich.console import Group as Lines
 
     from redbroker.admin.reports.memory import KINDS
 
-    parts = seen["parts"][:ROWS_MAX]
-    rest = seen["parts"][ROWS_MAX:]
-    used = seen["used_bytes"]
-    rows = [
-        {
-            "what": KINDS.get(each["kind"], [each["kind"]])[0],
-            "name": " ".join(filter(None, (each["name"], each["store"]))),
-            "memory": "~" * each["estimated"] + format_size(each["memory_bytes"]),
-        }
-        | ({"share": f"{each['memory_bytes'] / used:.0%}"} if used else {})
-        for each in parts
-    ]
-    limit = f" of {format_size(seen['max_bytes'])}" if seen["max_bytes"] else ""
-    lines: list[RenderableType] = [
-        f"Redis uses {format_size(used)}{limit}" if used else "Only what your user may describe:"
-    ]
-    lines += ["", table(rows)] if rows else ["nothing"]
-    if rest:
-        lines.append(f"{counted(len(rest), 'smaller part')}: {format_size(sum(each['memory_bytes'] for each in rest))}")
-    lines += ["", *["~ is an estimate from a sample."] * any(each["estimated"] for each in parts), *seen["notes"]]
-    return Lines(*lines, *(": ".join(KINDS[kind]) for kind in KINDS if any(each["kind"] == kind for each in parts)))
+    largest_parts = report["parts"][:ROWS_MAX]
+    smaller_parts = report["parts"][ROWS_MAX:]
+    lines: list[RenderableType] = [_format_headline(report)]
+    if largest_parts:
+        rows = [_build_row(part, report["used_bytes"]) for part in largest_parts]
+        lines += ["", build_table(rows)]
+    else:
+        lines.append("nothing")
+    if smaller_parts:
+        smaller_bytes = sum(part["memory_bytes"] for part in smaller_parts)
+        lines.append(f"{counted(len(smaller_parts), 'smaller part')}: {format_size(smaller_bytes)}")
+    lines.append("")
+    if any(part["estimated"] for part in largest_parts):
+        lines.append("~ is an estimate from a sample.")
+    lines += report["notes"]
+    shown_kinds = {part["kind"] for part in largest_parts}
+    lines += [f"{label}: {advice}" for kind, (label, advice) in KINDS.items() if kind in shown_kinds]
+    return Lines(*lines)
+
+
+def _format_headline(report: MemoryReport) -> str:
+    """Return the memory that Redis uses, and its limit. A user who may not see the total gets a note instead."""
+    if not report["used_bytes"]:
+        return "Only what your user may describe:"
+    headline = f"Redis uses {format_size(report['used_bytes'])}"
+    if report["max_bytes"]:
+        headline += f" of {format_size(report['max_bytes'])}"
+    return headline
+
+
+def _build_row(part: MemoryRow, used_bytes: int | None) -> dict[str, str]:
+    """Return the table row of a part, with its share of `used_bytes` if that is known."""
+    from redbroker.admin.reports.memory import KINDS
+
+    label = part["kind"]  # a later worker can report a kind that this version does not know
+    if label in KINDS:
+        label, _ = KINDS[label]
+    names = [name for name in (part["name"], part["store"]) if name]
+    size = format_size(part["memory_bytes"])
+    row = {"what": label, "name": " ".join(names), "memory": f"~{size}" if part["estimated"] else size}
+    if used_bytes:
+        row["share"] = f"{part['memory_bytes'] / used_bytes:.0%}"
+    return row

@@ -13,9 +13,9 @@ import typer
 from redbroker.admin.caller import ThisProcess
 from redbroker.base.errors import UsageError
 from redbroker.base.text_files import as_utf8, without_quotes
-from redbroker.cli.output import print_json, print_result, progress, show
-from redbroker.cli.running import settings_for
-from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs, with_engine
+from redbroker.cli.output import print_json, print_result, print_rows, show_progress
+from redbroker.cli.running import load_redis_settings
+from redbroker.cli.shared import Format, FormatOption, StorageOption, parse_pairs, run_with_engine
 from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
@@ -63,13 +63,13 @@ def run(
     unfinished topic with `redbroker topic config TOPIC --unset mirror.source`.
     """
 
-    async def work(engine: Engine, source: Source) -> None:
+    async def copy_and_follow(engine: Engine, source: Source) -> None:
         from redbroker.operations.mirror.mirror import Mirror
 
-        with progress("copied", total=None) as advance:
+        with show_progress("copied", total=None) as advance:
             await Mirror(engine, source, topics or ["*"], advance).run()
 
-    _with_both(servers, config, options, storage, work)
+    _run_with_engine_and_kafka(servers, config, options, storage, copy_and_follow)
 
 
 @app.command()
@@ -82,25 +82,25 @@ def finish(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Copy the last records of topics, and let producers write to them here. Stop their producers in Kafka first."""
-    copied = 0
+    copied_count = 0
 
-    async def work(engine: Engine, source: Source) -> list[str]:
+    async def finish_topics(engine: Engine, source: Source) -> list[str]:
         from redbroker.operations.mirror.mirror import Mirror
 
-        with progress("copied", total=None) as advance:
+        with show_progress("copied", total=None) as advance:
 
-            def count(records: int) -> None:
-                nonlocal copied
-                copied += records
+            def count_copied(records: int) -> None:
+                nonlocal copied_count
+                copied_count += records
                 advance(records)
 
-            mirror = Mirror(engine, source, topics, count)
+            mirror = Mirror(engine, source, topics, count_copied)
             await mirror.finish()
             return sorted(mirror.finished)
 
-    finished = _with_both(servers, config, options, storage, work)
-    sentence = f"finished {counted(len(finished), 'topic')}. Producers can write to RedBroker now."
-    print_result(output, sentence, {"topics": finished, "records": copied})
+    finished_topics = _run_with_engine_and_kafka(servers, config, options, storage, finish_topics)
+    sentence = f"finished {counted(len(finished_topics), 'topic')}. Producers can write to RedBroker now."
+    print_result(output, sentence, {"topics": finished_topics, "records": copied_count})
 
 
 @app.command()
@@ -113,19 +113,19 @@ def status(
 ) -> None:
     """Show which records only Kafka has, where groups read, and whether their offsets are copied."""
 
-    async def work(engine: Engine, source: Source) -> MirrorStatus:
+    async def load(engine: Engine, source: Source) -> MirrorStatus:
         from redbroker.operations.mirror.status import load_status
 
         return await load_status(engine, source)
 
-    found = _with_both(servers, config, options, storage, work)
+    mirror_status = _run_with_engine_and_kafka(servers, config, options, storage, load)
     if output is Format.JSON:
-        print_json(found)
+        print_json(mirror_status)
         return
-    show(found["topics"], output, nothing="no mirrored topics: redbroker mirror run KAFKA")
-    if found["groups"]:
+    print_rows(mirror_status["topics"], output, if_empty="no mirrored topics: redbroker mirror run KAFKA")
+    if mirror_status["groups"]:
         print()
-        show(found["groups"], output)
+        print_rows(mirror_status["groups"], output)
 
 
 @app.command("return")
@@ -138,53 +138,59 @@ def return_(
 ) -> None:
     """Let a group continue in Kafka where it stopped here. Its consumers must be stopped."""
 
-    async def work(engine: Engine, source: Source) -> int:
+    async def commit_in_kafka(engine: Engine, source: Source) -> int:
         from redbroker.operations.mirror.status import return_group
 
-        partitions = len(await return_group(engine, source, group))
+        offset_count = len(await return_group(engine, source, group))
         await ThisProcess(engine.changes).changed("return group to Kafka", group=group)
-        return partitions
+        return offset_count
 
-    partitions = _with_both(servers, config, options, storage, work)
-    print(f"group {group} can continue in Kafka: {counted(partitions, 'offset')} committed there")
+    offset_count = _run_with_engine_and_kafka(servers, config, options, storage, commit_in_kafka)
+    print(f"group {group} can continue in Kafka: {counted(offset_count, 'offset')} committed there")
 
 
-def _with_both(
+def _run_with_engine_and_kafka(
     servers: str,
     config: Path | None,
     options: list[str] | None,
     storage: str | None,
     work: Callable[[Engine, Source], Awaitable[T]],
 ) -> T:
-    """Do the work with the engine and a connection to Kafka."""
+    """Open the engine and a connection to Kafka, run `work` with both, close them, and return its result.
+
+    The `options` of -X override those in the file `config`. SIGTERM stops the work as Ctrl-C does.
+    """
     from redbroker.base.logs import configure
 
-    if any(each.strip().isdigit() for each in servers.split(",")):  # h:9,092: the login would go to the address 92
+    if any(
+        address.strip().isdigit() for address in servers.split(",")
+    ):  # h:9,092: the login would go to the address 92
         raise UsageError(f"{servers!r} has a number where an address is expected; fix: write HOST:PORT,HOST:PORT")
-    settings = settings_for(storage)
+    settings = load_redis_settings(storage)
     configure(settings.log_format, settings.log_level)
-    given = {**_read(config), **pairs(options or [], "-X")}
+    kafka_options = {**_read_kafka_options(config), **parse_pairs(options or [], "-X")}
 
-    async def connected(engine: Engine) -> T:
+    async def run_with_source(engine: Engine) -> T:
         from redbroker.operations.mirror.source import Source
 
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, signal.raise_signal, signal.SIGINT)
-        source = Source(servers, given)
+        source = Source(servers, kafka_options)
         try:
             return await work(engine, source)
         finally:
             await source.close()
 
-    return with_engine(settings, connected)
+    return run_with_engine(settings, run_with_source)
 
 
-def _read(path: Path | None) -> dict[str, str]:
-    """The options in a file, as Kafka's tools and librdkafka write them."""
+def _read_kafka_options(path: Path | None) -> dict[str, str]:
+    """Return the options in a file with NAME=VALUE lines, as Kafka's tools and librdkafka write them."""
     if path is None:
         return {}
     try:
         lines = [line.strip() for line in as_utf8(path.read_bytes()).decode().splitlines()]
     except UnicodeDecodeError:
         raise UsageError(f"{path} is no text file") from None
-    found = pairs([line for line in lines if line and line[0] != "#"], str(path))
-    return {name.strip(): without_quotes(value.strip()) for name, value in found.items()}
+    assignments = [line for line in lines if line and not line.startswith("#")]
+    options = parse_pairs(assignments, flag=str(path))
+    return {name.strip(): without_quotes(value.strip()) for name, value in options.items()}

@@ -25,7 +25,7 @@ PIPE_WIDTH = 10_000
 
 
 def print_json(value: Any) -> None:
-    """One JSON value on one line of standard output."""
+    """Print one JSON value on one line of standard output."""
     import orjson
 
     sys.stdout.write(json_for(sys.stdout, orjson.dumps(value, default=str).decode()) + "\n")
@@ -44,30 +44,31 @@ def print_page(output: Format, value: T, render: Callable[[T], RenderableType]) 
     if output is Format.JSON:
         print_json(value)
     else:
-        console().print(render(value))
+        make_console().print(render(value))
 
 
-CONTROL = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f]|\r(?!\n)")
+CONTROL_CHARACTER = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f]|\r(?!\n)")
 """Characters that control a terminal, also as single bytes. Tabs and line ends belong to the text."""
 
 
-def for_terminal(data: bytes) -> bytes:
-    """The data of a record with its control characters escaped (`\\x1b`), because they can hide text."""
-    text = CONTROL.sub(lambda found: f"\\x{ord(found[0]) & 0xFF:02x}", bytes(data).decode(errors="surrogateescape"))
-    return text.encode(errors="surrogateescape")
+def escape_for_terminal(data: bytes) -> bytes:
+    """Return the data of a record with its control characters escaped (`\\x1b`), because they can hide text."""
+    decoded = bytes(data).decode(errors="surrogateescape")
+    escaped = CONTROL_CHARACTER.sub(lambda match: f"\\x{ord(match[0]) & 0xFF:02x}", decoded)
+    return escaped.encode(errors="surrogateescape")
 
 
-def console(*, stderr: bool = False) -> Console:
-    """A rich console for free text; no colours when the output is a file or a pipe, or when NO_COLOR is set.
+def make_console(*, stderr: bool = False) -> Console:
+    """Return a rich console. It uses no colours if the output is a file or a pipe, or if NO_COLOR is set.
 
-    Text of type `str` is printed as it is: `[red]` and `:tea:` are not markup, and control characters are escaped. Use
+    A `str` is printed as it is: `[red]` and `:tea:` are not markup, and control characters are escaped. Use
     `rich.text.Text` for styles.
     """
     from rich.console import Console
     from rich.segment import Segment
     from rich.text import Text
 
-    class Plain(Console):
+    class EscapingConsole(Console):
         def render_str(self, text: str, **options: Any) -> Text:
             return super().render_str(printable(text), **options)
 
@@ -79,19 +80,22 @@ def console(*, stderr: bool = False) -> Console:
             raise BrokenPipeError  # `main` handles it for every command
 
     # Scripts that read the text form from a pipe get unwrapped lines.
-    width = None if (sys.stderr if stderr else sys.stdout).isatty() else PIPE_WIDTH
-    return Plain(stderr=stderr, highlight=False, markup=False, emoji=False, width=width, soft_wrap=width is not None)
+    stream = sys.stderr if stderr else sys.stdout
+    width = None if stream.isatty() else PIPE_WIDTH
+    return EscapingConsole(
+        stderr=stderr, highlight=False, markup=False, emoji=False, width=width, soft_wrap=width is not None
+    )
 
 
-def show(rows: Sequence[Mapping[str, Any]], output: Format, *, nothing: str = "nothing to show") -> None:
-    """Print rows with the same columns as a table or as a JSON array."""
+def print_rows(rows: Sequence[Mapping[str, Any]], output: Format, *, if_empty: str = "nothing to show") -> None:
+    """Print rows with the same columns as a JSON array or a table. `if_empty` replaces a table without rows."""
     if output is Format.JSON:
         print_json(list(rows))
         return
     if rows:
-        console().print(table(rows))
+        make_console().print(build_table(rows))
     else:
-        print(nothing)
+        print(if_empty)
 
 
 def select_columns(row: Mapping[str, object], names: Iterable[str]) -> dict[str, object]:
@@ -99,19 +103,31 @@ def select_columns(row: Mapping[str, object], names: Iterable[str]) -> dict[str,
     return {name: row[name] for name in names}
 
 
-def table(rows: Sequence[Mapping[str, Any]]) -> RenderableType:
-    """A table of at least one row; a narrow terminal wraps names, never numbers."""
+def drop_empty_columns(rows: Sequence[Mapping[str, object]]) -> list[dict[str, object]]:
+    """Return the rows without the columns in which all values are None."""
+    if not rows:
+        return []
+
+    def is_filled(column: str) -> bool:
+        return any(row[column] is not None for row in rows)
+
+    filled_columns = [column for column in rows[0] if is_filled(column)]
+    return [select_columns(row, filled_columns) for row in rows]
+
+
+def build_table(rows: Sequence[Mapping[str, Any]]) -> RenderableType:
+    """Return a table of the rows, of which there must be at least one. A narrow terminal wraps names, never numbers."""
     from rich import box
     from rich.table import Table
 
-    shown = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
+    rich_table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
     for name in rows[0]:
-        number = any(isinstance(row[name], int | float) for row in rows)
-        heading = AGES.get(name, name.replace("_", " "))
-        shown.add_column(heading, justify="right" if number else "left", no_wrap=number)
+        is_numeric = any(isinstance(row[name], int | float) for row in rows)
+        heading = DURATION_HEADINGS.get(name, name.replace("_", " "))
+        rich_table.add_column(heading, justify="right" if is_numeric else "left", no_wrap=is_numeric)
     for row in rows:
-        shown.add_row(*(_cell(name, value) for name, value in row.items()))
-    return shown
+        rich_table.add_row(*(_format_cell(name, value) for name, value in row.items()))
+    return rich_table
 
 
 async def watch(
@@ -123,7 +139,7 @@ async def watch(
     """
     from rich.live import Live
 
-    screen = console()
+    screen = make_console()
     live = Live(console=screen, auto_refresh=False) if output is Format.TEXT and screen.is_terminal else None
     with live or nullcontext():
         value = await read()
@@ -135,14 +151,14 @@ async def watch(
                 live.update(render(value), refresh=True)
             else:
                 screen.print(render(value))
-            value = await _next_value(read, every_s)
+            value = await _read_next_value(read, every_s)
 
 
-async def _next_value(read: Callable[[], Awaitable[T]], every_s: float) -> T:
-    """Read after `every_s` seconds, and again at this interval until it succeeds."""
+async def _read_next_value(read: Callable[[], Awaitable[T]], every_s: float) -> T:
+    """Read after `every_s` seconds. After a retriable error, warn once, and retry at this interval."""
     import asyncio
 
-    warned = False
+    has_warned = False
     while True:
         await asyncio.sleep(every_s)
         try:
@@ -150,16 +166,16 @@ async def _next_value(read: Callable[[], Awaitable[T]], every_s: float) -> T:
         except KafkaError as error:
             if not error.retriable:
                 raise
-            if not warned:
+            if not has_warned:
                 warn(f"{printable(error.message).removesuffix('.')}. The watch goes on")
-            warned = True
+            has_warned = True
         else:
-            if warned:
+            if has_warned:
                 print("note: the watch is up to date again", file=sys.stderr)
             return value
 
 
-COUNTS = frozenset(
+COUNT_COLUMNS = frozenset(
     {
         "partitions",
         "records",
@@ -174,7 +190,7 @@ COUNTS = frozenset(
 )
 """Columns with thousands separators. Offsets and partition numbers have none, so that they can be copied."""
 
-AGES = {
+DURATION_HEADINGS = {
     "lag_s": "behind",
     "open_s": "open for",
     "timeout_s": "time-out",
@@ -187,12 +203,13 @@ AGES = {
 """Columns in seconds, with their headings."""
 
 
-def _cell(name: str, value: Any) -> str:
+def _format_cell(name: str, value: Any) -> str:
+    """Format a value for the table column with this name: as a duration, a count, or as it is. None is `-`."""
     if value is None:
         return "-"
-    if name in AGES:
+    if name in DURATION_HEADINGS:
         return format_duration(value)
-    return f"{value:,}" if name in COUNTS else str(value)
+    return f"{value:,}" if name in COUNT_COLUMNS else str(value)
 
 
 class Progress(Protocol):
@@ -202,8 +219,11 @@ class Progress(Protocol):
 
 
 @contextmanager
-def progress(label: str, *, total: int | None, unit: str = "records") -> Iterator[Progress]:
-    """A progress bar on standard error, if that is a terminal. `total` is None if it is not known."""
+def show_progress(label: str, *, total: int | None, unit: str = "records") -> Iterator[Progress]:
+    """Show a progress bar if standard error is a terminal, and yield a function that advances it.
+
+    `total` is None if it is not known.
+    """
     if not sys.stderr.isatty():
         yield lambda _done: None
         return
@@ -215,6 +235,6 @@ def progress(label: str, *, total: int | None, unit: str = "records") -> Iterato
         bars.TextColumn(f"{{task.completed:,.0f}} {unit}"),
         bars.TimeElapsedColumn(),
     )
-    with bars.Progress(*columns, console=console(stderr=True), transient=True) as shown:
-        task = shown.add_task(label, total=total)
-        yield lambda done: shown.advance(task, done)
+    with bars.Progress(*columns, console=make_console(stderr=True), transient=True) as bar:
+        task = bar.add_task(label, total=total)
+        yield lambda done: bar.advance(task, done)

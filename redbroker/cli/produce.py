@@ -21,17 +21,17 @@ import typer
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.moments import format_time
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.cli.completion import topic_names
+from redbroker.cli.completion import complete_topics
 from redbroker.cli.line_input import READ_BYTES, read_line_chunks
-from redbroker.cli.output import print_json, progress
-from redbroker.cli.running import cluster_settings, connection_for, port_for, run
-from redbroker.cli.shared import Format, FormatOption, StorageOption, pairs
+from redbroker.cli.output import Progress, print_json, show_progress
+from redbroker.cli.running import build_connection, load_cluster_settings, open_kafka_port, run
+from redbroker.cli.shared import Format, FormatOption, StorageOption, parse_pairs
 from redbroker.operations.wording import counted, format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.remote.producer import PortProducer
-    from redbroker.cli.line_records import Lines
+    from redbroker.cli.line_records import LineParser
     from redbroker.client.producer.producer import Producer
     from redbroker.engine.metadata.topic import Topic
     from redbroker.settings.config import Settings
@@ -40,22 +40,22 @@ if TYPE_CHECKING:
     AnyProducer = Producer | PortProducer
 
 ESCAPES = r"\\([tnr]|0[0-7]{0,2}|x[0-9a-fA-F]{2})"
-ESCAPED_MAX = 6
+JSON_BYTES_PER_BYTE_MAX = 6
 """Bytes of JSON per byte of a value: `\\u0041`."""
 
 CODECS = ("auto", "none", "gzip", "snappy", "lz4", "zstd")
 
 
 def command(
-    name: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=topic_names)],
-    key: Annotated[
+    name: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics)],
+    key_separator: Annotated[
         str | None,
         typer.Option("--key-separator", "-k", help=r"Separator between key and value in a line, such as : or \t."),
     ] = None,
-    null: Annotated[
+    null_marker: Annotated[
         str | None,
         typer.Option(
-            "--null-marker", metavar="TEXT", help="This text stands for a missing key or value. '': no text does."
+            "--null-marker", metavar="TEXT", help="This string stands for a missing key or value. '': none does."
         ),
     ] = None,
     header: Annotated[
@@ -85,44 +85,52 @@ def command(
         raise UsageError(f"--codec takes {', '.join(CODECS)}, not {codec}")
     if acks not in ("all", "1"):
         raise UsageError(f"--acks takes all or 1, not {acks}")
-    if key == "":
+    if key_separator == "":
         raise UsageError("--key-separator takes at least one character")
-    if json and (key or null):
+    if json and (key_separator or null_marker):
         print("warning: --json ignores --key-separator and --null-marker: JSON has keys, and null.", file=sys.stderr)
-    headers: list[tuple[str, bytes | None]] = [
-        (name, value.encode()) for each in header for name, value in pairs([each], "--header").items()
-    ]
-    separator = re.sub(ESCAPES, lambda found: literal_eval(f"'{found[0]}'"), key).encode() if key else None
-    marker = None if null is None else null.encode()
-    from redbroker.cli.line_records import Lines
+    headers: list[tuple[str, bytes | None]] = []
+    for assignment in header:  # one by one, because a name can be repeated
+        [(header_name, header_value)] = parse_pairs([assignment], "--header").items()
+        headers.append((header_name, header_value.encode()))
+    separator = _unescape(key_separator).encode() if key_separator else None
+    marker = None if null_marker is None else null_marker.encode()
+    from redbroker.cli.line_records import LineParser
 
-    lines = Lines(key=separator, json=json, headers=headers, partition=partition, null=marker)
-    settings = cluster_settings(storage)
+    parser = LineParser(separator=separator, json=json, headers=headers, partition=partition, null_marker=marker)
+    settings = load_cluster_settings(storage)
     if settings.bootstrap_server and not file and str(settings.kafka_password_file) in ("/dev/stdin", "/dev/fd/0"):
         raise UsageError("standard input cannot have both the password and the records; fix: add --file FILE")
 
-    async def work() -> int:
-        async with producer_for(settings, acks, codec) as (cluster, producer):
+    async def produce() -> int:
+        async with open_producer(settings, acks, codec) as (cluster, producer):
             source = file.open("rb", buffering=0) if file else sys.stdin.buffer
             total = file.stat().st_size if file else None
-            with source, progress(f"produce {name}", total=total, unit="bytes") as advance:
-                return await pump(source.fileno(), lines, name, cluster, producer, advance)
+            with source, show_progress(f"produce {name}", total=total, unit="bytes") as advance:
+                return await send_input(
+                    source.fileno(), parser, topic_name=name, cluster=cluster, producer=producer, advance=advance
+                )
 
-    started = time.monotonic()
-    count = run(work())
+    started_s = time.monotonic()
+    count = run(produce())
     if output is Format.JSON:
-        print_json({"topic": name, "records": count, "seconds": round(time.monotonic() - started, 3)})
+        print_json({"topic": name, "records": count, "seconds": round(time.monotonic() - started_s, 3)})
     elif sys.stderr.isatty():
-        print(f"{counted(count, 'record')} to {name} in {time.monotonic() - started:.1f} s", file=sys.stderr)
+        print(f"{counted(count, 'record')} to {name} in {time.monotonic() - started_s:.1f} s", file=sys.stderr)
+
+
+def _unescape(separator: str) -> str:
+    """Replace escapes such as `\\t` and `\\x1f` by their characters."""
+    return re.sub(ESCAPES, lambda match: literal_eval(f"'{match[0]}'"), separator)
 
 
 @asynccontextmanager
-async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterator[tuple[Cluster, AnyProducer]]:
-    """The SDK's producer, or that for the Kafka port."""
+async def open_producer(settings: Settings, acks: str, codec: str) -> AsyncIterator[tuple[Cluster, AnyProducer]]:
+    """Connect, and yield the cluster and a producer: that for the Kafka port if there is one, else the SDK's."""
     if settings.bootstrap_server is not None:
         from redbroker.admin.remote.producer import PortProducer
 
-        async with port_for(settings) as port:
+        async with open_kafka_port(settings) as port:
             yield port, PortProducer(port, acks=acks, codec=codec)
         return
     from redbroker.admin.over_redis import OverRedis
@@ -130,68 +138,95 @@ async def producer_for(settings: Settings, acks: str, codec: str) -> AsyncIterat
     from redbroker.engine.interface import on_redis
 
     config = {"acks": acks, "compression": codec, "delivery_timeout_ms": DELIVERY_TIMEOUT_MS}
-    async with connection_for(settings) as connection, Producer(connection, config) as producer:
+    async with build_connection(settings) as connection, Producer(connection, config) as producer:
         yield OverRedis(on_redis(connection.engine)), producer
 
 
-async def pump(source: int, lines: Lines, name: str, cluster: Cluster, producer: AnyProducer, advance: Any) -> int:
-    """Send everything from a file descriptor to the topic. Returns the number of records."""
+async def send_input(
+    descriptor: int, parser: LineParser, *, topic_name: str, cluster: Cluster, producer: AnyProducer, advance: Progress
+) -> int:
+    """Send all lines of a file descriptor to a topic, which is created if necessary. Return the number of records.
+
+    A `UsageError` or `KafkaError` gets a note that says what is stored, and at which line the user can continue.
+    """
     count = 0
-    line = 1
-    warned = ""
-    records: list[tuple[int | None, Record]] = []
-    deliveries: list[Any] = []  # of the first of these records
-    topic = await cluster.find_topic(name)
+    next_line = 1  # the first line after the chunks that are stored completely
+    expiry_warning = ""
+    records: list[tuple[int | None, Record]] = []  # of the current chunk; the offset of a record is its line number
+    deliveries: list[Any] = []  # of those records that the producer has accepted so far
+    topic = await cluster.find_topic(topic_name)
     record_bytes_max = topic.max_message_bytes if topic else int(cluster.get_default_config("max.message.bytes"))
-    line_bytes_max = max(READ_BYTES, record_bytes_max * (ESCAPED_MAX if lines.json else 1))
+    encoded_bytes_max = record_bytes_max * JSON_BYTES_PER_BYTE_MAX if parser.json else record_bytes_max
+    line_bytes_max = max(READ_BYTES, encoded_bytes_max)
     try:
-        async for portion in read_line_chunks(source, line_bytes_max, advance):
-            records = list(lines.records(portion))
+        async for lines in read_line_chunks(descriptor, line_bytes_max, advance):
+            records = list(parser.parse(lines))
             deliveries = []
-            topic = topic or await create(name, cluster)  # not before a first good line: the input can be a wrong file
-            if not warned and (warned := expiry(topic, records)):
-                print(f"warning: {warned}", file=sys.stderr)
+            if topic is None:  # not before a first good line: the input can be a wrong file
+                topic = await create_topic(topic_name, cluster)
+            if not expiry_warning:
+                expiry_warning = describe_expiry(topic, records)
+                if expiry_warning:
+                    print(f"warning: {expiry_warning}", file=sys.stderr)
             await send(producer, topic, records, deliveries)
             count += len(records)
-            line = lines.next
-        lines.end()
-        topic = topic or await create(name, cluster)
+            next_line = parser.next_record_line
+        parser.require_complete()
+        if topic is None:
+            await create_topic(topic_name, cluster)
     except (UsageError, KafkaError) as error:
         with suppress(KafkaError):
             await producer.flush()
-        stored = [is_stored(each) for each in deliveries]
-        first = [*stored, False].index(False)
-        line = records[first][1].offset if first < len(records) else line
-        again = sum(done for done, (_, record) in zip(stored, records, strict=False) if record.offset >= line)
-        unsure = isinstance(error, KafkaError) and (error.may_be_done or error.code is ErrorCode.NETWORK_EXCEPTION)
-        error.add_note(progress_note(producer.counts()[0].get(name, 0), line, again, unsure=unsure and not all(stored)))
+        stored_flags = [is_stored(delivery) for delivery in deliveries]
+        line_numbers = [record.offset for _, record in records]
+        resume_line, duplicate_count = _find_resume_line(line_numbers, stored_flags, next_line)
+        may_be_done = isinstance(error, KafkaError) and (error.may_be_done or error.code is ErrorCode.NETWORK_EXCEPTION)
+        stored_by_topic = producer.counts()[0]
+        stored_count = stored_by_topic.get(topic_name, 0)
+        is_unsure = may_be_done and not all(stored_flags)
+        error.add_note(format_resume_note(stored_count, resume_line, duplicate_count, is_unsure=is_unsure))
         raise
     return count
 
 
-async def create(name: str, cluster: Cluster) -> Topic:
+def _find_resume_line(line_numbers: list[int], stored_flags: list[bool], next_line: int) -> tuple[int, int]:
+    """Return the line at which to continue after an error, and how many records would be stored twice then.
+
+    `line_numbers` has the line of each record of the last chunk. `stored_flags` says whether it is stored, and ends at
+    the last record that was sent. The result is the line of the first record that is not stored, else `next_line`.
+    """
+    first_unstored = stored_flags.index(False) if False in stored_flags else len(stored_flags)
+    resume_line = line_numbers[first_unstored] if first_unstored < len(line_numbers) else next_line
+    duplicate_count = 0
+    for line_number, was_stored in zip(line_numbers, stored_flags, strict=False):
+        if was_stored and line_number >= resume_line:
+            duplicate_count += 1
+    return resume_line, duplicate_count
+
+
+async def create_topic(name: str, cluster: Cluster) -> Topic:
     """Create the topic. This is printed, because the name may be misspelt."""
     topic = await cluster.ensure_topic(name)
     print(f"created {name} with {counted(topic.partitions, 'partition')}", file=sys.stderr)
     return topic
 
 
-def expiry(topic: Topic, records: list[tuple[int | None, Record]]) -> str:
-    """What becomes of old records, such as those that other tools have saved. Empty if retention keeps all."""
-    times = [record.timestamp for _, record in records if record.timestamp > 0]
-    if not times or not topic.deleting or topic.log_append_time or topic.retention_ms < 0:
+def describe_expiry(topic: Topic, records: list[tuple[int | None, Record]]) -> str:
+    """Return a warning if retention will soon delete some records, such as old exported ones, else an empty string."""
+    timestamps = [record.timestamp for _, record in records if record.timestamp > 0]
+    if not timestamps or not topic.deleting or topic.log_append_time or topic.retention_ms < 0:
         return ""
-    if min(times) > time.time() * 1_000 - topic.retention_ms:
+    if min(timestamps) > time.time() * 1_000 - topic.retention_ms:
         return ""
     return (
         f"{topic.name} keeps records for {format_duration(topic.retention_ms / 1_000)}, and some are from"
-        f" {format_time(min(times))}: they are deleted within minutes. To keep such records, first run: redbroker topic"
-        f" config {topic.name} --set retention.ms=-1"
+        f" {format_time(min(timestamps))}: they are deleted within minutes. To keep such records, first run:"
+        f" redbroker topic config {topic.name} --set retention.ms=-1"
     )
 
 
 def is_stored(delivery: Any) -> bool:
-    """Whether the producer knows that a record is stored."""
+    """Return True if the producer knows that a record is stored."""
     try:
         delivery.result()
     except (KafkaError, asyncio.InvalidStateError):
@@ -199,31 +234,43 @@ def is_stored(delivery: Any) -> bool:
     return True
 
 
-def progress_note(stored: int, line: int, again: int, *, unsure: bool) -> str:
-    """What an error adds: how many records are stored, and how to continue at a line."""
-    if not stored:
-        return "Some records may be stored: look before you repeat this." if unsure else "Nothing was stored."
-    twice = f" This stores {counted(again, 'record')} twice." if again else ""
-    more = " Some later records may be stored, too." if unsure else ""
-    return f"{counted(stored, 'record')} stored. To continue with line {line}: tail -n +{line} FILE.{twice}{more}"
+def format_resume_note(stored_count: int, resume_line: int, duplicate_count: int, *, is_unsure: bool) -> str:
+    """Return the note for an error: how many records are stored, and the command that continues at `resume_line`.
+
+    `is_unsure` means that more records may be stored than the producer knows of.
+    """
+    if not stored_count:
+        return "Some records may be stored: look before you repeat this." if is_unsure else "Nothing was stored."
+    note = f"{counted(stored_count, 'record')} stored."
+    note += f" To continue with line {resume_line}: tail -n +{resume_line} FILE."
+    if duplicate_count:
+        note += f" This stores {counted(duplicate_count, 'record')} twice."
+    if is_unsure:
+        note += " Some later records may be stored, too."
+    return note
 
 
 async def send(
     producer: AnyProducer, topic: Topic, records: list[tuple[int | None, Record]], deliveries: list[Any]
 ) -> None:
-    """Send records, fill `deliveries`, and wait until they are stored. Sends nothing if a partition does not exist."""
+    """Send (partition, record) pairs, and wait until they are stored. Raise the error of the first that failed.
+
+    The delivery of each record is appended to `deliveries`, so that the caller can see what is stored after an error.
+    If a partition does not exist, this raises `UsageError` and sends nothing.
+    """
     from redbroker.client.errors import BufferFullError
     from redbroker.wire.records import NO_TIMESTAMP
 
-    for partition in {partition for partition, _ in records if partition is not None}:
-        if not 0 <= partition < topic.partitions:
-            raise UsageError(topic.partition_error(partition))
-    for at, (_, timestamp, key, value, headers) in records:
+    named_partitions = {partition for partition, _ in records if partition is not None}
+    for named_partition in named_partitions:
+        if not 0 <= named_partition < topic.partitions:
+            raise UsageError(topic.partition_error(named_partition))
+    for partition, (_, timestamp, key, value, headers) in records:
         time_ms = None if timestamp == NO_TIMESTAMP else timestamp
         while True:
             try:
                 delivery = producer.send_nowait(
-                    topic.name, value, key=key, headers=headers, partition=at, timestamp_ms=time_ms
+                    topic.name, value, key=key, headers=headers, partition=partition, timestamp_ms=time_ms
                 )
                 break
             except BufferFullError:

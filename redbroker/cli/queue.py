@@ -14,9 +14,18 @@ from redbroker.admin.reports import catalog
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import printable
 from redbroker.cli import dlq, queue_removal
-from redbroker.cli.completion import queue_names
-from redbroker.cli.output import console, print_json, print_page, print_result, select_columns, table, watch
-from redbroker.cli.running import redis_first
+from redbroker.cli.completion import complete_queues
+from redbroker.cli.output import (
+    build_table,
+    drop_empty_columns,
+    make_console,
+    print_json,
+    print_page,
+    print_result,
+    select_columns,
+    watch,
+)
+from redbroker.cli.running import load_settings_preferring_redis
 from redbroker.cli.shared import (
     DryRunOption,
     EveryOption,
@@ -25,10 +34,10 @@ from redbroker.cli.shared import (
     StorageOption,
     WatchOption,
     YesOption,
+    add_storage_name,
     confirm,
-    in_storage,
-    note,
-    with_cluster,
+    print_note,
+    run_with_cluster,
 )
 from redbroker.operations.wording import format_duration
 
@@ -40,11 +49,11 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Show job queues, cancel or start their jobs, and pause them.")
 
-Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=queue_names)]
-JOB = "Its unique text, another name that `jobs` or `describe` shows, or the id from `send`."
-NONE = "no queues yet: an app creates them at its start"
+Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=complete_queues)]
+JOB_HELP = "Its unique string, another name that `jobs` or `describe` shows, or the id from `send`."
+NO_QUEUES = "no queues yet: an app creates them at its start"
 STATES = ("running", "retrying", "waiting", "delayed")
-VALUE_SHOWN = 80
+VALUE_CHARS_MAX = 80
 
 
 @app.command("list")
@@ -55,21 +64,21 @@ def list_queues(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the queues: their jobs by state, their dead letters, and the age of the oldest unfinished job."""
-    settings = redis_first(storage)
+    settings = load_settings_preferring_redis(storage)
 
-    async def work(cluster: Cluster) -> None:
-        read = partial(cluster.load_report, catalog.ALL_QUEUES)
+    async def print_queues(cluster: Cluster) -> None:
+        load_rows = partial(cluster.load_report, catalog.ALL_QUEUES)
         if watching:
-            await watch(read, summary, every_s, output)
-        rows = await read()
+            await watch(load_rows, render_summary, every_s, output)
+        rows = await load_rows()
         if output is Format.JSON:
             print_json(rows)
         elif rows:
-            console().print(summary(rows))
+            make_console().print(render_summary(rows))
         else:
-            print(in_storage(NONE, settings))
+            print(add_storage_name(NO_QUEUES, settings))
 
-    with_cluster(settings, work)
+    run_with_cluster(settings, print_queues)
 
 
 @app.command()
@@ -85,13 +94,13 @@ def describe(
     """
     from redbroker.admin.queues import queue_snapshot
 
-    async def work(cluster: Cluster) -> None:
-        read = partial(queue_snapshot, cluster, name)
+    async def print_queue(cluster: Cluster) -> None:
+        load_snapshot = partial(queue_snapshot, cluster, name)
         if watching:
-            await watch(read, page, every_s, output)
-        print_page(output, await read(), page)
+            await watch(load_snapshot, render_queue, every_s, output)
+        print_page(output, await load_snapshot(), render_queue)
 
-    with_cluster(redis_first(storage), work)
+    run_with_cluster(load_settings_preferring_redis(storage), print_queue)
 
 
 @app.command()
@@ -110,35 +119,44 @@ def jobs(
     """
     from redbroker.admin.queues import load_jobs
 
-    dead = f"dead letters: redbroker dlq list {printable(name)}.dlq"
+    dead_letters_hint = f"dead letters: redbroker dlq list {printable(name)}.dlq"
     if state and state not in STATES:
-        raise UsageError(f"--state takes {', '.join(STATES)}, not {state!r}; for {dead}")
+        raise UsageError(f"--state takes {', '.join(STATES)}, not {state!r}; for {dead_letters_hint}")
     if after and not state:
         raise UsageError("--after continues the list of one state; fix: add --state")
 
-    async def read(cluster: Cluster) -> dict[str, JobPage]:
-        return {each: await load_jobs(cluster, name, each, after, limit) for each in ([state] if state else STATES)}
+    async def load_pages(cluster: Cluster) -> dict[str, JobPage]:
+        states = [state] if state else STATES
+        pages = {}
+        for job_state in states:
+            pages[job_state] = await load_jobs(cluster, name, job_state, after, limit)
+        return pages
 
-    pages = with_cluster(redis_first(storage), read)
-    more = {each: page["next"] for each, page in pages.items() if page["next"] is not None}
+    pages = run_with_cluster(load_settings_preferring_redis(storage), load_pages)
+    cursors = {job_state: job_page["next"] for job_state, job_page in pages.items() if job_page["next"] is not None}
     if output is Format.JSON:
-        print_json({"jobs": [job for page in pages.values() for job in page["jobs"]], "next": more})
+        all_jobs = []
+        for job_page in pages.values():
+            all_jobs += job_page["jobs"]
+        print_json({"jobs": all_jobs, "next": cursors})
         return
-    for each, page in pages.items():
-        if page["jobs"]:
-            console().print(job_table(each, page["jobs"]))
-        if each in more:
-            print(f"more: redbroker queue jobs {name} --state {each} --limit {limit} --after {more[each]}")
-        elif not page["jobs"]:
-            print(f"no {'more ' * bool(after)}{each} jobs")
+    for job_state, job_page in pages.items():
+        if job_page["jobs"]:
+            make_console().print(render_jobs(job_state, job_page["jobs"]))
+        if job_state in cursors:
+            print(f"more: redbroker queue jobs {name} --state {job_state} --limit {limit} --after {cursors[job_state]}")
+        elif not job_page["jobs"]:
+            print(f"no more {job_state} jobs" if after else f"no {job_state} jobs")
         if not state:
-            print(f"\n{dead}" if each == STATES[-1] else "")
+            print()
+    if not state:
+        print(dead_letters_hint)
 
 
 @app.command()
 def cancel(
     name: Name,
-    job: Annotated[str, typer.Argument(metavar="UNIQUE", help=JOB)],
+    job: Annotated[str, typer.Argument(metavar="UNIQUE", help=JOB_HELP)],
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
@@ -149,34 +167,37 @@ def cancel(
     A function in a thread goes on until it asks whether it is cancelled, or until its process stops. A schedule in the
     code of an app comes back when the app starts: first remove it there.
     """
-    settings = redis_first(storage)
+    settings = load_settings_preferring_redis(storage)
     if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run):
         return
 
     from redbroker.admin.queues import cancel_job
 
-    with_cluster(settings, lambda cluster: cancel_job(cluster, name, job))
+    run_with_cluster(settings, lambda cluster: cancel_job(cluster, name, job))
     print_result(output, f"cancelled {printable(job)}", {"cancelled": job})
 
 
 @app.command()
 def run(
     name: Name,
-    job: Annotated[str, typer.Argument(metavar="JOB", help=JOB)],
+    job: Annotated[str, typer.Argument(metavar="JOB", help=JOB_HELP)],
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
-    """End the delay of a job, or the pause before its next attempt. A schedule sends one more job."""
+    """End the delay of a job, or the backoff before its next attempt. A schedule sends one more job."""
     from redbroker.admin.queues import queue_snapshot, run_job
 
-    async def work(cluster: Cluster) -> None:
+    async def start_job(cluster: Cluster) -> None:
         await run_job(cluster, name, job)
         print_result(output, f"{printable(job)} is due now", {"due": job})
         with suppress(KafkaError):  # after an error, a script would repeat the change
-            if (seen := await queue_snapshot(cluster, name))["paused"] or not seen["workers"]:
-                note(paused(name) if seen["paused"] else f"no process works on {name} now, so the job waits")
+            queue = await queue_snapshot(cluster, name)
+            if queue["paused"]:
+                print_note(format_pause_note(name))
+            elif not queue["workers"]:
+                print_note(f"no process works on {name} now, so the job waits")
 
-    with_cluster(redis_first(storage), work)
+    run_with_cluster(load_settings_preferring_redis(storage), start_job)
 
 
 @app.command()
@@ -188,8 +209,8 @@ def pause(name: Name, storage: StorageOption = None, output: FormatOption = Form
     """
     from redbroker.admin.queues import pause_queue
 
-    changed = with_cluster(redis_first(storage), lambda cluster: pause_queue(cluster, name))
-    sentence = paused(name) if changed else f"{name} was paused already"
+    changed = run_with_cluster(load_settings_preferring_redis(storage), lambda cluster: pause_queue(cluster, name))
+    sentence = format_pause_note(name) if changed else f"{name} was paused already"
     print_result(output, sentence, {"queue": name, "paused": True, "changed": changed})
 
 
@@ -198,7 +219,7 @@ def resume(name: Name, storage: StorageOption = None, output: FormatOption = For
     """End the pause of a queue."""
     from redbroker.admin.queues import resume_queue
 
-    changed = with_cluster(redis_first(storage), lambda cluster: resume_queue(cluster, name))
+    changed = run_with_cluster(load_settings_preferring_redis(storage), lambda cluster: resume_queue(cluster, name))
     sentence = f"resumed {name}" if changed else f"{name} was not paused"
     print_result(output, sentence, {"queue": name, "paused": False, "changed": changed})
 
@@ -217,74 +238,89 @@ def redrive(
     """
     from redbroker.engine.metadata.configs import dlq_of
 
-    dlq.resend(dlq_of(name), every=True, storage=storage, output=output, yes=yes, dry_run=dry_run)
+    dlq.resend(dlq_of(name), resend_all=True, storage=storage, output=output, yes=yes, dry_run=dry_run)
 
 
 app.command()(queue_removal.empty)
 app.command()(queue_removal.delete)
 
 
-def paused(name: str) -> str:
+def format_pause_note(name: str) -> str:
     return f"{name} is paused: no job begins until `redbroker queue resume {name}`"
 
 
-def summary(rows: Sequence[QueueRow]) -> RenderableType:
-    """Rows of admin/reports/queues.py as a table, and below it the pauses and errors."""
+def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
+    """Return a table with a row for each queue, and below it a line for each that is paused or has an error."""
     from rich.console import Group as Lines
 
     from redbroker.admin.reports.queues import NUMBER_KEYS
 
     if not rows:
-        return NONE
-    shown = table([select_columns(row, ("queue", *NUMBER_KEYS)) for row in rows])
-    pauses = [paused(row["queue"]) for row in rows if row["paused"]]
-    return Lines(shown, *pauses, *(f"{row['queue']}: {row['error']}" for row in rows if row["error"]))
+        return NO_QUEUES
+    table_rows = [select_columns(row, ("queue", *NUMBER_KEYS)) for row in rows]
+    pause_lines = [format_pause_note(row["queue"]) for row in rows if row["paused"]]
+    error_lines = [f"{row['queue']}: {row['error']}" for row in rows if row["error"]]
+    return Lines(build_table(table_rows), *pause_lines, *error_lines)
 
 
-def job_table(state: str, jobs: Sequence[JobRow]) -> RenderableType:
-    """Rows of jobs/listing.py, without the columns that are empty."""
+def render_jobs(state: str, jobs: Sequence[JobRow]) -> RenderableType:
+    """Return a table of the jobs in one state, without the columns that are empty."""
     rows = [
         {
-            f"{state} job": each["name"],
-            "unique": each["unique"],
-            "function": each["function"],
-            "arguments": short(each["arguments"]),
-            "priority": None if each["priority"] == "normal" else each["priority"],
-            "age_s": each["sent_ms"] and max(0.0, time.time() - each["sent_ms"] / 1000),
-            "next_s": left_s(each["due_ms"]) if each["due_ms"] and state != "waiting" else None,
-            "attempt": each["attempt"] or None,
-            "process": each["process"],
-            "running_s": each["running_s"],
-            "last error": short(each["error"]),
+            f"{state} job": job["name"],
+            "unique": job["unique"],
+            "function": job["function"],
+            "arguments": shorten(job["arguments"]),
+            "priority": None if job["priority"] == "normal" else job["priority"],
+            "age_s": max(0.0, time.time() - job["sent_ms"] / 1000) if job["sent_ms"] else job["sent_ms"],
+            "next_s": compute_seconds_until(job["due_ms"]) if job["due_ms"] and state != "waiting" else None,
+            "attempt": job["attempt"] or None,
+            "process": job["process"],
+            "running_s": job["running_s"],
+            "last error": shorten(job["error"]),
         }
-        for each in jobs
+        for job in jobs
     ]
-    columns = [key for key in rows[0] if any(row[key] is not None for row in rows)]
-    return table([{key: row[key] for key in columns} for row in rows])
+    return build_table(drop_empty_columns(rows))
 
 
-def short(value: object) -> str | None:
-    text = None if value is None else str(value)
-    return text if text is None or len(text) <= VALUE_SHOWN else f"{text[: VALUE_SHOWN - 1]}…"
+def shorten(value: object) -> str | None:
+    """Return a value as a string, cut off with `…` if it is too long for a table. None stays None."""
+    if value is None:
+        return None
+    string = str(value)
+    if len(string) <= VALUE_CHARS_MAX:
+        return string
+    return f"{string[: VALUE_CHARS_MAX - 1]}…"
 
 
-def left_s(time_ms: int) -> float:
+def compute_seconds_until(time_ms: int) -> float:
+    """Return the seconds from now until this time, or 0 if it has passed."""
     return max(0.0, time_ms / 1000 - time.time())
 
 
-def page(seen: QueueSnapshot) -> RenderableType:
-    """A snapshot of admin/reports/queues.py as text."""
+def render_queue(queue: QueueSnapshot) -> RenderableType:
+    """Return the page of `queue describe`: its summary, its group, and those of its other tables that have rows."""
     from rich.console import Group as Lines
 
-    from redbroker.cli.group_view import details
+    from redbroker.cli.group_view import render_details
 
     schedules = [
-        {"schedule": row["name"], "topic": row["topic"], "every": times(row), "next_s": left_s(row["next_ms"])}
-        for row in seen["schedules"]
+        {
+            "schedule": row["name"],
+            "topic": row["topic"],
+            "every": format_schedule(row),
+            "next_s": compute_seconds_until(row["next_ms"]),
+        }
+        for row in queue["schedules"]
     ]
     delayed = [
-        {"delayed job": row["unique"] or row["id"], "next_s": left_s(row["due_ms"]), "value": short(row["value"])}
-        for row in seen["next_delayed"] or ()
+        {
+            "delayed job": row["unique"] or row["id"],
+            "next_s": compute_seconds_until(row["due_ms"]),
+            "value": shorten(row["value"]),
+        }
+        for row in queue["next_delayed"] or ()
     ]
     functions = [
         {
@@ -295,12 +331,15 @@ def page(seen: QueueSnapshot) -> RenderableType:
             "mean": _format_run_time(row["mean_s"]),
             "longest": _format_run_time(row["longest_s"]),
         }
-        for row in seen["functions"]
+        for row in queue["functions"]
     ]
-    configs = [{"group config": name, "value": value} for name, value in (seen["configs"] or {}).items()]
+    configs = [{"group config": name, "value": value} for name, value in (queue["configs"] or {}).items()]
     tables: list[Sequence[Mapping[str, object]]] = [functions, schedules, delayed, configs]
-    more = [line for rows in tables if rows for line in ("", table(rows))]
-    return Lines(summary([seen]), "", *details(seen), *more)
+    lines: list[RenderableType] = [render_summary([queue]), "", *render_details(queue)]
+    for rows in tables:
+        if rows:
+            lines += ["", build_table(rows)]
+    return Lines(*lines)
 
 
 def _format_run_time(seconds: float) -> str:
@@ -308,7 +347,11 @@ def _format_run_time(seconds: float) -> str:
     return format_duration(seconds) if seconds >= 1 else f"{seconds * 1000:.0f} ms"
 
 
-def times(schedule: ScheduleRow) -> str:
-    """`0 3 * * * Europe/Berlin`, or `15 m 0 s`."""
+def format_schedule(schedule: ScheduleRow) -> str:
+    """Format when a schedule runs: `0 3 * * * Europe/Berlin` for a cron expression, `15 m 0 s` for an interval."""
     every = str(schedule["every"])
-    return f"{every} {schedule['tz']}" if " " in every else format_duration(int(every.removesuffix("ms")) / 1000)
+    is_cron = " " in every
+    if is_cron:
+        return f"{every} {schedule['tz']}"
+    interval_ms = int(every.removesuffix("ms"))
+    return format_duration(interval_ms / 1000)

@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from redbroker.base.logs import printable
-from redbroker.cli.completion import queue_names
+from redbroker.cli.completion import complete_queues
 from redbroker.cli.output import print_result
-from redbroker.cli.running import cluster_settings
+from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
@@ -17,12 +17,12 @@ from redbroker.cli.shared import (
     StorageOption,
     YesOption,
     confirm,
+    run_with_cluster,
     warn,
-    with_cluster,
 )
 from redbroker.operations.wording import counted
 
-Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=queue_names)]
+Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=complete_queues)]
 
 
 def empty(
@@ -34,17 +34,20 @@ def empty(
 ) -> None:
     """Remove the waiting, delayed and retrying jobs, also while services run. Schedules and dead letters stay.
 
-    The unique texts of these jobs become free, and their status is cancelled. Their records stay until `keep` ends, so
-    `group seek` can run them. `topic trim --before end` and `group seek --to end` also remove delayed jobs, but not
+    The unique strings of these jobs become free, and their status is cancelled. Their records stay until `keep` ends,
+    so `group seek` can run them. `topic trim --before end` and `group seek --to end` also remove delayed jobs, but not
     with a Kafka login.
     """
     from redbroker.admin.queue_removal import empty_queue, plan_emptying
 
-    settings = cluster_settings(storage)
-    warn(with_cluster(settings, lambda cluster: plan_emptying(cluster, name)).removesuffix("."))
+    settings = load_cluster_settings(storage)
+    effect = run_with_cluster(settings, lambda cluster: plan_emptying(cluster, name))
+    warn(effect.removesuffix("."))
     if confirm(f"empty queue {name}", yes=yes, dry_run=dry_run):
-        removed = with_cluster(settings, lambda cluster: empty_queue(cluster, name))
-        print_result(output, f"removed {counted(removed, 'job')} of {name}", {"queue": name, "removed": removed})
+        removed_count = run_with_cluster(settings, lambda cluster: empty_queue(cluster, name))
+        print_result(
+            output, f"removed {counted(removed_count, 'job')} of {name}", {"queue": name, "removed": removed_count}
+        )
 
 
 def delete(
@@ -60,10 +63,10 @@ def delete(
     """
     from redbroker.admin.queue_removal import delete_queue, plan_deletion
 
-    settings = cluster_settings(storage)
-    plan = with_cluster(settings, lambda cluster: plan_deletion(cluster, name))
+    settings = load_cluster_settings(storage)
+    plan = run_with_cluster(settings, lambda cluster: plan_deletion(cluster, name))
     for sentence in plan.effects:
         warn(printable(sentence).removesuffix("."))
     if confirm(f"delete queue {name} with the topics {', '.join(plan.topics) or '(none)'}", yes=yes, dry_run=dry_run):
-        plan = with_cluster(settings, lambda cluster: delete_queue(cluster, name))
+        plan = run_with_cluster(settings, lambda cluster: delete_queue(cluster, name))
         print_result(output, f"deleted {printable(name)}", {"deleted": name, "topics": plan.topics})

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.cli.output import print_json, show
-from redbroker.cli.running import cluster_settings
-from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, with_cluster
+from redbroker.cli.output import drop_empty_columns, print_json, print_rows
+from redbroker.cli.running import load_cluster_settings
+from redbroker.cli.shared import Format, FormatOption, StorageOption, check_one_name, run_with_cluster
 from redbroker.operations.quotas import DEFAULT_ENTITY, QUOTA_NAMES, format_quota, parse_entity, parse_quota
 from redbroker.security.quotas import (
     DEFAULT,
@@ -30,7 +30,7 @@ UserOption = Annotated[
 ClientOption = Annotated[str | None, typer.Option("--client-id", metavar="NAME", help="'*' is each other client id.")]
 IpOption = Annotated[str | None, typer.Option("--ip", metavar="ADDRESS", help="'*' is each other address.")]
 
-FLAGS = {key: f"--{name}" for key, name in QUOTA_NAMES.items()}
+FLAG_BY_QUOTA_KEY = {key: f"--{name}" for key, name in QUOTA_NAMES.items()}
 
 
 @app.command("set")
@@ -58,31 +58,31 @@ def set_quotas(
     connection_creation_rate. Connections above their quota are closed, also if several clients share the address.
     """
     entity = parse_entity(user, client_id, ip)
-    for name, flag in ((user, "--user"), (client_id, "--client-id")):
-        if name and name != DEFAULT_ENTITY:
-            check_one_name(name, flag, commas=flag == "--client-id")
-    given = zip(FLAGS, (produce, fetch, request_time, topic_changes, connections), strict=True)
-    values = {key: parse_quota(text, key) for key, text in given if text is not None}
+    if user and user != DEFAULT_ENTITY:
+        check_one_name(user, "--user")
+    if client_id and client_id != DEFAULT_ENTITY:
+        check_one_name(client_id, "--client-id", allow_commas=True)
+    arguments = zip(FLAG_BY_QUOTA_KEY, (produce, fetch, request_time, topic_changes, connections), strict=True)
+    values = {key: parse_quota(argument, key) for key, argument in arguments if argument is not None}
     if not values:
-        raise UsageError(f"no quota is given; use {', '.join(FLAGS.values())}")
+        raise UsageError(f"no quota is given; use {', '.join(FLAG_BY_QUOTA_KEY.values())}")
     for key, value in values.items():
         check_quota(entity, key, value)
-    change(entity, values, storage, output)
+    change_quotas(entity, values, storage, output)
 
 
 @app.command("list")
 def list_quotas(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """List all quotas."""
 
-    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+    async def load_rows(cluster: Cluster) -> list[dict[str, Any]]:
         quotas = await cluster.security.load_quotas()
-        return [row(entity, values, output) for entity, values in sorted(quotas.items(), key=str)]
+        return [build_row(entity, values, output) for entity, values in sorted(quotas.items(), key=str)]
 
-    rows = with_cluster(cluster_settings(storage), work)
-    if output is Format.TEXT:  # without empty columns
-        columns = [name for name in (rows[0] if rows else ()) if any(each[name] is not None for each in rows)]
-        rows = [{name: each[name] for name in columns} for each in rows]
-    show(rows, output, nothing="no quotas")
+    rows = run_with_cluster(load_cluster_settings(storage), load_rows)
+    if output is Format.TEXT:
+        rows = drop_empty_columns(rows)
+    print_rows(rows, output, if_empty="no quotas")
 
 
 @app.command("remove")
@@ -94,32 +94,42 @@ def remove_quotas(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Remove all quotas of one entity."""
-    change(parse_entity(user, client_id, ip), {}, storage, output)
+    change_quotas(parse_entity(user, client_id, ip), values={}, storage=storage, output=output)
 
 
-def change(entity: QuotaEntity, values: Mapping[str, float], storage: str | None, output: Format) -> None:
-    """Store new quotas of an entity. Without `values`, remove all, also those that only a later version knows."""
+def change_quotas(entity: QuotaEntity, values: Mapping[str, float], storage: str | None, output: Format) -> None:
+    """Store new quotas of an entity, and print all that it has then.
 
-    async def work(cluster: Cluster) -> Mapping[str, float]:
+    With empty `values`, remove all its quotas, also those that only a later version knows.
+    """
+
+    async def store_quotas(cluster: Cluster) -> Mapping[str, float]:
         security = cluster.security
-        stored = (await security.load_quotas()).get(entity, {})
-        if not values and not stored:
+        all_quotas = await security.load_quotas()
+        stored_values = all_quotas.get(entity, {})
+        if values:
+            await security.change_quotas(entity, values)
+            return {**stored_values, **values}
+        if not stored_values:
             print("there was no quota; `redbroker quota list` shows all", file=sys.stderr)
-        await security.change_quotas(entity, values or dict.fromkeys(stored))
-        return {**stored, **values} if values else {}
+        await security.change_quotas(entity, dict.fromkeys(stored_values))  # the value None removes a quota
+        return {}
 
-    quotas = with_cluster(cluster_settings(storage), work)
+    quotas = run_with_cluster(load_cluster_settings(storage), store_quotas)
     if output is Format.JSON:
-        print_json(row(entity, quotas, output))
+        print_json(build_row(entity, quotas, output))
     elif quotas:
-        show([{name: value for name, value in row(entity, quotas, output).items() if value is not None}], output)
+        print_rows(drop_empty_columns([build_row(entity, quotas, output)]), output)
     else:
         print("removed")
 
 
-def row(entity: QuotaEntity, values: Mapping[str, float], output: Format) -> dict[str, Any]:
-    """Return one line of the list: names as in the flags, or for JSON, Kafka's keys."""
+def build_row(entity: QuotaEntity, values: Mapping[str, float], output: Format) -> dict[str, Any]:
+    """Return the row of an entity. JSON has Kafka's keys and numbers, a table has the flags' names and units."""
     names = {field: DEFAULT_ENTITY if name == DEFAULT else name for field, name in entity._asdict().items()}
     if output is Format.JSON:
-        return {**names, **{key: values.get(key) for key in FLAGS}}
-    return names | {flag[2:].replace("-", "_"): format_quota(key, values.get(key)) for key, flag in FLAGS.items()}
+        return {**names, **{key: values.get(key) for key in FLAG_BY_QUOTA_KEY}}
+    columns = dict(names)
+    for key, quota_name in QUOTA_NAMES.items():
+        columns[quota_name.replace("-", "_")] = format_quota(key, values.get(key))
+    return columns

@@ -20,67 +20,77 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def cluster_settings(storage: str | None, **given: Any) -> Settings:
-    """The settings of a command that also works through the Kafka port. It does so if they have a `bootstrap_server`.
+def load_cluster_settings(storage: str | None, **overrides: Any) -> Settings:
+    """Load the settings of a command that works over Redis, or through the Kafka port if `bootstrap_server` is set.
 
     Flags override the environment, which overrides the file. So `--storage` overrides the setting `bootstrap_server`.
-    Without that setting, a storage URL with `kafka://` has the addresses.
+    Without that setting, a storage URL with `kafka://` has the addresses. Raises `UsageError` for flags that conflict.
     """
     from redbroker.engine.storage_url import is_kafka
     from redbroker.settings.config import Settings
 
-    if storage is not None and login.given and ("bootstrap_server" in login.given or not is_kafka(storage)):
-        raise UsageError("--storage is for Redis, and --bootstrap-server and its login for the Kafka port: choose one")
-    settings = Settings.load(storage_url=storage, **login.given, **given)
+    if storage is not None and login.flag_settings:
+        is_login_for_kafka_url = is_kafka(storage) and "bootstrap_server" not in login.flag_settings
+        if not is_login_for_kafka_url:
+            raise UsageError(
+                "--storage is for Redis, and --bootstrap-server and its login for the Kafka port: choose one"
+            )
+    settings = Settings.load(storage_url=storage, **login.flag_settings, **overrides)
     if is_kafka(settings.storage_url) and (storage is not None or settings.bootstrap_server is None):
         addresses = re.sub(r"\bkafka(\+|://)", "", settings.storage_url).strip().removesuffix("/")
         return settings.model_copy(update={"bootstrap_server": addresses})
-    if settings.bootstrap_server is None and login.given:
+    if settings.bootstrap_server is None and login.flag_settings:
         raise UsageError("a login is for the Kafka port; fix: add --bootstrap-server HOST:PORT")
     return settings if storage is None else settings.model_copy(update={"bootstrap_server": None})
 
 
-def redis_first(storage: str | None, **given: Any) -> Settings:
-    """The same, but if the settings have both a Kafka port and a Redis, only a flag selects the port."""
+def load_settings_preferring_redis(storage: str | None, **overrides: Any) -> Settings:
+    """Load the settings of a command that works through the Kafka port, but prefers Redis.
+
+    If the environment or the file names both, `bootstrap_server` is removed: then only a flag selects the port.
+    """
     from redbroker.engine.storage_url import is_kafka
     from redbroker.settings.config import DEFAULTS
 
-    settings = cluster_settings(storage, **given)
-    has_redis = (
-        not login.given and settings.storage_url != DEFAULTS["storage_url"] and not is_kafka(settings.storage_url)
-    )
-    return settings.model_copy(update={"bootstrap_server": None}) if has_redis else settings
+    settings = load_cluster_settings(storage, **overrides)
+    has_redis = settings.storage_url != DEFAULTS["storage_url"] and not is_kafka(settings.storage_url)
+    if has_redis and not login.flag_settings:
+        return settings.model_copy(update={"bootstrap_server": None})
+    return settings
 
 
-def settings_for(storage: str | None, **given: Any) -> Settings:
-    """The settings of a command that needs Redis. It does not use the embedded storage instead of a Kafka port."""
+def load_redis_settings(storage: str | None, **overrides: Any) -> Settings:
+    """Load the settings of a command that needs Redis.
+
+    Raises `UsageError` if they name only a Kafka port: the embedded storage would silently be another cluster.
+    """
     from redbroker.engine.storage_url import is_kafka
 
-    settings = redis_first(None if login.given else storage, **given)
-    if is_kafka(settings.storage_url) and not login.given:
+    settings = load_settings_preferring_redis(None if login.flag_settings else storage, **overrides)
+    if is_kafka(settings.storage_url) and not login.flag_settings:
         raise UsageError(
             "this command needs Redis, but the storage URL begins with kafka://; fix: --storage redis://HOST"
         )
     if settings.bootstrap_server is not None:
-        without = "remove --bootstrap-server and its login, and " * bool(login.given)
+        first_step = "remove --bootstrap-server and its login, and " if login.flag_settings else ""
         raise UsageError(
-            f"this command works only over Redis, not through the Kafka port; fix: {without}add --storage URL, or ask"
-            " an operator who has the password of Redis"
+            f"this command works only over Redis, not through the Kafka port; fix: {first_step}add --storage URL, or"
+            " ask an operator who has the password of Redis"
         )
     return settings
 
 
 @asynccontextmanager
-async def port_for(settings: Settings) -> AsyncIterator[ThroughPort]:
-    """Log in at the Kafka port."""
+async def open_kafka_port(settings: Settings) -> AsyncIterator[ThroughPort]:
+    """Log in at the Kafka port, and yield the cluster behind it. This may ask for the password."""
     from redbroker.admin.remote.through_port import ThroughPort
 
-    async with ThroughPort.open(settings, lambda: login.password_of(settings)) as port:
+    async with ThroughPort.open(settings, lambda: login.load_password(settings)) as port:
         yield port
 
 
-def connection_for(settings: Settings) -> Connection:
-    """A connection for the SDK's clients. It does not log the risks of the servers: `redbroker doctor` reports them."""
+def build_connection(settings: Settings) -> Connection:
+    """Return a connection for the SDK's clients that does not log risks: `redbroker doctor` reports these."""
     from redbroker.client.connection import Connection
 
     connection = Connection(settings)
@@ -92,14 +102,15 @@ def connection_for(settings: Settings) -> Connection:
 def run(work: Coroutine[Any, Any, T]) -> T:
     """Run one coroutine on uvloop where it is available, else on asyncio's own loop."""
     try:
-        return _run(work)
+        return _run_in_new_loop(work)
     finally:
         work.close()  # Ctrl-C may come before it starts
 
 
-def _run(work: Awaitable[T]) -> T:
+def _run_in_new_loop(work: Awaitable[T]) -> T:
+    """Turn on garbage collection, which is off during the imports, and run `work` in a new event loop."""
 
-    async def whole() -> T:
+    async def await_work() -> T:
         return await work
 
     gc.freeze()  # imported objects live until the end: the collector can skip them
@@ -107,5 +118,5 @@ def _run(work: Awaitable[T]) -> T:
     try:
         import uvloop
     except ImportError:
-        return asyncio.run(whole())
-    return uvloop.run(whole())
+        return asyncio.run(await_work())
+    return uvloop.run(await_work())

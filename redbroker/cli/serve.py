@@ -21,7 +21,7 @@ import anyio
 from redbroker.base.logs import configure
 from redbroker.broker.listeners import console_mode, listeners_of, needs_no_login
 from redbroker.broker.server import Server
-from redbroker.cli.running import settings_for
+from redbroker.cli.running import load_redis_settings
 from redbroker.cli.tuning import tune
 from redbroker.console.hosting.hosting import behind_http_port, on_own_port
 from redbroker.engine import Engine
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker")
 
-STARTED = time.monotonic()
+IMPORTED_S = time.monotonic()
 SAME_S = 0.5
 """systemd sends SIGTERM to all processes of a service, and the parent of several workers passes it on."""
 Ready = dict[str, str]
@@ -55,20 +55,22 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
     configure(settings.log_format, settings.log_level)
     listeners_of(settings)  # a wrong setting is reported before the worker waits for the storage
     preload_worker(settings)
-    with anyio.CancelScope() as life:
-        signals = Signals(life)
+    with anyio.CancelScope() as cancel_scope:
+        signals = Signals(cancel_scope)
         async with contextlib.AsyncExitStack() as stack:
             engine = await wait_for_storage(settings, lambda: stack.enter_async_context(Engine.open(settings)))
             for finding in engine.risks:
                 log.warning(str(finding))
             console = None
             proxy = None
-            address = ""
-            if (mode := console_mode(settings, dev=dev)) != "off" and (dev or settings.http_port is not None):
+            console_address = ""
+            mode = console_mode(settings, dev=dev)
+            if mode != "off":
+                may_change = mode == "write"
                 if settings.http_port is not None:
-                    console, proxy = behind_http_port(settings, may_change=mode == "write")
-                elif needs_no_login(settings):
-                    console, address = on_own_port(settings, may_change=mode == "write")
+                    console, proxy = behind_http_port(settings, may_change=may_change)
+                elif dev and needs_no_login(settings):
+                    console, console_address = on_own_port(settings, may_change=may_change)
             server = Server(engine, settings, proxy)
             signals.server = server
             try:
@@ -77,18 +79,29 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                     await server.ready.wait()
                     if console is not None:
                         tasks.start_soon(console.run)
-                    ready = addresses(server, engine, address)
-                    on_ready(ready) if on_ready else print_ready(settings, ready, len(engine.workers.live()))
+                    ready = addresses(server, engine, console_address)
+                    if on_ready:
+                        on_ready(ready)
+                    else:
+                        print_ready(settings, ready, workers=len(engine.workers.live()))
                     tune()
                     gc.enable()
                     await signals.first.wait()
                     await server.drain()
                     tasks.cancel_scope.cancel()  # the console
             except* OSError as group:
-                http = server.http is None and settings.http_port is not None
-                failed = None if http else (server.listeners[len(server.addresses) :] or server.listeners)[0]
-                raise port_error(group.exceptions[0], settings, failed) from None
+                raise explain_port_error(
+                    group.exceptions[0], settings, _find_failed_listener(server, settings)
+                ) from None
     log.info("stopped")
+
+
+def _find_failed_listener(server: Server, settings: Settings) -> Listener | None:
+    """Return the listener whose port the server could not open, or None if it was the HTTP port."""
+    if server.http is None and settings.http_port is not None:
+        return None
+    unopened_listeners = server.listeners[len(server.addresses) :]
+    return unopened_listeners[0] if unopened_listeners else server.listeners[0]
 
 
 def preload_worker(settings: Settings) -> None:
@@ -105,22 +118,23 @@ class Signals:
     A second one within `SAME_S` is the first one again.
     """
 
-    def __init__(self, life: anyio.CancelScope) -> None:
-        self.life = life
+    def __init__(self, cancel_scope: anyio.CancelScope) -> None:
+        self.cancel_scope = cancel_scope
         self.server: Server | None = None
         self.first = anyio.Event()
-        self._first_s = 0.0
+        self._first_signal_s = 0.0
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._on_signal)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signal_number, self._on_signal)
 
     def _on_signal(self) -> None:
+        """Start the drain at the first signal. Cancel the worker if it is not ready yet, or at a later signal."""
         if self.server is None or not self.server.ready.is_set():
-            self.life.cancel()
+            self.cancel_scope.cancel()
         elif not self.first.is_set():
-            self._first_s = time.monotonic()
-        elif time.monotonic() > self._first_s + SAME_S:
-            self.life.cancel()
+            self._first_signal_s = time.monotonic()
+        elif time.monotonic() > self._first_signal_s + SAME_S:
+            self.cancel_scope.cancel()
         self.first.set()
 
 
@@ -129,11 +143,10 @@ def addresses(server: Server, engine: Engine, console: str = "") -> Ready:
 
     A listener has a note if it is not the only one, if it uses TLS or a login, or if other machines need no login.
     """
-    kafka = ", ".join(
-        f"{host}:{port}{note(listener, len(server.listeners))}"
-        for listener, (host, port) in zip(server.listeners, server.addresses.values(), strict=True)
-    )
-    parts = {"kafka": kafka, "storage": storage_name(engine.settings.storage_url)}
+    kafka_addresses = []
+    for listener, (host, port) in zip(server.listeners, server.addresses.values(), strict=True):
+        kafka_addresses.append(f"{host}:{port}{describe_listener(listener, len(server.listeners))}")
+    parts = {"kafka": ", ".join(kafka_addresses), "storage": storage_name(engine.settings.storage_url)}
     if not is_embedded(engine.settings.storage_url):
         parts["acks=all"] = f"{engine.durability}{engine.durability.choice()}"
     if engine.tier.bucket:
@@ -150,68 +163,78 @@ def print_ready(settings: Settings, ready: Ready, workers: int) -> None:
 
     `ready  kafka HOST:PORT  storage URL  …  (1 worker, 594 ms)`, or the same as one JSON object where logs are JSON.
     """
-    took_ms = round(_age_ms())
+    took_ms = round(_measure_process_age_ms())
     if settings.log_format == "json":
         line = json.dumps({"event": "ready", **ready, "workers": workers, "took_ms": took_ms})
     else:
-        named = "  ".join(f"{name} {value}" for name, value in ready.items())
-        line = f"ready  {named}  ({counted(workers, 'worker')}, {took_ms} ms)"
+        parts = "  ".join(f"{name} {value}" for name, value in ready.items())
+        line = f"ready  {parts}  ({counted(workers, 'worker')}, {took_ms} ms)"
     print(line, flush=True)
-    if hint := storage_hint(settings):
+    if hint := format_storage_hint(settings):
         print(hint, flush=True)
 
 
-def note(listener: Listener, count: int) -> str:
-    """What is special about a listener; empty for the only one without TLS, if it is on loopback.
+def describe_listener(listener: Listener, listener_count: int) -> str:
+    """Return what is special about a listener, in brackets; nothing for the only one, on loopback without TLS.
 
     Clients on other machines cannot connect to loopback, although the advertised address may look as if they could.
     """
-    words = [f"{listener.name}, {listener.protocol}"] if count > 1 or listener.protocol != "plaintext" else []
+    remarks = []
+    if listener_count > 1 or listener.protocol != "plaintext":
+        remarks.append(f"{listener.name}, {listener.protocol}")
     if listener.open_to_anyone:
-        words.append("no login: allow_anonymous")
+        remarks.append("no login: allow_anonymous")
     if is_loopback(listener.host) and listener.advertised and not is_loopback(listener.advertised[0]):
-        words.append(f"only from this machine: host {listener.host}")
-    return f" ({', '.join(words)})" if words else ""
+        remarks.append(f"only from this machine: host {listener.host}")
+    return f" ({', '.join(remarks)})" if remarks else ""
 
 
-def storage_hint(settings: Settings) -> str:
-    """How other commands find an embedded server in another folder than theirs; empty if they find it anyway."""
+def format_storage_hint(settings: Settings) -> str:
+    """Return how other commands find an embedded server in another folder, or an empty string if they need no hint."""
     name = storage_name(settings.storage_url)
     if (
         not is_embedded(settings.storage_url)
         or settings.log_format == "json"
-        or name == storage_name(settings_for(None).storage_url)
+        or name == storage_name(load_redis_settings(storage=None).storage_url)
     ):
         return ""
     return f"for other commands and apps: export REDBROKER_STORAGE_URL={shlex.quote(name)}"
 
 
-def _age_ms() -> float:
-    """Milliseconds since this process started; without /proc, since this module was imported."""
+def _measure_process_age_ms() -> float:
+    """Return the milliseconds since this process started; without /proc, since this module was imported."""
     try:
         with open("/proc/self/stat") as stat:
-            started_ticks = int(stat.read().rpartition(")")[2].split()[19])
-        return (time.clock_gettime(time.CLOCK_BOOTTIME) - started_ticks / os.sysconf("SC_CLK_TCK")) * 1_000
+            _, _, fields_after_name = stat.read().rpartition(")")
+        started_ticks = int(fields_after_name.split()[19])  # `starttime` in proc(5)
+        started_s = started_ticks / os.sysconf("SC_CLK_TCK")
+        return (time.clock_gettime(time.CLOCK_BOOTTIME) - started_s) * 1_000
     except (OSError, AttributeError):
-        return (time.monotonic() - STARTED) * 1_000
+        return (time.monotonic() - IMPORTED_S) * 1_000
 
 
-def port_error(error: BaseException, settings: Settings, listener: Listener | None) -> BaseException:
-    """Why a listener, or else the HTTP port, cannot be opened, with the flag or setting to change."""
+def explain_port_error(error: BaseException, settings: Settings, listener: Listener | None) -> BaseException:
+    """Return a `SettingsError` that says why a port cannot be opened, and which flag or setting to change.
+
+    Without a listener, it is the HTTP port. An error that is no `OSError` is returned as it is.
+    """
     if not isinstance(error, OSError):
         return error
     if listener is None:
         host = settings.http_host
         port = settings.http_port
-        name = "REDBROKER_HTTP_HOST"
-        flag = "--http-port"
+        host_option = "REDBROKER_HTTP_HOST"
+        port_option = "--http-port"
     else:
         host = listener.host
         port = listener.port
-        name, flag = ("listeners", "listeners") if settings.listeners else ("--host", "--port")
+        host_option = "listeners" if settings.listeners else "--host"
+        port_option = "listeners" if settings.listeners else "--port"
     if error.errno == errno.EADDRINUSE:
-        return SettingsError(f"port {port} on {host} is in use; fix: choose another with {flag}.")
+        return SettingsError(f"port {port} on {host} is in use; fix: choose another with {port_option}.")
     if error.errno == errno.EACCES:
-        return SettingsError(f"port {port} on {host} needs root permissions; fix: choose one above 1023 with {flag}.")
+        return SettingsError(
+            f"port {port} on {host} needs root permissions; fix: choose one above 1023 with {port_option}."
+        )
     reason = error.strerror if isinstance(error, socket.gaierror) or not error.errno else os.strerror(error.errno)
-    return SettingsError(f"cannot listen on host {host}: {reason or error}; fix: change {name}.")
+    return SettingsError(f"cannot listen on host {host}: {reason or error}; fix: change {host_option}.")

@@ -12,22 +12,25 @@ import typer
 from redbroker.app import commands
 
 
-def for_typer(name: str) -> Callable[..., None]:
-    """Return a function with the help and the parameters of this command."""
+def build_typer_command(name: str) -> Callable[..., None]:
+    """Return a function that runs this command of `redbroker.app.commands`, with its help and its parameters."""
     module = import_module(f"{commands.__name__}.{name}")
 
     def command(**values: Any) -> None:
         commands.call(name, values)
 
     command.__doc__ = module.command.__doc__
-    vars(command)["__signature__"] = Signature([_parameter(each) for each in module.ARGUMENTS])
+    vars(command)["__signature__"] = Signature([_build_parameter(argument) for argument in module.ARGUMENTS])
     return command
 
 
-def _parameter(argument: commands.Argument) -> Parameter:
-    name, metavar, text, kind = argument
+def _build_parameter(argument: commands.Argument) -> Parameter:
+    """Return the function parameter from which typer makes this option or positional argument."""
+    name, metavar, help_text, value_type = argument
     if name.startswith("--"):
-        default = typer.Option(False if kind is bool else None, name, metavar=metavar, help=text, show_default=False)
+        default = typer.Option(
+            False if value_type is bool else None, name, metavar=metavar, help=help_text, show_default=False
+        )
     else:
-        default = typer.Argument(metavar=metavar, help=text, show_default=False)
-    return Parameter(name.lstrip("-").replace("-", "_"), Parameter.KEYWORD_ONLY, default=default, annotation=kind)
+        default = typer.Argument(metavar=metavar, help=help_text, show_default=False)
+    return Parameter(name.lstrip("-").replace("-", "_"), Parameter.KEYWORD_ONLY, default=default, annotation=value_type)

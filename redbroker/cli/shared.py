@@ -8,21 +8,23 @@ from __future__ import annotations
 import enum
 import re
 import sys
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import printable
-from redbroker.cli.running import port_for, run
+from redbroker.cli.running import open_kafka_port, run
 from redbroker.operations.names import check_single_name
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.effects import Change
     from redbroker.admin.over_redis import OverRedis
+    from redbroker.base.types import TopicPartition
     from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.settings.config import Settings
 
 T = TypeVar("T")
@@ -50,9 +52,12 @@ EveryOption = Annotated[float, typer.Option("--every", metavar="SECONDS", min=0.
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would change, and change nothing.")]
 
 
-def check_one_name(name: str, flag: str, *, commas: bool = False) -> None:
-    """Raise `UsageError` for `a,b` and `a*b`. With `commas`, only warn of `a,b`."""
-    warn(check_single_name(name, flag, allow_commas=commas))
+def check_one_name(name: str, flag: str, *, allow_commas: bool = False) -> None:
+    """Raise `UsageError` if a name looks like a list (`a,b`) or a pattern (`a*b`).
+
+    With `allow_commas`, a list gets only a warning.
+    """
+    warn(check_single_name(name, flag, allow_commas=allow_commas))
 
 
 def warn(sentence: str) -> None:
@@ -61,28 +66,40 @@ def warn(sentence: str) -> None:
         print(f"warning: {sentence}.", file=sys.stderr)
 
 
-async def warn_of(cluster: Cluster, change: Change, name: str, *offsets: Any, **more: Any) -> None:
-    """Print what a change does to jobs and state. The arguments are those of `effects`."""
+async def warn_of_effects(
+    cluster: Cluster,
+    change: Change,
+    name: str,
+    offsets: Mapping[TopicPartition, int] | None = None,
+    *,
+    emptied: Collection[TopicPartition] = (),
+    after: Topic | None = None,
+) -> None:
+    """Print a warning for each effect that a planned change of a topic or group has on jobs and state.
+
+    For a seek or a trim, `offsets` are the new offsets, and `emptied` the partitions that move to their end. For a
+    change of configs, `after` is the topic as it will be.
+    """
     from redbroker.admin.effects import effects
 
-    for sentence in await effects(cluster, change, name, *offsets, **more):
+    for sentence in await effects(cluster, change, name, offsets, emptied=emptied, after=after):
         print(f"warning: {printable(sentence)}", file=sys.stderr)
 
 
-def note(sentence: str) -> None:
+def print_note(sentence: str) -> None:
     """Print a remark, unless it is empty."""
     if sentence:
         print(f"note: {sentence}", file=sys.stderr)
 
 
-def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T:
+def run_with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T:
     """Open the engine, run the work with it, and close it.
 
     If a replica is missing, a change of metadata or of a group is stored, and a warning is printed. With an error,
     scripts would repeat the change.
     """
 
-    async def whole() -> T:
+    async def connect_and_work() -> T:
         from redbroker.engine import Engine
         from redbroker.engine.audit.changes import this_user
 
@@ -92,32 +109,35 @@ def with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T
             engine.changes.api = "command"
             return await work(engine)
 
-    return run(whole())
+    return run(connect_and_work())
 
 
-def over_redis(settings: Settings, work: Callable[[OverRedis], Awaitable[T]]) -> T:
-    """The same for the functions of administration."""
+def run_over_redis(settings: Settings, work: Callable[[OverRedis], Awaitable[T]]) -> T:
+    """Connect to Redis, run `work` with the cluster, disconnect, and return its result."""
     from redbroker.admin.over_redis import OverRedis
 
-    return with_engine(settings, lambda engine: work(OverRedis(engine)))
+    return run_with_engine(settings, lambda engine: work(OverRedis(engine)))
 
 
-def with_cluster(settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:
-    """The same through the Kafka port, if the settings have one."""
+def run_with_cluster(settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:
+    """Connect, run `work` with the cluster, disconnect, and return its result.
+
+    This uses the Kafka port if the settings have a `bootstrap_server`, and else Redis.
+    """
     if settings.bootstrap_server is None:
-        return over_redis(settings, work)
+        return run_over_redis(settings, work)
 
-    async def whole() -> T:
-        async with port_for(settings) as port:
+    async def connect_and_work() -> T:
+        async with open_kafka_port(settings) as port:
             return await work(port)
 
-    return run(whole())
+    return run(connect_and_work())
 
 
 def log_change(settings: Settings, change: str, **details: str | int) -> None:
     """Let a worker write to its audit log what a command has changed outside of the engine: servers and voters."""
 
-    async def work() -> None:
+    async def record_change() -> None:
         from redbroker.engine import Engine
         from redbroker.engine.audit.changes import record_alone
 
@@ -125,41 +145,45 @@ def log_change(settings: Settings, change: str, **details: str | int) -> None:
             await record_alone(storage, settings, change, **details)
 
     try:
-        run(work())
+        run(record_change())
     except KafkaError as error:
         print(f"warning: the audit log of the workers will not have this change: {error.message}", file=sys.stderr)
 
 
 def _warn_unconfirmed(sentence: str) -> None:
+    """Print that a change is stored, but that replicas have not confirmed it."""
     print(f"warning: {sentence} A failover may lose it. Fix: start the missing replicas.", file=sys.stderr)
 
 
-def in_storage(nothing: str, settings: Settings) -> str:
-    """`no topics yet` with the storage that was read: the topics may be in another one."""
+def add_storage_name(message: str, settings: Settings) -> str:
+    """Add the storage or server that was read to a message such as `no topics yet`: they may be in another one."""
     from redbroker.engine.storage_url import storage_name
 
     if settings.bootstrap_server is not None:
-        return f"{nothing}\nserver: {settings.bootstrap_server}; it shows only what your permissions allow"
-    return f"{nothing}\nstorage: {storage_name(settings.storage_url)}"
+        return f"{message}\nserver: {settings.bootstrap_server}; it shows only what your permissions allow"
+    return f"{message}\nstorage: {storage_name(settings.storage_url)}"
 
 
-def pairs(words: list[str], flag: str) -> dict[str, str]:
-    """`["a=1", "b=2"]` as a mapping; raises `UsageError`, which names the flag, for a word without `=`."""
-    found = {}
+def parse_pairs(words: list[str], flag: str) -> dict[str, str]:
+    """Parse `["a=1", "b=2"]` into a dict. For a word without `=`, raise `UsageError`, which names the flag."""
+    values = {}
     for word in words:
         name, equals, value = word.partition("=")
-        if name != (bare := name.strip()):  # a = 1
-            name = bare
+        if name != name.strip():  # a = 1
+            name = name.strip()
             value = value.strip()
         if not equals or not name:
-            shown = re.split(r"[:\s]", word)[0]  # the rest can be a password
-            raise UsageError(f"{flag} takes NAME=VALUE, not {shown!r}")
-        found[name] = value
-    return found
+            first_word = re.split(r"[:\s]", word)[0]  # the rest can be a password
+            raise UsageError(f"{flag} takes NAME=VALUE, not {first_word!r}")
+        values[name] = value
+    return values
 
 
 def confirm(sentence: str, *, yes: bool, dry_run: bool) -> bool:
-    """Whether to delete data: never with `--dry-run`, always with `--yes`, else as the user answers."""
+    """Return whether to do what `sentence` describes: never with `--dry-run`, always with `--yes`, else ask.
+
+    A dry run prints the sentence. Raises `UsageError` if there is no terminal to ask on.
+    """
     sentence = printable(sentence)
     if dry_run:
         print(f"dry run: {sentence}")

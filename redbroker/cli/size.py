@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from math import floor
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.cli.output import console, print_json
+from redbroker.cli.output import make_console, print_json
 from redbroker.cli.shared import Format, FormatOption
 from redbroker.operations.config_units import parse_duration_ms, parse_size_bytes
 from redbroker.operations.sizing import PRICES_DATE, Load, Need, Prices, estimate_need
@@ -17,7 +17,15 @@ from redbroker.operations.wording import format_size
 if TYPE_CHECKING:
     from rich.table import Table
 
-DEFAULT = Prices()
+DEFAULT_PRICES = Prices()
+
+
+class Scenario(NamedTuple):
+    """A column of the table: how long records are kept in all and in Redis, as typed, and what that needs."""
+
+    retention: str
+    retention_in_redis: str
+    need: Need
 
 
 def command(
@@ -37,12 +45,12 @@ def command(
     ] = 1,
     memory_price: Annotated[
         float, typer.Option(min=0, help="Dollars for a GiB of a machine's memory and a month.")
-    ] = DEFAULT.memory,
+    ] = DEFAULT_PRICES.memory,
     storage_price: Annotated[
         float, typer.Option(min=0, help="Dollars for a GiB in the bucket and a month.")
-    ] = DEFAULT.storage,
-    put_price: Annotated[float, typer.Option(min=0, help="Dollars for a million PUT requests.")] = DEFAULT.puts,
-    get_price: Annotated[float, typer.Option(min=0, help="Dollars for a million GET requests.")] = DEFAULT.gets,
+    ] = DEFAULT_PRICES.storage,
+    put_price: Annotated[float, typer.Option(min=0, help="Dollars for a million PUT requests.")] = DEFAULT_PRICES.puts,
+    get_price: Annotated[float, typer.Option(min=0, help="Dollars for a million GET requests.")] = DEFAULT_PRICES.gets,
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Calculate the memory, storage and costs of a topic, with and without tiered storage.
@@ -55,25 +63,25 @@ def command(
     load = Load(parse_size_bytes(per_day, "--per-day"), partitions, 1 + replicas)
     prices = Prices(memory_price, storage_price, put_price, get_price)
     local_ms = None if local is None else parse_duration_ms(local, "--local")
-    needs: list[tuple[str, str, Need]] = []
-    for text in keep:
-        keep_ms = parse_duration_ms(text, "--keep")
-        needs.append((text, text, estimate_need(load, keep_ms, None, prices)))
+    scenarios: list[Scenario] = []
+    for retention in keep:
+        keep_ms = parse_duration_ms(retention, "--keep")
+        scenarios.append(Scenario(retention, retention, estimate_need(load, keep_ms, local_ms=None, prices=prices)))
         if local is not None and local_ms is not None:
             if local_ms >= keep_ms:
                 raise UsageError(
-                    f"with --local {local}, Redis keeps all records of --keep {text}: use a shorter --local"
+                    f"with --local {local}, Redis keeps all records of --keep {retention}: use a shorter --local"
                 )
-            needs.append((text, local, estimate_need(load, keep_ms, local_ms, prices)))
+            scenarios.append(Scenario(retention, local, estimate_need(load, keep_ms, local_ms, prices)))
     if output is Format.JSON:
-        rows = [{**each._asdict(), "cost": each.cost} for _, _, each in needs]
+        rows = [{**scenario.need._asdict(), "cost": scenario.need.cost} for scenario in scenarios]
         print_json({"prices": prices._asdict(), "needs": rows})
         return
-    screen = console()
-    screen.print(table(needs, tiered=local is not None))
+    screen = make_console()
+    screen.print(build_cost_table(scenarios, tiered=local is not None))
     screen.print()
     screen.print(f"Check these prices. Defaults: list prices of AWS, us-east-1, {PRICES_DATE}.")
-    for (flag, meaning), price in zip(PRICES.items(), prices, strict=True):
+    for (flag, meaning), price in zip(PRICE_MEANINGS.items(), prices, strict=True):
         if local is not None or flag == "--memory-price":
             screen.print(f"  {flag:<15} {price:<6g} {meaning}")
     screen.print(f"Copies of each record in Redis: {load.copies}, a master and --replicas {replicas}.")
@@ -82,7 +90,7 @@ def command(
         screen.print("To compare with tiered storage, add --local 4h")
 
 
-PRICES = {
+PRICE_MEANINGS = {
     "--memory-price": "a GiB of memory for a month",
     "--storage-price": "a GiB in the bucket for a month",
     "--put-price": "a million PUT requests",
@@ -90,41 +98,47 @@ PRICES = {
 }
 
 
-def table(needs: list[tuple[str, str, Need]], *, tiered: bool) -> Table:
-    """Return a column for each need: how long records are kept, how long in Redis, and the figures.
+def build_cost_table(scenarios: list[Scenario], *, tiered: bool) -> Table:
+    """Return a table with a column for each scenario: how long records are kept, the sizes and the costs.
 
-    With `tiered`, every second need has tiered storage. It is compared with the one before it.
+    With `tiered`, every second scenario has tiered storage. It is compared with the one before it.
     """
     from rich import box
     from rich.table import Table
 
-    shown = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
-    shown.add_column("records kept")
-    for keep, _, _ in needs:
-        shown.add_column(keep, justify="right", no_wrap=True)
-    found = [each for _, _, each in needs]
-    shown.add_row("in Redis", *(redis for _, redis, _ in needs), end_section=True)
-    shown.add_row("maxmemory", *(format_size(each.maxmemory) for each in found))
-    shown.add_row("machine memory", *(format_size(each.memory) for each in found), end_section=not tiered)
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
+    table.add_column("records kept")
+    for scenario in scenarios:
+        table.add_column(scenario.retention, justify="right", no_wrap=True)
+    needs = [scenario.need for scenario in scenarios]
+    table.add_row("in Redis", *(scenario.retention_in_redis for scenario in scenarios), end_section=True)
+    table.add_row("maxmemory", *(format_size(need.maxmemory) for need in needs))
+    table.add_row("machine memory", *(format_size(need.memory) for need in needs), end_section=not tiered)
     if tiered:
-        shown.add_row("bucket", *(format_size(each.bucket) if each.bucket else "-" for each in found))
-        shown.add_row("PUTs a month", *(f"{each.puts:,.0f}" if each.puts else "-" for each in found))
-        shown.add_row("GETs a month", *(f"{each.gets:,.0f}" if each.gets else "-" for each in found), end_section=True)
-        shown.add_row("cost of memory", *(dollars(each.memory_cost) for each in found))
-        shown.add_row("cost of bucket", *(dollars(each.storage_cost) for each in found))
-        shown.add_row("cost of requests", *(dollars(each.requests_cost) for each in found))
-    shown.add_row("cost a month", *(dollars(each.cost) for each in found), style="bold")
+        table.add_row("bucket", *(format_size(need.bucket) if need.bucket else "-" for need in needs))
+        table.add_row("PUTs a month", *(f"{need.puts:,.0f}" if need.puts else "-" for need in needs))
+        table.add_row("GETs a month", *(f"{need.gets:,.0f}" if need.gets else "-" for need in needs), end_section=True)
+        table.add_row("cost of memory", *(format_dollars(need.memory_cost) for need in needs))
+        table.add_row("cost of bucket", *(format_dollars(need.storage_cost) for need in needs))
+        table.add_row("cost of requests", *(format_dollars(need.requests_cost) for need in needs))
+    table.add_row("cost a month", *(format_dollars(need.cost) for need in needs), style="bold")
     if tiered:
-        pairs = zip(found[::2], found[1::2], strict=True)
-        shown.add_row("saving", *(text for whole, part in pairs for text in ("", saving(whole.cost, part.cost))))
-    return shown
+        cells = []
+        for without_bucket, with_bucket in zip(needs[::2], needs[1::2], strict=True):
+            cells += ["", format_saving(without_bucket.cost, with_bucket.cost)]
+        table.add_row("saving", *cells)
+    return table
 
 
-def dollars(cost: float) -> str:
-    """`$0.23`, `$6,474`, `-` for nothing."""
-    return "-" if not cost else f"${cost:,.2f}" if cost < 100 else f"${cost:,.0f}"
+def format_dollars(cost: float) -> str:
+    """Format a cost: `$0.23`, from $100 on without cents as `$6,474`, and `-` for nothing."""
+    if not cost:
+        return "-"
+    if cost < 100:
+        return f"${cost:,.2f}"
+    return f"${cost:,.0f}"
 
 
-def saving(before: float, after: float) -> str:
-    """`97%`, rounded down. It is negative if `after` is larger."""
+def format_saving(before: float, after: float) -> str:
+    """Format how much lower a cost is, rounded down, such as `97%`. It is negative if `after` is larger."""
     return f"{floor(100 * (1 - after / before))}%" if before else "-"

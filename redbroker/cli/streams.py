@@ -13,9 +13,9 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.reports.applications import described, get_application_store
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import printable
-from redbroker.cli.completion import application_ids
-from redbroker.cli.output import print_page, print_result, show, watch
-from redbroker.cli.running import settings_for
+from redbroker.cli.completion import complete_applications
+from redbroker.cli.output import print_page, print_result, print_rows, watch
+from redbroker.cli.running import load_redis_settings
 from redbroker.cli.shared import (
     DryRunOption,
     EveryOption,
@@ -24,13 +24,13 @@ from redbroker.cli.shared import (
     StorageOption,
     WatchOption,
     YesOption,
+    add_storage_name,
     confirm,
-    in_storage,
-    note,
-    over_redis,
-    with_engine,
+    print_note,
+    run_over_redis,
+    run_with_engine,
 )
-from redbroker.cli.streams_view import render, snapshot
+from redbroker.cli.streams_view import load_snapshot, render
 from redbroker.operations.wording import format_size
 
 if TYPE_CHECKING:
@@ -40,36 +40,37 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Show stream applications, and delete their state.")
 
-Name = Annotated[str, typer.Argument(metavar="APPLICATION", autocompletion=application_ids)]
+Name = Annotated[str, typer.Argument(metavar="APPLICATION", autocompletion=complete_applications)]
 
 
 @app.command("list")
 def list_applications(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """List the stream applications."""
 
-    async def work(engine: Engine) -> list[dict[str, Any]]:
-        rows = []
+    async def load_rows(engine: Engine) -> list[dict[str, Any]]:
+        rows: list[dict[str, Any]] = []
         for name in sorted(await get_application_store(engine).all()):
             try:
-                seen = await snapshot(engine, await described(engine, name), sizes=False)
+                application = await described(engine, name)
+                application_state = await load_snapshot(engine, application, measure_stores=False)
             except KafkaError as error:
                 print(printable(error.message), file=sys.stderr)
-                rows.append({"application": name, **dict.fromkeys(("members", "tasks", "lag", "stores"))})
+                rows.append({"application": name, "members": None, "tasks": None, "lag": None, "stores": None})
                 continue
             rows.append(
                 {
                     "application": name,
-                    "members": seen["members"],
-                    "tasks": len(seen["tasks"]),
-                    "lag": seen["lag"],
-                    "stores": sum(len(part["stores"]) for part in seen["subtopologies"]),
+                    "members": application_state["members"],
+                    "tasks": len(application_state["tasks"]),
+                    "lag": application_state["lag"],
+                    "stores": sum(len(subtopology["stores"]) for subtopology in application_state["subtopologies"]),
                 }
             )
         return rows
 
-    settings = settings_for(storage)
-    nothing = "no stream applications yet: they appear at their first start. Those in Java are groups"
-    show(with_engine(settings, work), output, nothing=in_storage(nothing, settings))
+    settings = load_redis_settings(storage)
+    if_empty = "no stream applications yet: they appear at their first start. Those in Java are groups"
+    print_rows(run_with_engine(settings, load_rows), output, if_empty=add_storage_name(if_empty, settings))
 
 
 @app.command()
@@ -83,16 +84,16 @@ def describe(
 ) -> None:
     """Show the graph of an application, its tasks with owner and lag, late records, and the size of its stores."""
 
-    async def work(engine: Engine) -> None:
+    async def print_application(engine: Engine) -> None:
         application = await described(engine, name)
         if mermaid:
             print("\n".join(map(printable, application.mermaid().splitlines())))
             return
         if watching:
-            await watch(partial(snapshot, engine, application), partial(render, application), every_s, output)
-        print_page(output, await snapshot(engine, application), partial(render, application))
+            await watch(partial(load_snapshot, engine, application), partial(render, application), every_s, output)
+        print_page(output, await load_snapshot(engine, application), partial(render, application))
 
-    with_engine(settings_for(storage), work)
+    run_with_engine(load_redis_settings(storage), print_application)
 
 
 @app.command()
@@ -114,13 +115,17 @@ def reset(
     from redbroker.admin.streams import reset_application
 
     position = Position.parse(to)
-    settings = settings_for(storage)
-    note(position.future_warning)
+    settings = load_redis_settings(storage)
+    print_note(position.future_warning)
     if position != Position.parse("start"):
-        note("app.table and app.global_table are read from their start; other state gets only the records from there")
-    note("records that failed are read again: do not resend their old dead letters. Those that were resent come twice")
-    if confirm(f"{_deletion(settings, name)}, and continue at {to}", yes=yes, dry_run=dry_run):
-        starts = over_redis(settings, lambda cluster: reset_application(cluster, name, position))
+        print_note(
+            "app.table and app.global_table are read from their start; other state gets only the records from there"
+        )
+    print_note(
+        "records that failed are read again: do not resend their old dead letters. Those that were resent come twice"
+    )
+    if confirm(f"{_describe_deletion(settings, name)}, and continue at {to}", yes=yes, dry_run=dry_run):
+        starts = run_over_redis(settings, lambda cluster: reset_application(cluster, name, position))
         print_result(output, f"deleted the state of {printable(name)}", {"reset": name, "starts": starts})
 
 
@@ -135,18 +140,20 @@ def delete(
     """Delete an application that is not needed any more, with its state. Stop its processes first."""
     from redbroker.admin.streams import delete_application
 
-    settings = settings_for(storage)
-    if confirm(_deletion(settings, name), yes=yes, dry_run=dry_run):
-        over_redis(settings, lambda cluster: delete_application(cluster, name))
+    settings = load_redis_settings(storage)
+    if confirm(_describe_deletion(settings, name), yes=yes, dry_run=dry_run):
+        run_over_redis(settings, lambda cluster: delete_application(cluster, name))
         print_result(output, f"deleted {printable(name)}", {"deleted": name})
 
 
-def _deletion(settings: Settings, name: str) -> str:
-    """What a person confirms. Raises if the application has members."""
+def _describe_deletion(settings: Settings, name: str) -> str:
+    """Measure the state of an application, and return the sentence to confirm. Raises if it still has members."""
 
-    async def look(cluster: OverRedis) -> int:
+    async def measure_state(cluster: OverRedis) -> int:
         await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
-        seen = await snapshot(cluster.engine, await described(cluster.engine, name))
-        return sum(row["bytes"] for row in seen["tasks"])
+        application = await described(cluster.engine, name)
+        application_state = await load_snapshot(cluster.engine, application)
+        return sum(row["bytes"] for row in application_state["tasks"])
 
-    return f"delete the state of {name} ({format_size(over_redis(settings, look))})"
+    state_bytes = run_over_redis(settings, measure_state)
+    return f"delete the state of {name} ({format_size(state_bytes)})"

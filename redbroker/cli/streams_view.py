@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.reports import streams
 from redbroker.admin.reports.streams import ApplicationSnapshot, TaskRow
-from redbroker.cli.output import select_columns, table
+from redbroker.cli.output import build_table, select_columns
 from redbroker.operations.wording import counted, format_size
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.engine import Engine
+    from redbroker.engine.streams.stored_state import StoreSize
     from redbroker.streams.description import Application, SubtopologyDescription
 
 
@@ -35,64 +34,88 @@ class SnapshotWithStores(ApplicationSnapshot):
     stores: list[StoreSummary]
 
 
-async def snapshot(engine: Engine, application: Application, *, sizes: bool = True) -> SnapshotWithStores:
-    """The current state of an application. `sizes`: measure its stores, too."""
-    seen = await streams.snapshot(engine, application)
+async def load_snapshot(engine: Engine, application: Application, *, measure_stores: bool = True) -> SnapshotWithStores:
+    """Load the current state of an application. Without `measure_stores`, its list of stores is empty."""
+    state = await streams.snapshot(engine, application)
     stores: list[StoreSummary] = []
-    for part in application.parts if sizes else ():
-        totals: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
-        for row in (row for row in seen["tasks"] if row["subtopology"] == part.name):
-            row["bytes"] = 0
-            for name, measured in (await _sizes(engine, application.id, part, row["partition"])).items():
-                row["bytes"] += measured.nbytes
-                totals[name][0] += measured.entries
-                totals[name][1] += measured.nbytes
-        stores += [
-            {
-                "store": name,
-                "subtopology": part.name,
-                "kind": store.kind if any(name in each.stores for each in part.operations) else "unused",
-                "entries": totals[name][0],
-                "bytes": totals[name][1],
-            }
-            for name, store in part.stores.items()
-        ]
-    return {**seen, "stores": stores}
+    if measure_stores:
+        for subtopology in application.parts:
+            tasks = [task for task in state["tasks"] if task["subtopology"] == subtopology.name]
+            stores += await _measure_subtopology(engine, application.id, subtopology, tasks)
+    return {**state, "stores": stores}
 
 
-async def _sizes(engine: Engine, application_id: str, part: SubtopologyDescription, number: int) -> Mapping[str, Any]:
+async def _measure_subtopology(
+    engine: Engine, application_id: str, subtopology: SubtopologyDescription, tasks: list[TaskRow]
+) -> list[StoreSummary]:
+    """Return the size of each store over all tasks. This also sets `bytes` of each task to the size of its stores."""
+    summaries: dict[str, StoreSummary] = {}
+    for name, store in subtopology.stores.items():
+        is_used = any(name in operation.stores for operation in subtopology.operations)
+        kind = store.kind if is_used else "unused"
+        summaries[name] = {"store": name, "subtopology": subtopology.name, "kind": kind, "entries": 0, "bytes": 0}
+    for task in tasks:
+        sizes = await _measure_task(engine, application_id, subtopology, task["partition"])
+        task["bytes"] = sum(size.nbytes for size in sizes.values())
+        for name, size in sizes.items():
+            summaries[name]["entries"] += size.entries
+            summaries[name]["bytes"] += size.nbytes
+    return list(summaries.values())
+
+
+async def _measure_task(
+    engine: Engine, application_id: str, subtopology: SubtopologyDescription, partition: int
+) -> dict[str, StoreSize]:
+    """Return the size of each store of one task, by the name of the store."""
     from redbroker.engine.keys import TaskKeys
     from redbroker.engine.streams.stored_state import store_size
 
-    keys = TaskKeys(engine.settings.key_prefix, application_id, part.name, number)
-    sizes = await asyncio.gather(*(store_size(engine.storage, keys, name, part.stores) for name in part.stores))
-    return dict(zip(part.stores, sizes, strict=True))
+    keys = TaskKeys(engine.settings.key_prefix, application_id, subtopology.name, partition)
+    stores = subtopology.stores
+    sizes = await asyncio.gather(*(store_size(engine.storage, keys, name, stores) for name in stores))
+    return dict(zip(stores, sizes, strict=True))
 
 
-def render(application: Application, seen: SnapshotWithStores) -> RenderableType:
-    """A snapshot as text: the graph, the tasks, the stores, and the dropped records."""
+def render(application: Application, state: SnapshotWithStores) -> RenderableType:
+    """Return the page of `streams describe`: a headline, the graph, the tasks, the stores, and the dropped records."""
     from rich.console import Group as Lines
 
-    headline = [
-        application.id,
-        counted(seen["members"], "member") if seen["members"] else "not running",
-        counted(len(seen["tasks"]), "task"),
-        f"lag {counted(seen['lag'], 'record')}",
-        "late records not known: version 0.7 does not store them"
-        if seen["late"] is None
-        else counted(seen["late"], "late record") + ("" if seen["is_counted_from_start"] else " or more"),
-        *(f"{topic} is deleted" for topic in seen["missing_topics"]),
-    ]
-    tasks = [_task(row) for row in seen["tasks"]]
+    task_rows = [_build_task_row(task) for task in state["tasks"]]
     columns = ("store", "subtopology", "kind", "entries")
-    stores = [select_columns(row, columns) | {"memory": format_size(row["bytes"])} for row in seen["stores"]]
-    shown: list[RenderableType] = ["  ".join(headline), *(["", *str(application).splitlines()] if tasks else [])]
-    for rows in (tasks, stores, seen["dropped"]):
-        shown += ["", table(rows)] if rows else []
-    return Lines(*shown)
+    store_rows = [select_columns(row, columns) | {"memory": format_size(row["bytes"])} for row in state["stores"]]
+    lines: list[RenderableType] = [_format_headline(application.id, state)]
+    if task_rows:
+        lines += ["", *str(application).splitlines()]
+    for rows in (task_rows, store_rows, state["dropped"]):
+        if rows:
+            lines += ["", build_table(rows)]
+    return Lines(*lines)
 
 
-def _task(row: TaskRow) -> dict[str, Any]:
-    inputs = ", ".join(f"{each['topic']} {each['lag']:,}" for each in row["inputs"] if each["lag"])
-    shown = select_columns(row, ("subtopology", "partition", "owner", "lag", "stream_time"))
-    return shown | {"state": format_size(row["bytes"]), "late": row["late"], "waiting_in": inputs or None}
+def _format_headline(application_id: str, state: ApplicationSnapshot) -> str:
+    """Return one line about the whole application: its members, tasks, lag, late records and deleted topics."""
+    if state["late"] is None:
+        late_records = "late records not known: version 0.7 does not store them"
+    else:
+        late_records = counted(state["late"], "late record")
+        if not state["is_counted_from_start"]:
+            late_records += " or more"
+    parts = [
+        application_id,
+        counted(state["members"], "member") if state["members"] else "not running",
+        counted(len(state["tasks"]), "task"),
+        f"lag {counted(state['lag'], 'record')}",
+        late_records,
+    ]
+    parts += [f"{topic} is deleted" for topic in state["missing_topics"]]
+    return "  ".join(parts)
+
+
+def _build_task_row(task: TaskRow) -> dict[str, object]:
+    """Return the table row of a task. `waiting_in` lists its input topics that have a lag."""
+    lagging_inputs = [f"{source['topic']} {source['lag']:,}" for source in task["inputs"] if source["lag"]]
+    row = select_columns(task, ("subtopology", "partition", "owner", "lag", "stream_time"))
+    row["state"] = format_size(task["bytes"])
+    row["late"] = task["late"]
+    row["waiting_in"] = ", ".join(lagging_inputs) or None
+    return row

@@ -8,25 +8,26 @@ import typer
 
 from redbroker.admin.positions import Position
 from redbroker.base.logs import printable
-from redbroker.cli.completion import topic_names
-from redbroker.cli.output import console, print_json, progress, show
-from redbroker.cli.running import run, settings_for
-from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, with_engine
+from redbroker.cli.completion import complete_topics
+from redbroker.cli.output import make_console, print_json, print_rows, show_progress
+from redbroker.cli.running import load_redis_settings, run
+from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, run_with_engine
 from redbroker.operations.wording import counted, format_duration, format_size
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.tier.checking import Checked
+    from redbroker.operations.tiering import TierNumbers
 
 app = typer.Typer(no_args_is_help=True, help="Show and check the bucket with the older records of tiered topics.")
 
-AT_RISK = 3
+EXIT_AT_RISK = 3
 """The exit code if records are lost."""
-SHOWN_MAX = 100
+SHOWN_PROBLEMS_MAX = 100
 NO_BUCKET = (
     "none; fix: set tier_url for all workers. If Redis has lost its data, restore it first: `redbroker tier recover`"
 )
-MEANINGS = {
+MEANING_BY_PROBLEM_KIND = {
     "lost": "neither Redis nor the bucket has these records. fix: restore the object from a backup of the bucket",
     "missing": "Redis still has these records, but not for long. fix: redbroker tier check --fix",
     "damaged": "consumers cannot read these records. fix: restore the object from a backup of the bucket",
@@ -40,7 +41,7 @@ MEANINGS = {
 def status(
     topics: Annotated[
         list[str] | None,
-        typer.Argument(metavar="TOPIC", autocompletion=topic_names, help="Default: all tiered topics."),
+        typer.Argument(metavar="TOPIC", autocompletion=complete_topics, help="Default: all tiered topics."),
     ] = None,
     partitions: Annotated[bool, typer.Option("--partitions", "-p", help="Show each partition.")] = False,
     storage: StorageOption = None,
@@ -52,36 +53,40 @@ def status(
     """
     from redbroker.operations.tiering import load_tier_summary
 
-    found = with_engine(
-        settings_for(storage), lambda engine: load_tier_summary(engine, topics or [], partitions=partitions)
+    summary = run_with_engine(
+        load_redis_settings(storage), lambda engine: load_tier_summary(engine, topics or [], partitions=partitions)
     )
     if output is Format.JSON:
-        print_json(found)
+        print_json(summary)
         return
-    print(f"bucket: {found['url'] or NO_BUCKET}\n")
-    rows = [
-        {
-            **{name: value for name, value in row.items() if name in ("topic", "partition")},
-            "in_redis": format_size(row["redis_bytes"]),
-            "in_bucket": format_size(row["bucket_bytes"]),
-            "objects": row["objects"],
-            "oldest_s": row["oldest_s"],
-            "not_copied": format_size(row["waiting_bytes"]),
-            "waiting_s": row["waiting_s"],
-        }
-        for row in found["topics"]
-    ]
-    show(rows, output, nothing="no tiered topics: redbroker topic create NAME --config remote.storage.enable=true")
-    for each in found["failures"]:
-        age = format_duration(each["age_s"])
-        print(f"\n{each['worker']}, {age} ago: {each['failure']}.\n  {printable(each['reason'])}")
+    print(f"bucket: {summary['url'] or NO_BUCKET}\n")
+    rows = [_build_status_row(row) for row in summary["topics"]]
+    print_rows(
+        rows, output, if_empty="no tiered topics: redbroker topic create NAME --config remote.storage.enable=true"
+    )
+    for failure in summary["failures"]:
+        age = format_duration(failure["age_s"])
+        print(f"\n{failure['worker']}, {age} ago: {failure['failure']}.\n  {printable(failure['reason'])}")
+
+
+def _build_status_row(numbers: TierNumbers) -> dict[str, object]:
+    """Return the table row of a topic or a partition, with sizes for people."""
+    row = {name: value for name, value in numbers.items() if name in ("topic", "partition")}
+    return row | {
+        "in_redis": format_size(numbers["redis_bytes"]),
+        "in_bucket": format_size(numbers["bucket_bytes"]),
+        "objects": numbers["objects"],
+        "oldest_s": numbers["oldest_s"],
+        "not_copied": format_size(numbers["waiting_bytes"]),
+        "waiting_s": numbers["waiting_s"],
+    }
 
 
 @app.command()
 def check(
     topics: Annotated[
         list[str] | None,
-        typer.Argument(metavar="TOPIC", autocompletion=topic_names, help="Default: the whole bucket."),
+        typer.Argument(metavar="TOPIC", autocompletion=complete_topics, help="Default: the whole bucket."),
     ] = None,
     read: Annotated[bool, typer.Option("--read", help="Also read all objects, and check all bytes.")] = False,
     fix: Annotated[
@@ -100,29 +105,30 @@ def check(
 
     from redbroker.operations.tiering import check_bucket
 
-    async def work(engine: Engine) -> Checked:
-        with progress("checking", total=None, unit="objects") as advance:
+    async def check_with_progress(engine: Engine) -> Checked:
+        with show_progress("checking", total=None, unit="objects") as advance:
             return await check_bucket(engine, topics or [], read=read, fix=fix, progress=advance)
 
-    checked = with_engine(settings_for(storage), work)
+    checked = run_with_engine(load_redis_settings(storage), check_with_progress)
     from redbroker.engine.tier.checking import LOSSES
 
-    problems = [each._asdict() for each in sorted(checked.problems, key=lambda each: each.kind not in LOSSES)]
+    losses_first = sorted(checked.problems, key=lambda problem: problem.kind not in LOSSES)
+    problems = [problem._asdict() for problem in losses_first]
     if output is Format.JSON:
         counts = {"partitions": checked.partitions, "objects": checked.objects, "bytes": checked.nbytes}
         print_json({**counts, "problems": problems})
     else:
-        screen = console()
+        screen = make_console()
         if problems:
-            show(problems[:SHOWN_MAX], output)
-        if len(problems) > SHOWN_MAX:
-            screen.print(f"… and {len(problems) - SHOWN_MAX:,} more. --format json shows all")
-        for kind in dict.fromkeys(each["kind"] for each in problems):
-            screen.print(f"{kind}: {MEANINGS[kind]}")
+            print_rows(problems[:SHOWN_PROBLEMS_MAX], output)
+        if len(problems) > SHOWN_PROBLEMS_MAX:
+            screen.print(f"… and {len(problems) - SHOWN_PROBLEMS_MAX:,} more. --format json shows all")
+        for kind in dict.fromkeys(problem.kind for problem in losses_first):
+            screen.print(f"{kind}: {MEANING_BY_PROBLEM_KIND[kind]}")
         compared = f"{counted(checked.objects, 'object')} ({format_size(checked.nbytes)})"
         screen.print(f"{compared} of {counted(checked.partitions, 'partition')}: {counted(len(problems), 'problem')}")
-    if any(each.kind in LOSSES for each in checked.problems):
-        raise typer.Exit(AT_RISK)
+    if any(problem.kind in LOSSES for problem in checked.problems):
+        raise typer.Exit(EXIT_AT_RISK)
 
 
 @app.command()
@@ -151,22 +157,26 @@ def recover(
     Users are not in the bucket. Records that were not copied yet are lost. Run it with the credentials of the bucket.
     """
     from redbroker.operations.recovery import describe_recovery
-    from redbroker.operations.recovery import recover as work
+    from redbroker.operations.recovery import recover as recover_cluster
 
-    settings = settings_for(storage, tier_url=url, cluster_id=cluster)
+    settings = load_redis_settings(storage, tier_url=url, cluster_id=cluster)
 
-    def take_over(sentence: str) -> bool:
+    def confirm_takeover(sentence: str) -> bool:
         return confirm(sentence, yes=yes, dry_run=dry_run)
 
     before_ms = None if before is None else Position.parse(f"@{before.removeprefix('@')}").value
-    found = run(work(settings, take_over, before_ms=before_ms, missing=missing, only_read=only_read, dry_run=dry_run))
-    if found is None:
+    report = run(
+        recover_cluster(
+            settings, confirm_takeover, before_ms=before_ms, missing=missing, only_read=only_read, dry_run=dry_run
+        )
+    )
+    if report is None:
         return
     if output is Format.JSON:
-        print_json(found)
+        print_json(report)
         return
-    show(found["topics"], output, nothing="no topics")
-    print("\n".join(describe_recovery(found, dry_run=dry_run)))
+    print_rows(report["topics"], output, if_empty="no topics")
+    print("\n".join(describe_recovery(report, dry_run=dry_run)))
 
 
 @app.command()
@@ -175,8 +185,8 @@ def claim(storage: StorageOption = None, yes: YesOption = False) -> None:
 
     The other one then only reads the bucket. A copied or restored Redis writes nothing there without this command.
     """
-    from redbroker.operations.recovery import claim as work
+    from redbroker.operations.recovery import claim as claim_bucket
 
     if confirm("the cluster that owns the bucket now will stop copying its records", yes=yes, dry_run=False):
-        run(work(settings_for(storage)))
+        run(claim_bucket(load_redis_settings(storage)))
         print("This cluster owns the bucket. Its workers continue within a minute.")

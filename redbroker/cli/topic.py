@@ -15,21 +15,21 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.logs import printable
 from redbroker.base.types import TopicPartition
 from redbroker.cli import copy
-from redbroker.cli.completion import topic_names
-from redbroker.cli.output import print_json, print_result, show
-from redbroker.cli.running import cluster_settings
+from redbroker.cli.completion import complete_topics
+from redbroker.cli.output import print_json, print_result, print_rows
+from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
     FormatOption,
     StorageOption,
     YesOption,
+    add_storage_name,
     confirm,
-    in_storage,
-    pairs,
+    parse_pairs,
+    run_with_cluster,
     warn,
-    warn_of,
-    with_cluster,
+    warn_of_effects,
 )
 from redbroker.operations.wording import counted, format_size
 from redbroker.settings.kafka_configs.types import ConfigSource
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Create, show, change and delete topics.")
 
-Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=topic_names)]
+Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics)]
 ConfigOption = Annotated[
     list[str], typer.Option("--config", "-c", metavar="NAME=VALUE", help="A topic config, for example retention.ms=7d.")
 ]
@@ -60,13 +60,13 @@ def create(
     """Create topics."""
     from redbroker.engine.metadata.topic import check_name
 
-    configs = pairs(config, "--config")
+    configs = parse_pairs(config, "--config")
     for name in topics:  # before the first one is created
         check_name(name)
 
-    async def work(cluster: Cluster) -> None:
+    async def create_topics(cluster: Cluster) -> None:
         for name in topics:
-            if if_not_exists and name in cluster.topics():  # this needs no right to create it
+            if if_not_exists and name in cluster.topics():  # this needs no permission to create it
                 continue
             topic = await admin.create_topic(
                 cluster, name, partitions, configs, if_not_exists=if_not_exists, dry_run=dry_run
@@ -74,14 +74,17 @@ def create(
             if topic is None:
                 continue
             verb = "would create" if dry_run else "created"
-            count = topic.partitions or None  # the default is hidden from a user who may not see configs
-            facts = {"topic": topic.name, "partitions": count, "configs": dict(topic.configs)}
-            print_result(output, f"{verb} {name}" + (f" with {counted(count, 'partition')}" if count else ""), facts)
+            partition_count = topic.partitions or None  # the default is hidden from a user who may not see configs
+            result = {"topic": topic.name, "partitions": partition_count, "configs": dict(topic.configs)}
+            sentence = f"{verb} {name}"
+            if partition_count:
+                sentence += f" with {counted(partition_count, 'partition')}"
+            print_result(output, sentence, result)
 
-    with_cluster(cluster_settings(storage), work)
+    run_with_cluster(load_cluster_settings(storage), create_topics)
 
 
-def _show_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
+def _format_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
     """Replace `bytes` and `bucket_bytes` by sizes for people. The second one is only shown for tiered topics."""
     for row in rows:
         in_redis = format_size(row.pop("bytes"))
@@ -89,21 +92,44 @@ def _show_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
         row |= {"in_redis": in_redis, "in_bucket": in_bucket} if tiered else {"bytes": in_redis}
 
 
-async def _memory_of(cluster: Cluster, name: str, output: Format) -> int | str | None:
+async def _add_sizes(cluster: Cluster, topics: list[Topic], rows: list[dict[str, Any]], output: Format) -> None:
+    """Add the number of records, the bytes in Redis and in the bucket, and the memory to the row of each topic."""
+    bucket_reports = []  # for each topic, the bytes of its partitions, or None if it is not tiered
+    for topic in topics:
+        bucket_report = await cluster.load_report(catalog.TOPIC_BUCKET_BYTES, topic.name)
+        bucket_reports.append(bucket_report)
+    for row, topic, bucket_bytes in zip(rows, topics, bucket_reports, strict=True):
+        bounds = await admin.bounds_of(cluster, topic)
+        row["records"] = sum(await admin.count_readable_records(cluster, topic, bounds))
+        row["bytes"] = sum(bound.nbytes for bound in bounds)
+        row["bucket_bytes"] = sum(bucket_bytes or ())
+    if output is Format.TEXT:
+        _format_sizes(rows, tiered=any(bucket_reports))
+    for row in rows:
+        row["memory"] = await _load_memory(cluster, row["topic"], output)
+
+
+async def _load_memory(cluster: Cluster, name: str, output: Format) -> int | str | None:
+    """Load the memory of a topic: in bytes for JSON, else formatted. If the result is None, print why."""
     try:
-        memory = _memory(await cluster.load_report(catalog.TOPIC_PARTITIONS, name), output)
+        partitions = await cluster.load_report(catalog.TOPIC_PARTITIONS, name)
     except KafkaError as error:
         warn(f"the memory of {name} is unknown: {printable(error.message)}")
         return None
+    memory = _sum_memory(partitions, output)
     if memory is None:
         warn(f"the memory of {name} is unknown: the user of Redis may not run MEMORY USAGE")
     return memory
 
 
-def _memory(partitions: list[PartitionState], output: Format) -> int | str | None:
-    if any(each["memory"] is None for each in partitions):
+def _sum_memory(partitions: list[PartitionState], output: Format) -> int | str | None:
+    """Add up the memory of partitions: in bytes for JSON, else formatted.
+
+    If Redis did not measure one of them, return None for JSON, and else a hint.
+    """
+    if any(partition["memory"] is None for partition in partitions):
         return None if output is Format.JSON else "needs MEMORY USAGE"
-    nbytes = sum(each["memory"] or 0 for each in partitions)
+    nbytes = sum(partition["memory"] or 0 for partition in partitions)
     return nbytes if output is Format.JSON else format_size(nbytes)
 
 
@@ -115,39 +141,29 @@ def list_topics(
 ) -> None:
     """List the topics."""
 
-    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+    async def load_rows(cluster: Cluster) -> list[dict[str, Any]]:
         topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
         rows: list[dict[str, Any]] = [{"topic": topic.name, "partitions": topic.partitions} for topic in topics]
         if sizes:
-            buckets = [await cluster.load_report(catalog.TOPIC_BUCKET_BYTES, topic.name) for topic in topics]
-            for row, topic, in_bucket in zip(rows, topics, buckets, strict=True):
-                bounds = await admin.bounds_of(cluster, topic)
-                row["records"] = sum(await admin.count_readable_records(cluster, topic, bounds))
-                row["bytes"] = sum(bound.nbytes for bound in bounds)
-                row["bucket_bytes"] = sum(in_bucket or ())
-            if output is Format.TEXT:
-                _show_sizes(rows, tiered=any(buckets))
-            for row in rows:
-                row["memory"] = await _memory_of(cluster, row["topic"], output)
+            await _add_sizes(cluster, topics, rows, output)
         return rows
 
-    settings = cluster_settings(storage)
-    nothing = in_storage("no topics yet: redbroker topic create NAME", settings)
-    show(with_cluster(settings, work), output, nothing=nothing)
+    settings = load_cluster_settings(storage)
+    if_empty = add_storage_name("no topics yet: redbroker topic create NAME", settings)
+    print_rows(run_with_cluster(settings, load_rows), output, if_empty=if_empty)
 
 
 @app.command()
 def describe(name: Name, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """Show a topic's partitions, their leaders, offsets, sizes and memory in Redis, and the configs set on it."""
 
-    async def work(cluster: Cluster) -> tuple[Topic, list[dict[str, Any]]]:
+    async def load_partition_rows(cluster: Cluster) -> tuple[Topic, list[dict[str, Any]]]:
         topic = await find_topic(cluster, name)
         bounds = await admin.bounds_of(cluster, topic)
         in_bucket = await admin.load_bucket_bytes(cluster, topic)
-        records = await admin.count_readable_records(cluster, topic, bounds)
-        await cluster.load_report(
-            catalog.TOPIC_CONFIGS, name
-        )  # raises if the user may see the topic, but not its configs
+        record_counts = await admin.count_readable_records(cluster, topic, bounds)
+        # This raises if the user may see the topic, but not its configs.
+        await cluster.load_report(catalog.TOPIC_CONFIGS, name)
         states = await cluster.load_report(catalog.TOPIC_PARTITIONS, name)
         rows: list[dict[str, Any]] = [
             {
@@ -157,40 +173,39 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
                 "start": bound.log_start_offset,
                 "end": bound.high_watermark,
                 "log_end": bound.log_end_offset,
-                "records": records[partition],
-                "memory": _memory([state], output),
+                "records": record_counts[partition],
+                "memory": _sum_memory([state], output),
                 "bytes": bound.nbytes,
                 "bucket_bytes": in_bucket[partition],
             }
             for partition, (bound, state) in enumerate(zip(bounds, states, strict=False))
         ]
         if output is Format.TEXT:
-            _show_sizes(rows, tiered=topic.tiered)
+            _format_sizes(rows, tiered=topic.tiered)
         return topic, rows
 
-    topic, rows = with_cluster(cluster_settings(storage), work)
+    topic, rows = run_with_cluster(load_cluster_settings(storage), load_partition_rows)
     if output is Format.JSON:
         print_json({"topic": topic.name, "id": str(topic.id), "configs": dict(topic.configs), "partitions": rows})
         return
     print(f"{topic.name}  id {topic.id}  {counted(topic.partitions, 'partition')}")
     for key, value in sorted(topic.configs.items()):
         print(f"  {key} = {printable(value)}")
-    unconfirmed = sum(row["log_end"] - row["end"] for row in rows)
-    if not unconfirmed:
+    unreplicated_count = sum(row["log_end"] - row["end"] for row in rows)
+    if not unreplicated_count:
         for row in rows:
             del row["log_end"]
-    show(rows, output)
-    if unconfirmed:
-        print(
-            f"{counted(unconfirmed, 'record')} from end to log end cannot be read until the replicas have stored them."
-        )
+    print_rows(rows, output)
+    if unreplicated_count:
+        records = counted(unreplicated_count, "record")
+        print(f"{records} from end to log end cannot be read until the replicas have stored them.")
     if topic.compacted:
         print("This topic is compacted. It may hold fewer records than shown.")
 
 
 @app.command()
 def delete(
-    topics: Annotated[list[str], typer.Argument(metavar="TOPIC", autocompletion=topic_names)],
+    topics: Annotated[list[str], typer.Argument(metavar="TOPIC", autocompletion=complete_topics)],
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
@@ -198,24 +213,31 @@ def delete(
 ) -> None:
     """Delete topics with all their records."""
 
-    async def look(cluster: Cluster) -> int:
-        found = [await find_topic(cluster, name) for name in topics]
+    async def check_topics(cluster: Cluster) -> int:
+        """Raise if a topic does not exist, and warn of the effects. Return the number of records."""
+        existing_topics = []
         for name in topics:
-            await warn_of(cluster, "delete topic", name)
-        return sum([await admin.count_all_records(cluster, topic) for topic in found])
+            topic = await find_topic(cluster, name)
+            existing_topics.append(topic)
+        for name in topics:
+            await warn_of_effects(cluster, "delete topic", name)
+        record_count = 0
+        for topic in existing_topics:
+            record_count += await admin.count_all_records(cluster, topic)
+        return record_count
 
-    settings = cluster_settings(storage)
-    records = with_cluster(settings, look)
-    sentence = f"delete {', '.join(topics)} with {counted(records, 'record')}"
+    settings = load_cluster_settings(storage)
+    record_count = run_with_cluster(settings, check_topics)
+    sentence = f"delete {', '.join(topics)} with {counted(record_count, 'record')}"
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
 
-    async def work(cluster: Cluster) -> None:
+    async def delete_topics(cluster: Cluster) -> None:
         for name in topics:
             await admin.delete_topic(cluster, name)
             print_result(output, f"deleted {name}", {"deleted": name})
 
-    with_cluster(settings, work)
+    run_with_cluster(settings, delete_topics)
 
 
 app.command("copy")(copy.command)
@@ -231,45 +253,46 @@ def add_partitions(
 ) -> None:
     """Increase the number of partitions. New records of a key may then go to another partition than the old ones."""
 
-    async def work(cluster: Cluster) -> None:
-        before = await admin.add_partitions(cluster, name, to, dry_run=dry_run)
+    async def grow_topic(cluster: Cluster) -> None:
+        count_before = await admin.add_partitions(cluster, name, to, dry_run=dry_run)
         verb = "would grow" if dry_run else "grew"
-        print_result(output, f"{verb} {name} from {before} to {to} partitions", {"topic": name, "partitions": to})
+        print_result(output, f"{verb} {name} from {count_before} to {to} partitions", {"topic": name, "partitions": to})
 
-    with_cluster(cluster_settings(storage), work)
+    run_with_cluster(load_cluster_settings(storage), grow_topic)
 
 
 @app.command()
 def config(
     name: Name,
-    put: Annotated[list[str], typer.Option("--set", metavar="NAME=VALUE")] = [],  # noqa: B006  typer copies it
+    assignments: Annotated[list[str], typer.Option("--set", metavar="NAME=VALUE")] = [],  # noqa: B006  typer copies it
     unset: Annotated[list[str], typer.Option("--unset", metavar="NAME", help="Use the default again.")] = [],  # noqa: B006
-    every: Annotated[bool, typer.Option("--all", "-a", help="Show defaults, too.")] = False,
+    with_defaults: Annotated[bool, typer.Option("--all", "-a", help="Show defaults, too.")] = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     dry_run: DryRunOption = False,
 ) -> None:
     """Show a topic's configs, or change them with --set and --unset."""
-    changes = pairs(put, "--set")
-    settings = cluster_settings(storage)
+    changes = parse_pairs(assignments, "--set")
+    settings = load_cluster_settings(storage)
 
-    async def work(cluster: Cluster) -> Sequence[dict[str, Any]]:
+    async def change_and_load_configs(cluster: Cluster) -> Sequence[dict[str, Any]]:
         topic = await find_topic(cluster, name)
         if changes or unset:
             topic = await admin.alter_configs(cluster, name, changes, unset, dry_run=True)
-            await warn_of(cluster, "configure", name, after=topic)
-            topic = topic if dry_run else await admin.alter_configs(cluster, name, changes, unset)
-        described = await admin.configs_of(cluster, topic, readable=output is Format.TEXT)
+            await warn_of_effects(cluster, "configure", name, after=topic)
+            if not dry_run:
+                topic = await admin.alter_configs(cluster, name, changes, unset)
+        entries = await admin.configs_of(cluster, topic, readable=output is Format.TEXT)
         return [
-            {"config": each.name, "value": each.value, "source": each.source.name.lower().replace("_", " ")}
-            for each in described
-            if every or each.source != ConfigSource.DEFAULT
+            {"config": entry.name, "value": entry.value, "source": entry.source.name.lower().replace("_", " ")}
+            for entry in entries
+            if with_defaults or entry.source != ConfigSource.DEFAULT
         ]
 
-    rows = with_cluster(settings, work)
+    rows = run_with_cluster(settings, change_and_load_configs)
     if dry_run and output is Format.TEXT:
         print("dry run: nothing was changed. The configs would be:")
-    show(rows, output, nothing=f"{name} has only default configs; --all shows them")
+    print_rows(rows, output, if_empty=f"{name} has only default configs; --all shows them")
 
 
 @app.command()
@@ -284,21 +307,23 @@ def trim(
 ) -> None:
     """Delete the records before an offset or a time. With `end`, a queue also loses its delayed jobs."""
     position = Position.parse(before)
-    settings = cluster_settings(storage)
+    settings = load_cluster_settings(storage)
 
-    async def look(cluster: Cluster) -> tuple[dict[TopicPartition, int], int]:
+    async def plan_trim(cluster: Cluster) -> tuple[dict[TopicPartition, int], int]:
         topic = await find_topic(cluster, name)
-        targets, lost = await admin.plan_trim(cluster, topic, position, partition or range(topic.partitions))
-        offsets = {TopicPartition(name, number): to for number, to in targets.items()}
-        await warn_of(cluster, "trim", name, offsets, emptied=offsets if position.kind == "end" else ())
-        return offsets, sum(lost.values())
+        targets, lost_by_partition = await admin.plan_trim(
+            cluster, topic, position, partition or range(topic.partitions)
+        )
+        offsets = {TopicPartition(name, index): offset for index, offset in targets.items()}
+        await warn_of_effects(cluster, "trim", name, offsets, emptied=offsets if position.kind == "end" else ())
+        return offsets, sum(lost_by_partition.values())
 
-    targets, lost = with_cluster(settings, look)
-    if not confirm(f"delete {counted(lost, 'record')} of {name}", yes=yes, dry_run=dry_run):
+    targets, lost_count = run_with_cluster(settings, plan_trim)
+    if not confirm(f"delete {counted(lost_count, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
-    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+    async def apply_trim(cluster: Cluster) -> list[dict[str, Any]]:
         starts = await admin.trim(cluster, targets, emptied=targets if position.kind == "end" else ())
-        return [{"partition": at.partition, "start": start} for at, start in starts.items()]
+        return [{"partition": topic_partition.partition, "start": start} for topic_partition, start in starts.items()]
 
-    show(with_cluster(settings, work), output)
+    print_rows(run_with_cluster(settings, apply_trim), output)

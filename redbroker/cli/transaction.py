@@ -9,18 +9,18 @@ import typer
 
 from redbroker.admin.reports import catalog
 from redbroker.base.logs import printable
-from redbroker.cli.completion import transactional_ids
-from redbroker.cli.output import print_json, print_page, show, table
-from redbroker.cli.running import cluster_settings
+from redbroker.cli.completion import complete_transactional_ids
+from redbroker.cli.output import build_table, print_json, print_page, print_rows
+from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
     FormatOption,
     StorageOption,
     YesOption,
+    add_storage_name,
     confirm,
-    in_storage,
-    with_cluster,
+    run_with_cluster,
 )
 from redbroker.operations.wording import format_duration
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Show transactions, and abort those that hold up consumers.")
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="A transactional id.", autocompletion=transactional_ids)]
+Id = Annotated[str, typer.Argument(metavar="ID", help="A transactional id.", autocompletion=complete_transactional_ids)]
 
 
 @app.command("list")
@@ -49,35 +49,32 @@ def list_transactions(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the last transaction of each transactional id: first the open ones, the oldest first."""
-    wanted = {each.lower() for each in state}
+    states = {state_name.lower() for state_name in state}
 
-    async def work(cluster: Cluster) -> list[TransactionRow]:
-        rows = [
-            row
-            for row in await cluster.load_report(catalog.ALL_TRANSACTIONS)
-            if not wanted or row["state"].lower() in wanted
-        ]
-        return sorted(rows, key=lambda each: (-(each["open_s"] or 0), each["transactional_id"]))
+    async def load_rows(cluster: Cluster) -> list[TransactionRow]:
+        rows = await cluster.load_report(catalog.ALL_TRANSACTIONS)
+        if states:
+            rows = [row for row in rows if row["state"].lower() in states]
+        return sorted(rows, key=lambda row: (-(row["open_s"] or 0), row["transactional_id"]))
 
-    settings = cluster_settings(storage)
-    transactions = with_cluster(settings, work)
+    settings = load_cluster_settings(storage)
+    transactions = run_with_cluster(settings, load_rows)
     rows: Sequence[Mapping[str, object]] = transactions
     if output is Format.TEXT:
         rows = [
             {**row, "topics": ", ".join(row["topics"]) or None, "groups": ", ".join(row["groups"]) or None}
             for row in transactions
         ]
-    nothing = f"no transactions in state {' or '.join(state)}" if state else "no transactional ids yet"
-    show(rows, output, nothing=in_storage(nothing, settings))
+    if_empty = f"no transactions in state {' or '.join(state)}" if state else "no transactional ids yet"
+    print_rows(rows, output, if_empty=add_storage_name(if_empty, settings))
 
 
 @app.command()
 def describe(name: Id, storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """Show a transaction, its partitions, and how many records it withholds from consumers with read_committed."""
-    seen = with_cluster(
-        cluster_settings(storage), lambda cluster: cluster.load_report(catalog.TRANSACTION_SNAPSHOT, name)
-    )
-    print_page(output, seen, render)
+    settings = load_cluster_settings(storage)
+    transaction = run_with_cluster(settings, lambda cluster: cluster.load_report(catalog.TRANSACTION_SNAPSHOT, name))
+    print_page(output, transaction, render)
 
 
 @app.command()
@@ -92,34 +89,37 @@ def abort(
 
     This is rarely necessary: a transaction ends by itself after the transaction.timeout.ms of its producer.
     """
-    settings = cluster_settings(storage)
-    found = with_cluster(settings, lambda cluster: cluster.load_report(catalog.TRANSACTION_ABORTABLE, name))
-    number = found["number"]
-    open_for = format_duration(found["open_s"] or 0)
+    settings = load_cluster_settings(storage)
+    abortable = run_with_cluster(settings, lambda cluster: cluster.load_report(catalog.TRANSACTION_ABORTABLE, name))
+    transaction_number = abortable["number"]  # so that a later transaction of this id is not aborted
+    open_for = format_duration(abortable["open_s"] or 0)
     if not confirm(f"abort the transaction of {name}, which is open for {open_for}", yes=yes, dry_run=dry_run):
         return
 
-    aborted = with_cluster(settings, lambda cluster: cluster.abort_transaction(name, number))
+    is_aborted = run_with_cluster(settings, lambda cluster: cluster.abort_transaction(name, transaction_number))
     if output is Format.JSON:
-        print_json({"transactional_id": name, "aborted": aborted})
-    elif aborted:
+        print_json({"transactional_id": name, "aborted": is_aborted})
+    elif is_aborted:
         print(f"aborted the transaction of {printable(name)}. The next request of its producer fails: PRODUCER_FENCED.")
         print("If the application does not create a new producer then, restart it.")
     else:
         print(f"the transaction of {printable(name)} has just ended by itself")
 
 
-def render(seen: TransactionSnapshot) -> RenderableType:
-    """A transaction as text."""
+def render(transaction: TransactionSnapshot) -> RenderableType:
+    """Return the page of `transaction describe`: a headline, the groups whose offsets it commits, its partitions."""
     from rich.console import Group as Lines
 
-    parts = [
-        f"{seen['transactional_id']}  {seen['state']}",
-        *([] if seen["open_s"] is None else [f"open for {format_duration(seen['open_s'])}"]),
-        f"time-out {format_duration(seen['timeout_s'])}",
-        f"producer {seen['producer_id']}, epoch {seen['producer_epoch']}",
-    ]
-    groups = [f"commits offsets of {', '.join(seen['groups'])}"] if seen["groups"] else []
-    shown = table(seen["partitions"]) if seen["partitions"] else "no partitions"
-    hidden = any(each["withheld"] is None for each in seen["partitions"])
-    return Lines("  ".join(parts), *groups, shown, *(["offsets need the right Read on the topic"] if hidden else []))
+    headline_parts = [transaction["transactional_id"], transaction["state"]]
+    if transaction["open_s"] is not None:
+        headline_parts.append(f"open for {format_duration(transaction['open_s'])}")
+    headline_parts.append(f"time-out {format_duration(transaction['timeout_s'])}")
+    headline_parts.append(f"producer {transaction['producer_id']}, epoch {transaction['producer_epoch']}")
+    lines: list[RenderableType] = ["  ".join(headline_parts)]
+    if transaction["groups"]:
+        lines.append(f"commits offsets of {', '.join(transaction['groups'])}")
+    partitions = transaction["partitions"]
+    lines.append(build_table(partitions) if partitions else "no partitions")
+    if any(partition["withheld"] is None for partition in partitions):
+        lines.append("offsets need the permission Read on the topic")
+    return Lines(*lines)

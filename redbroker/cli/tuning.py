@@ -21,7 +21,7 @@ OLD_COLLECTIONS = 50
 
 
 def tune() -> None:
-    """Apply the settings. Call this once, when everything is imported and the worker is ready."""
+    """Make garbage collection rarer, and let glibc keep freed memory. Call this once, when the worker is ready."""
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS, MIDDLE_COLLECTIONS, OLD_COLLECTIONS)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # glibc only

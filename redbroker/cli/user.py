@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -16,18 +16,18 @@ from redbroker.admin.users import PASSWORD_BYTES_MAX, check_password
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import printable
 from redbroker.base.text_files import password_in
-from redbroker.cli.completion import user_names
-from redbroker.cli.output import print_json, print_result, show
-from redbroker.cli.running import cluster_settings
+from redbroker.cli.completion import complete_users
+from redbroker.cli.output import print_json, print_result, print_rows
+from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
     FormatOption,
     StorageOption,
     YesOption,
+    add_storage_name,
     confirm,
-    in_storage,
-    with_cluster,
+    run_with_cluster,
 )
 from redbroker.operations.names import check_unquoted, parse_user_name
 from redbroker.security.scram import Mechanism
@@ -62,38 +62,40 @@ def create(
     name = parse_user_name(name)
     if problem := name_problem(name):
         raise UsageError(problem)
-    settings = cluster_settings(storage)
-    exists = name in with_cluster(settings, stored_users)
+    settings = load_cluster_settings(storage)
+    exists = name in run_with_cluster(settings, load_users)
     if not exists:
         check_unquoted(name, "user create")
     elif not replace:
         raise UsageError(f"the user {name} exists; fix: add --replace to give it another password")
-    mechanisms = [each for each in Mechanism if mechanism in (None, each.sasl_name)]
+    mechanisms = [scram for scram in Mechanism if mechanism in (None, scram.sasl_name)]
     password = read_password(password_file)
-    with_cluster(settings, lambda cluster: cluster.security.set_password(name, password, mechanisms))
+    run_with_cluster(settings, lambda cluster: cluster.security.set_password(name, password, mechanisms))
     if output is Format.JSON:
-        print_json({"user": name, "mechanisms": [each.sasl_name for each in mechanisms]})
+        print_json({"user": name, "mechanisms": [scram.sasl_name for scram in mechanisms]})
+    elif not exists:
+        print(f"created {printable(name)}")
+    elif mechanism:
+        print(f"replaced the password of {printable(name)}, which can use only {mechanism} now")
     else:
-        only = f", which can use only {mechanism} now" if exists and mechanism else ""
-        print(f"{'replaced the password of' if exists else 'created'} {printable(name)}{only}")
+        print(f"replaced the password of {printable(name)}")
 
 
 @app.command("list")
 def list_users(storage: StorageOption = None, output: FormatOption = Format.TEXT) -> None:
     """List the users and the mechanisms that they can use."""
-    settings = cluster_settings(storage)
-    users = with_cluster(settings, stored_users)
-    rows: list[dict[str, Any]] = [
-        {"user": name, "mechanisms": [each.sasl_name for each in mechanisms]} for name, mechanisms in users.items()
-    ]
-    if output is Format.TEXT:
-        rows = [row | {"mechanisms": ", ".join(row["mechanisms"])} for row in rows]
-    show(rows, output, nothing=in_storage("no users yet: redbroker user create NAME", settings))
+    settings = load_cluster_settings(storage)
+    users = run_with_cluster(settings, load_users)
+    rows = []
+    for name, mechanisms in users.items():
+        sasl_names = [mechanism.sasl_name for mechanism in mechanisms]
+        rows.append({"user": name, "mechanisms": sasl_names if output is Format.JSON else ", ".join(sasl_names)})
+    print_rows(rows, output, if_empty=add_storage_name("no users yet: redbroker user create NAME", settings))
 
 
 @app.command()
 def delete(
-    names: Annotated[list[str], typer.Argument(metavar="NAME", autocompletion=user_names)],
+    names: Annotated[list[str], typer.Argument(metavar="NAME", autocompletion=complete_users)],
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
@@ -101,16 +103,17 @@ def delete(
 ) -> None:
     """Delete users. Workers close their connections at once. Their ACLs remain."""
     names = [parse_user_name(name) for name in names]
-    settings = cluster_settings(storage)
-    if missing := set(names) - with_cluster(settings, stored_users).keys():
+    settings = load_cluster_settings(storage)
+    users = run_with_cluster(settings, load_users)
+    if missing := set(names) - users.keys():
         raise UsageError(f"there is no user {min(missing)}; `redbroker user list` shows all users")
     if not confirm(f"delete {', '.join(names)}", yes=yes, dry_run=dry_run):
         return
-    with_cluster(settings, lambda cluster: cluster.security.delete_users(names))
+    run_with_cluster(settings, lambda cluster: cluster.security.delete_users(names))
     print_result(output, f"deleted {', '.join(map(printable, names))}", [{"deleted": name} for name in names])
 
 
-async def stored_users(cluster: Cluster) -> dict[str, list[Mechanism]]:
+async def load_users(cluster: Cluster) -> dict[str, list[Mechanism]]:
     """Return the users with their mechanisms."""
     return await cluster.security.load_users()
 
@@ -123,10 +126,10 @@ def read_password(file: Path | None) -> str:
     if file is None:
         if not sys.stdin.isatty():
             raise UsageError("there is no terminal to read the password from; fix: use --password-file")
-        typed = str(typer.prompt("Password", hide_input=True, confirmation_prompt=True))
-        if problem := password_problem(typed):
+        typed_password = str(typer.prompt("Password", hide_input=True, confirmation_prompt=True))
+        if problem := password_problem(typed_password):
             raise UsageError(problem)
-        return typed
+        return typed_password
     if str(file) == "-":
         content = sys.stdin.buffer.read(PASSWORD_BYTES_MAX + 1)
     else:

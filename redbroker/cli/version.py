@@ -6,7 +6,9 @@ from redbroker.base.errors import install_fix
 from redbroker.cli.output import print_json
 from redbroker.cli.shared import Format, FormatOption
 
-PLAIN = f"in Python. For the faster compiled decoder, install a C compiler and Python's headers, then {install_fix()}."
+PYTHON_DECODER_ADVICE = (
+    f"in Python. For the faster compiled decoder, install a C compiler and Python's headers, then {install_fix()}."
+)
 
 
 def command(output: FormatOption = Format.TEXT) -> None:
@@ -26,4 +28,4 @@ def command(output: FormatOption = Format.TEXT) -> None:
         print_json(versions | {"decoder": "compiled" if is_compiled() else "plain"})
     else:
         print("redbroker", versions.pop("redbroker"), *(f"({name} {number})" for name, number in versions.items()))
-        print("The SDK decodes records", "in compiled code." if is_compiled() else PLAIN)
+        print("The SDK decodes records", "in compiled code." if is_compiled() else PYTHON_DECODER_ADVICE)

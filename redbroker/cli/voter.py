@@ -11,12 +11,12 @@ import typer
 
 from redbroker.base.children import python_module
 from redbroker.base.errors import UsageError
-from redbroker.cli.running import run, settings_for
+from redbroker.cli.running import load_redis_settings, run
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-SETTINGS = (
+SETTING_PREFIXES = (
     "storage_",
     "credential_provider",
     "tls_cert_file",
@@ -48,21 +48,25 @@ def command(
 
     With TLS or passwords, it needs the same storage_url as workers: rediss+voters://USER@HOST:PORT,…
     """
-    settings = with_voters(settings_for(storage), host, port)
+    settings = ensure_voters_url(load_redis_settings(storage), host, port)
     from redbroker.engine.quorum.__main__ import OPTIONS, check_voter
 
     if check:
         run(check_voter(settings.model_copy(update={"storage_tls_verify": False}), host, port))
         return
     _check_certificate(settings, host, port)
-    chosen = {name: value for name, value in settings.model_dump().items() if name.startswith(SETTINGS)}
-    options = {"port": port, "host": host, "data_dir": str(data_dir), **chosen}
-    words = python_module("redbroker.engine.quorum")
-    os.execve(words[0], words, os.environ | {OPTIONS: json.dumps(options)})
+    voter_settings = {name: value for name, value in settings.model_dump().items() if name.startswith(SETTING_PREFIXES)}
+    options = {"port": port, "host": host, "data_dir": str(data_dir), **voter_settings}
+    command_line = python_module("redbroker.engine.quorum")
+    # The voter replaces this process, and so does not keep the modules of the command in memory.
+    os.execve(command_line[0], command_line, os.environ | {OPTIONS: json.dumps(options)})
 
 
-def with_voters(settings: Settings, host: str, port: int) -> Settings:
-    """Without `storage_url`, use no TLS. Raises `UsageError` if `storage_url` names no voters."""
+def ensure_voters_url(settings: Settings, host: str, port: int) -> Settings:
+    """Return settings whose `storage_url` names voters. If none is set, it names this voter, without TLS.
+
+    Raises `UsageError` if `storage_url` names something else, or if it is not set although there is a certificate.
+    """
     from redbroker.engine.storage_url import is_embedded
 
     if is_embedded(settings.storage_url):

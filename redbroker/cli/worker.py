@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.cli.running import run, settings_for
+from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import StorageOption
 
 PortOption = Annotated[int | None, typer.Option("--port", help="Kafka port; 0 takes a free one. Default 9092.")]
@@ -49,7 +49,7 @@ def command(
     listeners = tuple(listener) if listener else None
     if listeners and (port, host, advertise) != (None, None, None):
         raise typer.BadParameter("It replaces --host, --port and --advertise.", param_hint="--listener")
-    settings = settings_for(
+    settings = load_redis_settings(
         storage,
         port=port,
         host=host,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.ports import open_port
 from redbroker.broker.listeners import listeners_of
-from redbroker.cli.serve import port_error
+from redbroker.cli.serve import explain_port_error
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
@@ -27,57 +27,67 @@ def settings_of_each(settings: Settings) -> list[Settings]:
     Raises `SettingsError` if a port is in use. Port 0 becomes a free port, so a worker keeps its address when it is
     restarted.
     """
-    with contextlib.ExitStack() as opened:
-        ports = _Ports(settings, opened)
-        return [_settings_of(settings, number, ports) for number in range(settings.workers)]
+    with contextlib.ExitStack() as open_sockets:
+        ports = _PortReservations(settings, open_sockets)
+        return [_build_settings(settings, worker_index, ports) for worker_index in range(settings.workers)]
 
 
-def _settings_of(settings: Settings, number: int, ports: _Ports) -> Settings:
+def _build_settings(settings: Settings, worker_index: int, ports: _PortReservations) -> Settings:
+    """Return the settings of the worker with this index, from 0, and reserve its ports."""
     listeners = []
-    for each in listeners_of(settings):
-        own = replace(each, port=ports.take(each.host, each.port, number, each))
-        if each.advertised:
-            host, port = each.advertised
-            own = replace(own, advertised=(host, _next(port, number)))
-        listeners.append(str(own))
+    for listener in listeners_of(settings):
+        port = ports.reserve(listener.host, listener.port, worker_index, listener)
+        worker_listener = replace(listener, port=port)
+        if listener.advertised:
+            advertised_host, first_advertised_port = listener.advertised
+            advertised_port = _compute_port(first_advertised_port, worker_index)
+            worker_listener = replace(worker_listener, advertised=(advertised_host, advertised_port))
+        listeners.append(str(worker_listener))
     changes: dict[str, object] = {"listeners": tuple(listeners)}
     if settings.http_port is not None:
-        changes["http_port"] = ports.take(settings.http_host, settings.http_port, number)
-    if number:
+        changes["http_port"] = ports.reserve(settings.http_host, settings.http_port, worker_index)
+    if worker_index > 0:
         changes["console"] = "off"
     return settings.model_copy(update=changes)
 
 
-def _next(first: int, number: int) -> int:
-    """Return the port of the worker with this number, from 0. Port 0 stays 0."""
-    port = first and first + number
+def _compute_port(first_port: int, worker_index: int) -> int:
+    """Return the port of the worker with this index, from 0. Port 0, which means any free port, stays 0."""
+    if first_port == 0:
+        return 0
+    port = first_port + worker_index
     if port > PORT_MAX:
-        raise SettingsError(f"worker {number + 1} would need port {port}; fix: use lower ports or fewer workers.")
+        raise SettingsError(f"worker {worker_index + 1} would need port {port}; fix: use lower ports or fewer workers.")
     return port
 
 
-class _Ports:
+class _PortReservations:
     """Opens each port for a moment, to find one that is in use before any worker starts."""
 
-    def __init__(self, settings: Settings, opened: contextlib.ExitStack) -> None:
+    def __init__(self, settings: Settings, open_sockets: contextlib.ExitStack) -> None:
         self._settings = settings
-        self._opened = opened
-        self._taken: set[int] = set()
+        self._open_sockets = open_sockets
+        self._reserved_ports: set[int] = set()
 
-    def take(self, host: str, first: int, number: int, listener: Listener | None = None) -> int:
-        """Return the port of the worker with this number, from 0. Without a listener, it is the HTTP port."""
-        port = _next(first, number)
+    def reserve(self, host: str, first_port: int, worker_index: int, listener: Listener | None = None) -> int:
+        """Open the port of the worker with this index, and return it. It stays open until all ports are checked.
+
+        Without a listener, it is the HTTP port. Raises `SettingsError` if it cannot be opened.
+        """
+        port = _compute_port(first_port, worker_index)
         shared = listener is not None and listener.shares_port(listeners_of(self._settings))
         try:
-            server = self._opened.enter_context(open_port(host, port, shared=shared))
+            server = self._open_sockets.enter_context(open_port(host, port, shared=shared))
         except OSError as error:
-            if port in self._taken:
+            if port in self._reserved_ports:
                 raise SettingsError(
                     f"two workers would need port {port}; fix: leave {self._settings.workers} ports free from"
                     " each configured port on."
                 ) from None
-            settings = self._settings if listener else self._settings.model_copy(update={"http_port": port})
-            raise port_error(error, settings, listener and replace(listener, port=port)) from None
+            if listener is None:
+                settings = self._settings.model_copy(update={"http_port": port})
+                raise explain_port_error(error, settings, listener=None) from None
+            raise explain_port_error(error, self._settings, replace(listener, port=port)) from None
         port = int(server.getsockname()[1])
-        self._taken.add(port)
+        self._reserved_ports.add(port)
         return port

@@ -7,6 +7,11 @@
 The parent imports all modules before it forks. So the workers share their memory, and a new one starts in a fraction of
 the time. The parent serves no clients. It restarts a worker that has died, and stops all on SIGTERM or Ctrl-C. If the
 parent is killed, the workers stop, too.
+
+`redbroker run` has another supervisor, `redbroker/app/commands/processes.py`. That one runs the user's code, so it
+starts new interpreters, does not know when they are ready, and does not restart an app that has failed. This one forks,
+waits until all workers are ready, and from then on restarts a worker whatever has ended it, because clients need its
+port. They share the backoff before a restart (`redbroker/base/children.py`).
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from redbroker.base import logs
 from redbroker.base.children import Deaths, end_of
 from redbroker.broker.api import load
 from redbroker.broker.listeners import listeners_of
-from redbroker.cli import expected
+from redbroker.cli import require_expected_error
 from redbroker.cli.running import run
 from redbroker.cli.serve import preload_worker, print_ready, serve
 from redbroker.cli.worker_ports import settings_of_each
@@ -53,27 +58,33 @@ class Worker:
         self.settings = settings
         self.port = listeners_of(settings)[0].port
         self.process: ForkProcess | None = None
-        self.link: Connection | None = None  # from the process; it closes when the process ends
+        self.pipe: Connection | None = None  # from the process; it closes when the process ends
         self.ready: Ready | None = None
         self.failure = ""  # why it could not start
         self.started_s = 0.0
         self.restart_s = 0.0  # when to start it next
         self.deaths = Deaths()
 
-    def start(self, others: list[Connection]) -> None:
-        """Start the process. `others` are the links of the other workers, which it must close."""
-        self.link, link = multiprocessing.Pipe()
-        self.process = multiprocessing.get_context("fork").Process(target=work, args=(self, link, [*others, self.link]))
+    def start(self, other_pipes: list[Connection]) -> None:
+        """Fork the process. It inherits `other_pipes`, the parent's pipes to the other workers, and closes them."""
+        self.pipe, child_end = multiprocessing.Pipe()
+        parent_pipes = [*other_pipes, self.pipe]
+        self.process = multiprocessing.get_context("fork").Process(
+            target=run_child, args=(self, child_end, parent_pipes)
+        )
         self.process.start()
-        link.close()
+        child_end.close()
         self.failure = ""
         self.started_s = time.monotonic()
 
     def receive(self) -> bool:
-        """Store the message of the process. Return False if the process has ended."""
-        assert self.link is not None
+        """Read a message of the process: its addresses into `ready`, or why it failed into `failure`.
+
+        Return False if the process has ended instead.
+        """
+        assert self.pipe is not None
         try:
-            message = self.link.recv()
+            message = self.pipe.recv()
         except (EOFError, OSError):
             return False
         if isinstance(message, str):
@@ -82,84 +93,96 @@ class Worker:
             self.ready = message
         return True
 
-    def ended(self) -> str:
+    def reap(self) -> str:
         """Clean up after the end of the process. Return the reason of its end."""
         assert self.process is not None
-        assert self.link is not None
+        assert self.pipe is not None
         self.process.join()
-        self.link.close()
-        code = self.process.exitcode or 0
+        self.pipe.close()
+        exit_code = self.process.exitcode or 0
         self.process = None
-        self.link = None
-        return self.failure or end_of(code)
+        self.pipe = None
+        return self.failure or end_of(exit_code)
 
 
-class Workers:
-    """All workers of one command."""
+class WorkerSupervisor:
+    """Starts all workers of one command, restarts those that end, and stops them at a signal."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.workers = [Worker(each) for each in settings_of_each(settings)]
-        self.kill_s = 0.0  # when those that have not stopped are killed; 0: they shall run
-        self.announced = False
+        self.workers = [Worker(worker_settings) for worker_settings in settings_of_each(settings)]
+        self.kill_deadline_s: float | None = None  # set by `stop`: workers that still run then are killed
+        self.has_printed_ready = False
         self.exit_code = 0
 
+    @property
+    def is_stopping(self) -> bool:
+        return self.kill_deadline_s is not None
+
     def run(self) -> int:
-        """Run them until a signal arrives. Return the exit code."""
-        for number in SIGNALS:
-            signal.signal(number, lambda *_: self.stop())
-        while not self.kill_s or any(worker.process for worker in self.workers):
-            self._start_due()
-            self._wait()
+        """Keep the workers running until a signal arrives, and wait until all have ended. Return the exit code."""
+        for signal_number in SIGNALS:
+            signal.signal(signal_number, lambda *_: self.stop())
+        while not self.is_stopping or any(worker.process for worker in self.workers):
+            self._start_missing_workers()
+            self._handle_next_events()
         return self.exit_code
 
     def stop(self) -> None:
-        """Let all workers drain. A second call stops them at once."""
-        self.kill_s = self.kill_s or time.monotonic() + 2 * self.settings.drain_ms / 1_000 + STOP_MARGIN_S
+        """Send SIGTERM to all workers, so that they drain. A second call stops them at once."""
+        if not self.is_stopping:
+            self.kill_deadline_s = time.monotonic() + 2 * self.settings.drain_ms / 1_000 + STOP_MARGIN_S
         for worker in self.workers:
             if worker.process is not None:
                 worker.process.terminate()
 
-    def _start_due(self) -> None:
-        """Start the workers that do not run, unless they must wait."""
+    def _start_missing_workers(self) -> None:
+        """Start the workers that do not run, unless their backoff still lasts, or all are stopping."""
         for worker in self.workers:
             signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # `stop` must find every process
             try:
-                if worker.process is None and not self.kill_s and time.monotonic() >= worker.restart_s:
-                    worker.start([each.link for each in self.workers if each.link])
+                if worker.process is None and not self.is_stopping and time.monotonic() >= worker.restart_s:
+                    worker.start([other.pipe for other in self.workers if other.pipe])
             finally:
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
-    def _wait(self) -> None:
-        """Wait until a worker is ready or has ended, or until it is time to start or kill one."""
-        links = [worker.link for worker in self.workers if worker.link]
-        readable = wait(links, CHECK_S if self.kill_s or len(links) < len(self.workers) else None)
+    def _handle_next_events(self) -> None:
+        """Wait until a worker is ready or has ended, and handle that. After the deadline of a stop, kill all.
+
+        While a worker waits for its restart, or all are stopping, this waits for at most `CHECK_S`.
+        """
+        pipes = [worker.pipe for worker in self.workers if worker.pipe]
+        has_timer = self.is_stopping or len(pipes) < len(self.workers)
+        readable = wait(pipes, timeout=CHECK_S if has_timer else None)
         for worker in self.workers:
-            if worker.link not in readable:
+            if worker.pipe not in readable:
                 continue
             if not worker.receive():
-                self._on_end(worker, worker.ended())
-            elif self.announced and not worker.failure:
+                self._on_worker_ended(worker, worker.reap())
+            elif self.has_printed_ready and not worker.failure:
                 log.info("The worker on port %d is ready again.", worker.port)
-        if not self.announced and all(worker.ready for worker in self.workers):
-            self._announce()
-        if self.kill_s and time.monotonic() > self.kill_s:
+        if not self.has_printed_ready and all(worker.ready for worker in self.workers):
+            self._print_ready()
+        if self.kill_deadline_s is not None and time.monotonic() > self.kill_deadline_s:
             for worker in self.workers:
                 if worker.process is not None:
                     worker.process.kill()
 
-    def _announce(self) -> None:
+    def _print_ready(self) -> None:
         """Print one `ready` line for all workers."""
-        self.announced = True
-        ready = [worker.ready for worker in self.workers if worker.ready]
-        several = {name: ", ".join(each[name] for each in ready) for name in ("kafka", "http") if name in ready[0]}
-        print_ready(self.settings, ready[0] | several, len(ready))
+        self.has_printed_ready = True
+        all_addresses = [worker.ready for worker in self.workers if worker.ready]
+        combined = dict(all_addresses[0])
+        for name in ("kafka", "http"):  # the other parts are the same for all, or only the first worker has them
+            if name in combined:
+                combined[name] = ", ".join(addresses[name] for addresses in all_addresses)
+        print_ready(self.settings, combined, workers=len(all_addresses))
 
-    def _on_end(self, worker: Worker, reason: str) -> None:
+    def _on_worker_ended(self, worker: Worker, reason: str) -> None:
         """Restart the worker later. If not all have been ready yet, stop the command instead."""
-        if self.kill_s:
+        if self.is_stopping:
             return
-        if self.announced:
+        if self.has_printed_ready:
             delay_s = worker.deaths.delay_s(worker.started_s)
             worker.restart_s = time.monotonic() + delay_s
             when = f"in {delay_s:.0f} s" if delay_s else "now"
@@ -173,37 +196,42 @@ class Workers:
 def run_workers(settings: Settings) -> None:
     """Run `settings.workers` workers, and exit."""
     logs.configure(settings.log_format, settings.log_level)
-    workers = Workers(settings)
-    load()
+    workers = WorkerSupervisor(settings)
+    load()  # imports the handlers of all APIs
     preload_worker(settings)
     with suppress(ImportError):
-        import uvloop  # noqa: F401
+        import uvloop  # noqa: F401  imported before the fork, too
     gc.freeze()  # so that the collector does not write to the memory that the workers share
     sys.exit(workers.run())
 
 
-def work(worker: Worker, link: Connection, others: list[Connection]) -> None:
-    """The process of one worker. `others` are the parent's ends of all links, which only the parent may keep open."""
+def run_child(worker: Worker, pipe: Connection, parent_pipes: list[Connection]) -> None:
+    """Run one worker in the forked process. If it fails, send the reason through `pipe`, and exit with code 1.
+
+    `parent_pipes` are the parent's ends of all pipes. Only the parent may keep them open: else, a worker would not
+    notice its death.
+    """
     os.setpgrp()  # Ctrl-C reaches only the parent, which sends SIGTERM
-    for each in others:
-        each.close()
-    for number in SIGNALS:
-        signal.signal(number, signal.SIG_DFL)
+    for parent_pipe in parent_pipes:
+        parent_pipe.close()
+    for signal_number in SIGNALS:
+        signal.signal(signal_number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
     logs.FIELDS["port"] = worker.port
     try:
-        run(_serve(worker.settings, link))
+        run(_serve(worker.settings, pipe))
     except Exception as failure:
-        link.send(str(expected(failure)))
+        pipe.send(str(require_expected_error(failure)))
         sys.exit(1)
 
 
-async def _serve(settings: Settings, link: Connection) -> None:
+async def _serve(settings: Settings, pipe: Connection) -> None:
+    """Serve clients, and send the addresses through `pipe` when ready. Drain if the parent's end of it closes."""
     loop = asyncio.get_running_loop()
 
-    def parent_ended() -> None:
-        loop.remove_reader(link.fileno())
+    def on_parent_ended() -> None:
+        loop.remove_reader(pipe.fileno())
         os.kill(os.getpid(), signal.SIGTERM)
 
-    loop.add_reader(link.fileno(), parent_ended)
-    await serve(settings, on_ready=link.send)
+    loop.add_reader(pipe.fileno(), on_parent_ended)
+    await serve(settings, on_ready=pipe.send)

@@ -140,10 +140,10 @@ def test_a_group_may_have_a_comma() -> None:
 @pytest.mark.parametrize(
     ("words", "notes"),
     [
-        ("--producer --topic orders --group billing", ["no right for the group billing; fix: add --consumer"]),
+        ("--producer --topic orders --group billing", ["no permission for the group billing; fix: add --consumer"]),
         (
             "--consumer --topic orders --group billing --transactional-id b --cluster",
-            ["no right for the transactional id b; fix: add --producer", "cluster; fix: add --operation NAME"],
+            ["no permission for the transactional id b; fix: add --producer", "cluster; fix: add --operation NAME"],
         ),
         ("-o all --topic orders --group billing", []),
     ],

@@ -17,7 +17,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import serving
 from redbroker.cli import grep
-from redbroker.cli.consume import json_printer, text_printer
+from redbroker.cli.consume import build_json_formatter, build_text_formatter
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.tier.bucket import Bucket, MissingObject
@@ -32,15 +32,15 @@ RECORD = Record(7, 1_700_000_000_000, b"k", b"v", [("a", b"1"), ("b", None)])
 
 
 def test_a_format_names_every_part_of_a_record() -> None:
-    assert text_printer("t", "%t %p %o %T %k %s %h\\n")(3, RECORD) == b"t 3 7 1700000000000 k v a=1,b=NULL\n"
+    assert build_text_formatter("t", "%t %p %o %T %k %s %h\\n")(3, RECORD) == b"t 3 7 1700000000000 k v a=1,b=NULL\n"
 
 
 def test_unknown_letters_of_a_format_are_printed_unchanged() -> None:
-    assert text_printer("t", "100%% %q \\x é%")(0, RECORD) == "100% %q \\x é%".encode()
+    assert build_text_formatter("t", "100%% %q \\x é%")(0, RECORD) == "100% %q \\x é%".encode()
 
 
 def test_json_encodes_binary_data_as_base64() -> None:
-    printed = orjson.loads(json_printer("t")(3, RECORD._replace(value=b"\xff\x00")))
+    printed = orjson.loads(build_json_formatter("t")(3, RECORD._replace(value=b"\xff\x00")))
     assert printed["value"] == {"base64": "/wA="}
     assert (printed["topic"], printed["partition"], printed["offset"], printed["key"]) == ("t", 3, 7, "k")
     assert printed["headers"] == [["a", "1"], ["b", None]]

@@ -156,7 +156,9 @@ def test_a_letter_is_resent_with_a_corrected_value(bury: Any, tmp_path: Path) ->
     [record] = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]
     assert (record["key"], record["value"], record["headers"]) == ("1", "corrected", [["trace", "abc"]])
     assert as_json("dlq", "list") == [{"topic": "dead", "waiting": 1, "resent": 1}]
-    assert "--value corrects one letter" in failure(2, "dlq", "resend", "dead", "--all", "--value", str(file), "--yes")
+    assert "--value corrects one dead letter" in failure(
+        2, "dlq", "resend", "dead", "--all", "--value", str(file), "--yes"
+    )
     assert "/dev/null is empty" in command("dlq", "resend", "dead", "0:0", "--value", "/dev/null", "--dry-run").err
     assert "too much for a record" in failure(2, "dlq", "resend", "dead", "0:0", "--value", "/dev/zero", "--yes")
 
@@ -264,7 +266,7 @@ def test_ctrl_c_repeats_nothing(bury: Any, storage: Server, monkeypatch: pytest.
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
-        (("resend", "dead"), "name letters as PARTITION:OFFSET, or choose all with --all"),
+        (("resend", "dead"), "name dead letters as PARTITION:OFFSET, or choose all with --all"),
         (("resend", "dead", "7", "--yes"), "'7' is not a dead letter: use PARTITION:OFFSET, such as 0:17"),
         (("resend", "dead", "--all"), "fix: add --yes"),
         (("show", "dead", "0:99"), "dead has no dead letter 0:99"),

@@ -15,7 +15,7 @@ import orjson
 import pytest
 
 from redbroker.broker.api import load
-from redbroker.cli.group_view import changes, headline
+from redbroker.cli.group_view import describe_changes, format_headline
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
@@ -330,9 +330,9 @@ def test_changes_between_two_snapshots_are_listed() -> None:
     later = snapshot(
         epoch=2, coordinator="h:2", members=members, partitions=[{"topic": "t", "partition": 0, "member": "b"}]
     )
-    assert changes(None, snapshot()) == []
-    assert changes(snapshot(), snapshot()) == []
-    assert changes(snapshot(), later) == [
+    assert describe_changes(None, snapshot()) == []
+    assert describe_changes(snapshot(), snapshot()) == []
+    assert describe_changes(snapshot(), later) == [
         "b joined from x",
         "a left",
         "coordinator h:1 -> h:2",
@@ -342,7 +342,7 @@ def test_changes_between_two_snapshots_are_listed() -> None:
 
 
 def test_the_headline_shows_the_lag() -> None:
-    line = headline(snapshot())
+    line = format_headline(snapshot())
     assert line.startswith("app  Stable  classic, range  generation 1  1 member on 1 host")
     assert "lag 1,500 records, 1 h 2 m" in line
-    assert "no members" in headline(snapshot(members=[]))
+    assert "no members" in format_headline(snapshot(members=[]))

@@ -5,7 +5,7 @@ import pytest
 from redbroker.base.errors import UsageError
 from redbroker.base.text_files import without_quotes
 from redbroker.cli.habits import check_pasted
-from redbroker.cli.shared import pairs
+from redbroker.cli.shared import parse_pairs
 from redbroker.operations.names import check_unquoted, parse_user_name
 from redbroker.settings.config import Settings
 
@@ -35,7 +35,11 @@ def test_a_new_name_has_no_quotes_or_spaces_around_it(name: str) -> None:
 
 
 def test_names_and_values_as_people_write_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert pairs(["retention.ms = 7d", "a=b = c", "b= c"], "--set") == {"retention.ms": "7d", "a": "b = c", "b": " c"}
+    assert parse_pairs(["retention.ms = 7d", "a=b = c", "b= c"], "--set") == {
+        "retention.ms": "7d",
+        "a": "b = c",
+        "b": " c",
+    }
     assert [parse_user_name(each) for each in ("ann", "User:ann", "user:ann")] == ["ann"] * 3
     assert [without_quotes(each) for each in ("“a”", "‘a’", '"a"', "“a", '"', "")] == ["a", "a", "a", "“a", '"', ""]
     monkeypatch.setenv("REDBROKER_STORAGE_URL", "“Redis://Host:1/Name”")

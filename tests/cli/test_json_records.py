@@ -7,20 +7,20 @@ from typing import Any
 
 import pytest
 
-from redbroker.cli.consume import json_printer
-from redbroker.cli.json_records import record_of
+from redbroker.cli.consume import build_json_formatter
+from redbroker.cli.json_records import parse_record
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
 NOON = 1_769_860_800_000
 
 
 def read(given: Any) -> tuple[int | None, Record]:
-    return record_of(given if isinstance(given, bytes) else json.dumps(given).encode(), [], None)
+    return parse_record(given if isinstance(given, bytes) else json.dumps(given).encode(), [], None)
 
 
 def test_the_json_of_consume_gives_the_same_record() -> None:
     before = Record(0, 1_700_000_000_000, b"\xfe", None, [("a", b"1"), ("a", None)])
-    assert read(json_printer("t")(2, before)) == (2, before)
+    assert read(build_json_formatter("t")(2, before)) == (2, before)
 
 
 BUFFER = {"type": "Buffer", "data": [118]}

@@ -15,7 +15,7 @@ from redbroker.admin.lag import load_lag_rows
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.lag import parse_limit, render
-from redbroker.cli.output import console
+from redbroker.cli.output import make_console
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
@@ -91,7 +91,7 @@ async def test_a_topic_with_an_unreadable_partition_has_no_lag_but_an_error(
         monkeypatch.setattr(engine.log, "bounds", partly)
         rows = await load_lag_rows(OverRedis(engine), ["stats"])
     assert [(row["lag"], row["lag_s"]) for row in rows] == [(None, None)] * 2
-    console().print(render(rows))
+    make_console().print(render(rows))
     assert "visits of stats: REQUEST_TIMED_OUT: Redis is silent." in capsys.readouterr().out
 
 

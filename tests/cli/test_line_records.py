@@ -7,20 +7,20 @@ import json
 import pytest
 
 from redbroker.base.errors import UsageError
-from redbroker.cli.line_records import Lines
+from redbroker.cli.line_records import LineParser
 
 
-def lines(*, key: bytes | None = None, json: bool = False, partition: int | None = None) -> Lines:
-    return Lines(key=key, json=json, headers=[("source", b"test")], partition=partition)
+def lines(*, key: bytes | None = None, json: bool = False, partition: int | None = None) -> LineParser:
+    return LineParser(separator=key, json=json, headers=[("source", b"test")], partition=partition)
 
 
 def test_a_line_is_a_value() -> None:
-    [(partition, record)] = lines().records([b"hello\r"])
+    [(partition, record)] = lines().parse([b"hello\r"])
     assert (partition, record.key, record.value, record.headers) == (None, None, b"hello", [("source", b"test")])
 
 
 def test_the_first_separator_ends_the_key() -> None:
-    [(_, record)] = lines(key=b":").records([b"a:b:c"])
+    [(_, record)] = lines(key=b":").parse([b"a:b:c"])
     assert (record.key, record.value) == (b"a", b"b:c")
 
 
@@ -37,41 +37,43 @@ def test_the_first_separator_ends_the_key() -> None:
 )
 def test_an_ambiguous_line_is_rejected(text: bytes, reason: str) -> None:
     with pytest.raises(UsageError, match=reason):
-        list(lines(key=b":").records(text.split(b"\n")))
+        list(lines(key=b":").parse(text.split(b"\n")))
 
 
 def test_files_of_windows_and_of_editors_are_the_same_records() -> None:
     for text in (b"a:1\nb:2", b"a:1\r\nb:2\r\n", b"a:1\nb:2\n\n \n", b"\xef\xbb\xbfa:1\n\xef\xbb\xbfb:2"):
-        found = [(record.key, record.value) for _, record in lines(key=b":").records(text.split(b"\n"))]
+        found = [(record.key, record.value) for _, record in lines(key=b":").parse(text.split(b"\n"))]
         assert found == [(b"a", b"1"), (b"b", b"2")]
 
 
 def test_text_that_is_probably_wrong_is_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
     rows = [b"a,1", b'b,"{""id"": 2}"', b'"c","3"']
-    assert [record.value for _, record in lines(key=b",").records(rows)] == [b"1", b'"{""id"": 2}"', b'"3"']
+    assert [record.value for _, record in lines(key=b",").parse(rows)] == [b"1", b'"{""id"": 2}"', b'"3"']
     assert capsys.readouterr().err.count("warning: line 2 has quotes") == 1
-    assert len(list(lines(key=b":").records([b"null:1", b"a:null"]))) == 2
+    assert len(list(lines(key=b":").parse([b"null:1", b"a:null"]))) == 2
     assert capsys.readouterr().err.count("warning: line 1 has null") == 1
-    assert len(list(lines().records([b"a", b"NULL"]))) == 2
+    assert len(list(lines().parse([b"a", b"NULL"]))) == 2
     assert capsys.readouterr().err.count("warning: line 2 has NULL") == 1
-    assert len(list(lines().records([b"a\0", b"\0"]))) == 2
+    assert len(list(lines().parse([b"a\0", b"\0"]))) == 2
     assert capsys.readouterr().err.count("warning: line 1 has zero bytes") == 1
-    assert len(list(lines(key=b",").records([b"Key,Value", b"a,1"]))) == 2
+    assert len(list(lines(key=b",").parse([b"Key,Value", b"a,1"]))) == 2
     assert capsys.readouterr().err.count("warning: line 1 has the names of columns") == 1
     for key, rows in ((None, [b"a\r", b"b\rc\r"]), (b":", [b"a:1\r", b"b:2\rc:3"]), (b":", [b"a:1", b"b:2\r\r"])):
-        assert len(list(lines(key=key).records(rows))) == 2
+        assert len(list(lines(key=key).parse(rows))) == 2
         assert capsys.readouterr().err.count("warning: line 2 has a CR") == 1
-    assert list(lines(key=b":").records([b'"a":"JSON"']))
+    assert list(lines(key=b":").parse([b'"a":"JSON"']))
     assert capsys.readouterr().err == ""
-    list(lines(json=True).records([b'{"value": 1, "Key": 2, "id": 3}', b'{"value": 1, "more": 2}']))
+    list(lines(json=True).parse([b'{"value": 1, "Key": 2, "id": 3}', b'{"value": 1, "more": 2}']))
     assert capsys.readouterr().err.count("warning: line 1 has 'Key', 'id', not stored") == 1
-    list(lines(json=True).records([b'{"value": 1, "topic": "t", "offset": 3, "keySize": 1}', b'{"value": 1, "x": 2}']))
+    list(lines(json=True).parse([b'{"value": 1, "topic": "t", "offset": 3, "keySize": 1}', b'{"value": 1, "x": 2}']))
     assert capsys.readouterr().err == ""
 
 
 def test_a_marker_stands_for_a_missing_key_or_value() -> None:
     for marker, found in ((b"NULL", (None, None)), (b"", (b"NULL", b"NULL")), (b"null", (b"NULL", b"NULL"))):
-        [(_, record)] = Lines(key=b":", json=False, headers=[], partition=None, null=marker).records([b"NULL:NULL"])
+        [(_, record)] = LineParser(separator=b":", json=False, headers=[], partition=None, null_marker=marker).parse(
+            [b"NULL:NULL"]
+        )
         assert (record.key, record.value) == found
 
 
@@ -80,7 +82,7 @@ def test_a_marker_stands_for_a_missing_key_or_value() -> None:
 )
 def test_a_wrong_line_is_rejected_with_its_number(line: bytes) -> None:
     with pytest.raises(UsageError, match="line 1 is not a record"):
-        list(lines(json=True).records([line]))
+        list(lines(json=True).parse([line]))
 
 
 OBJECTS = [{"value": {"id": 1, "more": {}}, "headers": {"a": "b"}}, {"value": {"id": 2, "more": {"c": {"d": 3}}}}]
@@ -98,14 +100,14 @@ OBJECTS = [{"value": {"id": 1, "more": {}}, "headers": {"a": "b"}}, {"value": {"
 )
 def test_json_in_any_layout_gives_the_same_records(text: str) -> None:
     read = lines(json=True)
-    found = [*read.records(text.encode().split(b"\n"))]
-    read.end()
+    found = [*read.parse(text.encode().split(b"\n"))]
+    read.require_complete()
     assert [record.value for _, record in found] == [b'{"id":1,"more":{}}', b'{"id":2,"more":{"c":{"d":3}}}']
 
 
 def test_an_object_without_an_end_is_rejected() -> None:
     read = lines(json=True)
-    assert len([*read.records([b'{"value": 1}', b"{", b'  "value": {', b"  }"])]) == 1
-    assert read.next == 2
+    assert len([*read.parse([b'{"value": 1}', b"{", b'  "value": {', b"  }"])]) == 1
+    assert read.next_record_line == 2
     with pytest.raises(UsageError, match="line 2 is not a record: the object that begins here has no end"):
-        read.end()
+        read.require_complete()

@@ -11,7 +11,7 @@ import typer
 from rich.text import Text
 
 from redbroker.cli.application import application
-from redbroker.cli.output import console, print_json, progress, show
+from redbroker.cli.output import make_console, print_json, print_rows, show_progress
 from redbroker.cli.shared import Format
 from redbroker.operations.wording import format_duration
 from tests.support.command import command
@@ -35,17 +35,17 @@ def a_terminal(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
 @pytest.mark.parametrize("name", NAMES)
 def test_brackets_and_colons_in_a_name_are_not_markup(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     terminal = a_terminal(monkeypatch)
-    console().print(name)
-    show([{name: name}], Format.TEXT)
-    with progress(name, total=1):
+    make_console().print(name)
+    print_rows([{name: name}], Format.TEXT)
+    with show_progress(name, total=1):
         pass
     assert terminal.getvalue().count(name) >= 4
 
 
 def test_escape_sequences_in_a_name_do_not_reach_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = a_terminal(monkeypatch)
-    show([{"group": "a\x1b[2J\x9b31mb\nc\u202ed"}], Format.TEXT)
-    console().print(Text("styled\x1b[2J", style="red"))
+    print_rows([{"group": "a\x1b[2J\x9b31mb\nc\u202ed"}], Format.TEXT)
+    make_console().print(Text("styled\x1b[2J", style="red"))
     print_json({"user": "\x9b31m"})
     text = terminal.getvalue()
     assert r"a\x1b[2J\x9b31mb\nc\u202ed" in text
@@ -55,7 +55,7 @@ def test_escape_sequences_in_a_name_do_not_reach_the_terminal(monkeypatch: pytes
 
 
 def test_a_row_in_a_pipe_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
-    show([{"group": "g" * 300, "member": "m" * 300}], Format.TEXT)
+    print_rows([{"group": "g" * 300, "member": "m" * 300}], Format.TEXT)
     assert capsys.readouterr().out.splitlines()[-1].split() == ["g" * 300, "m" * 300]
 
 

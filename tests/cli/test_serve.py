@@ -18,7 +18,7 @@ import pytest
 
 from examples.processes import Process
 from redbroker.broker.listeners import parse_listener
-from redbroker.cli.serve import Signals, note
+from redbroker.cli.serve import Signals, describe_listener
 from redbroker.engine.slots import key_slot
 from tests.support.clusters import a_cluster
 from tests.support.command import REDBROKER, own_process
@@ -63,7 +63,7 @@ def test_with_json_logs_every_line_is_json(tmp_path: Path) -> None:
 
 def test_the_ready_line_says_if_no_other_machine_can_connect() -> None:
     def noted(address: str) -> str:
-        return note(parse_listener(f"kafka=plaintext://{address}"), 1)
+        return describe_listener(parse_listener(f"kafka=plaintext://{address}"), 1)
 
     assert noted("127.0.0.1:9092,advertise=kafka.example.com:9092") == " (only from this machine: host 127.0.0.1)"
     assert noted("127.0.0.1:9092,advertise=localhost:9092") == noted("127.0.0.1:9092") == ""

@@ -97,7 +97,7 @@ class Machine(RuleBasedStateMachine):
         self.runner = asyncio.Runner(loop_factory=Loop)
         self.redis = VirtualRedis(self.patch)
         self.run = self.runner.run
-        self.patch.setattr(running, "_run", self.run)
+        self.patch.setattr(running, "_run_in_new_loop", self.run)
         self.patch.setattr(secrets, "token_hex", lambda count: random.randbytes(count).hex())  # ids decide the order
         self.patch.setattr("redbroker.app.jobs.fetcher.PREFETCH_MAX", 0)  # a process locks only the jobs that it runs
         self.patch.setenv("REDBROKER_STORAGE_URL", URL)

@@ -2,6 +2,11 @@
 
 The parent never imports the app: each child is a new `redbroker run`, with the present code and its own connections.
 A child stops when its pipe from the parent closes. So a stop, a reload and the death of the parent are the same to it.
+
+`redbroker worker --workers N` has another supervisor, `redbroker/cli/worker_processes.py`. That one forks, waits until
+all workers are ready, and then restarts a worker whatever has ended it. This one must load changed code, so it cannot
+fork. It restarts only a child that was stopped or killed from outside: an app that fails stops all others, or with
+`--reload` waits for a changed file. They share the backoff before a restart (`redbroker/base/children.py`).
 """
 
 from __future__ import annotations

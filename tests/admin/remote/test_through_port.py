@@ -215,7 +215,7 @@ def test_a_user_who_may_only_look_changes_nothing(shop: Teams) -> None:
     assert carol.json("lag b.billing")[0]["lag"] > 0
     [hidden], [seen] = (each.json("transaction describe b.open")["partitions"] for each in (carol, admin))
     assert hidden == seen | {"first_offset": None, "withheld": None} and seen["withheld"]
-    assert "offsets need the right Read" in carol.out("transaction describe b.open")
+    assert "offsets need the permission Read" in carol.out("transaction describe b.open")
     for line, right in {
         "topic describe b.orders": "DescribeConfigs Topic",
         "topic config b.orders --set retention.ms=1": "AlterConfigs Topic",
