@@ -120,7 +120,7 @@ def test_a_unique_job_is_not_sent_again_beside_another_one(storage: Server) -> N
             wait_until(lambda count=count: states() == (0, 0, 0, 0, count))
     sent = command("queue", "redrive", "mails", "--yes")
     assert sent.out == "resent 1 record: 1 to mails\n"
-    assert "1 record not sent: an unfinished job has the same unique string" in sent.err
+    assert "1 record not sent: an unfinished job has the same unique text" in sent.err
     assert states() == (1, 0, 0, 0, 1)
     with running(mailer(storage, works=False), **order):
         pass

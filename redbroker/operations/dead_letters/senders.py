@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.dead_letters.letters import DeadLetter
 
-UNIQUE_IS_TAKEN = "an unfinished job has the same unique string"
+# The reasons why a dead letter is not sent are keys in the JSON of `dlq resend`, so their words must stay.
+UNIQUE_IS_TAKEN = "an unfinished job has the same unique text"
 DELIVERY_TIMEOUT_S = DELIVERY_TIMEOUT_MS / 1000
 
 
@@ -219,7 +220,7 @@ class PortSender:
         except KafkaError as error:
             if error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise
-            return "with these workers, a job with a unique string can only be sent over Redis"
+            return "with these workers, a job with a unique text can only be sent over Redis"
         id_with_this_unique = orjson.loads(result.json)
         return "" if id_with_this_unique == job_id else UNIQUE_IS_TAKEN
 

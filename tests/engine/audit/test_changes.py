@@ -123,7 +123,7 @@ def test_a_topic_has_its_note_although_the_app_is_interrupted(valkey: Server, mo
         async with Admin(valkey.unix_url) as admin:
             await admin.create_topic("ledger", 1)
             await admin.seek("billing", {TopicPartition("ledger", 0): "end"})
-            monkeypatch.setattr(Topics, "_open", interrupt)
+            monkeypatch.setattr(Topics, "_open_logs", interrupt)
             with contextlib.suppress(asyncio.CancelledError):
                 await admin.create_topic("orders", 1)
 
