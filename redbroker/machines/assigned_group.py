@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from redbroker.base.later_fields import later_fields
 from redbroker.machines.assignors import Assignor, Partitions, Subscriber
 from redbroker.machines.group import GroupContext, Session
+from redbroker.machines.members import has_deadline_before
 from redbroker.machines.reconciliation import (
     Member,
     member_from_json,
@@ -20,7 +21,7 @@ from redbroker.machines.reconciliation import (
     partitions_from_json,
     partitions_to_json,
 )
-from redbroker.machines.subscriptions import Known, resolve
+from redbroker.machines.subscriptions import KnownTopic, resolve
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,9 @@ class HeartbeatResponse:
 
 @dataclass(frozen=True, slots=True)
 class AssignedGroup:
-    """A group. `topics` are those that members read; `matches` are the topics of each search.
+    """What consumer groups and share groups have in common.
+    `topics` are the existing topics that members read. `matches` are the names that each pattern matches, by
+    `Member.search_key`.
 
     `target` is the assignment that was computed at `target_ms` for `target_epoch`. If the group has a newer epoch, the
     next one is computed `assignment_interval_ms` later.
@@ -44,7 +47,7 @@ class AssignedGroup:
     epoch: int = 0
     members: Mapping[str, Member] = field(default_factory=dict)
     target: Mapping[str, Partitions] = field(default_factory=dict)
-    topics: Mapping[str, Known] = field(default_factory=dict)
+    topics: Mapping[str, KnownTopic] = field(default_factory=dict)
     matches: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     session_timeout_ms: int = 45_000
     assignment_interval_ms: int = 0
@@ -63,57 +66,61 @@ class AssignedGroup:
         return True
 
     def sessions(self) -> dict[str, Session]:
-        """The session of each member."""
-        return {each.id: self.session_of(each) for each in self.members.values()}
+        """Return the session of each member, by member id."""
+        return {member.id: self.build_session(member) for member in self.members.values()}
 
-    def session_of(self, member: Member) -> Session:
-        """The session of a member. Until it is reconciled, each heartbeat must reach the state machine."""
+    def build_session(self, member: Member) -> Session:
+        """Return a member's session. Until it has its whole target, each heartbeat must reach the state machine."""
         return Session(
             member.session_timeout_ms or self.session_timeout_ms,
             member.epoch,
             member.instance_id,
             reconciled=member.reconciled(self.epoch),
-            keeps_deadline=member.away,
+            keeps_deadline=member.is_away,
         )
 
-    def names_of(self, member: Member) -> set[str]:
-        """The names of the topics that a member subscribes to, even if they do not exist."""
-        return {*member.topics, *self.matches.get(member.search, ())}
+    def subscribed_names(self, member: Member) -> set[str]:
+        """Return the names of the topics that a member subscribes to, by name or pattern, even if they do not exist."""
+        return {*member.topics, *self.matches.get(member.search_key, ())}
 
-    def ids_of(self, member: Member) -> frozenset[str]:
-        """The ids of the existing topics that a member subscribes to."""
-        return frozenset(self.topics[name].id for name in self.names_of(member) if name in self.topics)
+    def subscribed_ids(self, member: Member) -> frozenset[str]:
+        """Return the ids of the existing topics that a member subscribes to."""
+        return frozenset(self.topics[name].id for name in self.subscribed_names(member) if name in self.topics)
 
     def subscribed(self, topic: str) -> bool:
-        """Whether a member subscribes to this topic."""
-        return any(topic in self.names_of(member) for member in self.members.values())
+        """Return whether any member subscribes to this topic."""
+        return any(topic in self.subscribed_names(member) for member in self.members.values())
 
     @property
     def next_deadline_ms(self) -> int | None:
         """The earliest deadline of a member, or the time of the next assignment."""
-        times = [due for each in self.members.values() for due in each.deadlines]
+        deadlines_ms = []
+        for member in self.members.values():
+            deadlines_ms.extend(member.deadlines)
         if self.needs_assignment:
-            times.append(self.target_ms + self.assignment_interval_ms)
-        return min(times, default=None)
+            deadlines_ms.append(self.target_ms + self.assignment_interval_ms)
+        return min(deadlines_ms, default=None)
 
     def not_before(self: G, due_ms: int) -> G:
-        """The group, with members' deadlines at or after `due_ms`; the same object if nothing changes."""
-        if all(due >= due_ms for each in self.members.values() for due in each.deadlines):
+        """Return the group with the members' earlier deadlines postponed to `due_ms`; the same object if none is."""
+        if not has_deadline_before(self.members, due_ms):
             return self
-        return replace(self, members={name: each.not_before(due_ms) for name, each in self.members.items()})
+        members = {member_id: member.not_before(due_ms) for member_id, member in self.members.items()}
+        return replace(self, members=members)
 
-    def values(self) -> dict[str, Any]:
-        """The stored values that `from_values` reads."""
+    def common_fields_to_json(self) -> dict[str, Any]:
+        """Return the stored form of the fields that both types of groups have. `read_common_fields` reads it."""
+        target = {member_id: partitions for member_id, partitions in self.target.items() if partitions}
         return {
             "epoch": self.epoch,
             "session_timeout_ms": self.session_timeout_ms,
             "assignment_interval_ms": self.assignment_interval_ms,
             "target_epoch": self.target_epoch,
             "target_ms": self.target_ms,
-            "topics": {name: [known.id, known.partitions] for name, known in self.topics.items()},
-            "matches": {search: list(names) for search, names in self.matches.items()},
-            "members": {each.id: member_to_json(each) for each in self.members.values()},
-            "target": {member: partitions_to_json(each) for member, each in self.target.items() if each},
+            "topics": {name: [topic.id, topic.partitions] for name, topic in self.topics.items()},
+            "matches": {search_key: list(names) for search_key, names in self.matches.items()},
+            "members": {member.id: member_to_json(member) for member in self.members.values()},
+            "target": {member_id: partitions_to_json(partitions) for member_id, partitions in target.items()},
             **self.extra,
         }
 
@@ -121,22 +128,22 @@ class AssignedGroup:
 G = TypeVar("G", bound=AssignedGroup)
 
 
-def from_values(value: Mapping[str, Any], known: Set[str]) -> dict[str, Any]:
-    """Read `AssignedGroup.values`, also of older and newer versions. Returns the arguments of the group's class.
+def read_common_fields(value: Mapping[str, Any], field_names: Set[str]) -> dict[str, Any]:
+    """Return the arguments for a group's class from its stored value, also one of an older or newer version.
 
-    `known` are the names of all fields that the class stores.
+    `field_names` are all fields that the class stores. Any others are kept in `extra`.
     """
     return {
-        "extra": later_fields(value, known),
+        "extra": later_fields(value, field_names),
         "epoch": value["epoch"],
         "session_timeout_ms": value["session_timeout_ms"],
         "assignment_interval_ms": value.get("assignment_interval_ms", 0),
         "target_epoch": value.get("target_epoch", value["epoch"]),
         "target_ms": value.get("target_ms", 0),
-        "topics": {name: Known(*known[:2]) for name, known in value["topics"].items()},
-        "matches": {search: tuple(names) for search, names in value["matches"].items()},
-        "members": {member_id: member_from_json(member_id, each) for member_id, each in value["members"].items()},
-        "target": {member_id: partitions_from_json(each) for member_id, each in value["target"].items()},
+        "topics": {name: KnownTopic(*stored[:2]) for name, stored in value["topics"].items()},
+        "matches": {search_key: tuple(names) for search_key, names in value["matches"].items()},
+        "members": {member_id: member_from_json(member_id, stored) for member_id, stored in value["members"].items()},
+        "target": {member_id: partitions_from_json(stored) for member_id, stored in value["target"].items()},
     }
 
 
@@ -144,61 +151,70 @@ def from_values(value: Mapping[str, Any], known: Set[str]) -> dict[str, Any]:
 
 
 def with_member(group: G, member: Member) -> G:
-    """The group with a new or changed member."""
+    """Return the group with this member added, or replacing the one with its id."""
     return replace(group, members={**group.members, member.id: member})
 
 
 def remove_members(group: G, member_ids: Iterable[str]) -> G:
-    """The group without these members; the same object if it has none of them."""
-    members = {member_id: each for member_id, each in group.members.items() if member_id not in set(member_ids)}
+    """Return the group without these members, in a new epoch; the same object if it has none of them.
+
+    Topics and patterns that only these members subscribed to are removed, too.
+    """
+    removed_ids = set(member_ids)
+    members = {member_id: member for member_id, member in group.members.items() if member_id not in removed_ids}
     if len(members) == len(group.members):
         return group
-    left = replace(group, members=members)
-    read = set().union(*map(left.names_of, members.values()))
-    searches = {each.search for each in members.values()}
+    subscribed_names: set[str] = set()
+    for member in members.values():
+        subscribed_names |= group.subscribed_names(member)
+    search_keys = {member.search_key for member in members.values()}
     return replace(
-        left,
+        group,
+        members=members,
         epoch=group.epoch + 1,
-        topics={name: known for name, known in group.topics.items() if name in read},
-        matches={search: names for search, names in group.matches.items() if search in searches},
+        topics={name: topic for name, topic in group.topics.items() if name in subscribed_names},
+        matches={search_key: names for search_key, names in group.matches.items() if search_key in search_keys},
     )
 
 
 def update_intervals(group: G, session_timeout_ms: int, assignment_interval_ms: int) -> G:
-    """The group with the current settings; the same object if nothing changes."""
+    """Return the group with this session timeout and assignment interval; the same object if it has them already."""
     if (group.session_timeout_ms, group.assignment_interval_ms) == (session_timeout_ms, assignment_interval_ms):
         return group
     return replace(group, session_timeout_ms=session_timeout_ms, assignment_interval_ms=assignment_interval_ms)
 
 
-def update_topics(group: G, context: GroupContext, *, bump: bool = False) -> G:
-    """The group with the current topics. If they changed, or with `bump`, its epoch increases."""
-    members = group.members.values()
-    names = {name for each in members for name in each.topics}
-    topics, matches = resolve(
-        names, (each.search for each in members), context.catalogue, context.visible, group.matches
-    )
-    if not bump and topics == group.topics and matches == group.matches:
+def update_topics(group: G, context: GroupContext, *, bump_epoch: bool = False) -> G:
+    """Return the group with the topics that its members subscribe to now.
+
+    Its epoch increases if they have changed, or with `bump_epoch`. Otherwise it is the same object.
+    """
+    names: set[str] = set()
+    for member in group.members.values():
+        names.update(member.topics)
+    search_keys = (member.search_key for member in group.members.values())
+    topics, matches = resolve(names, search_keys, context.catalogue, context.visible, group.matches)
+    if not bump_epoch and topics == group.topics and matches == group.matches:
         return group
     return replace(group, epoch=group.epoch + 1, topics=topics, matches=matches)
 
 
-def is_due(group: AssignedGroup, now_ms: int) -> bool:
-    """Whether a new target must be computed now: there is none, or the last one is older than the interval."""
+def is_assignment_due(group: AssignedGroup, now_ms: int) -> bool:
+    """Return whether the target is outdated and may be computed now: it is the first, or the interval has passed."""
     due_ms = group.target_ms + group.assignment_interval_ms
     return group.needs_assignment and (not group.target_epoch or now_ms >= due_ms)
 
 
-def new_target(group: G, assignor: Assignor, now_ms: int) -> G:
-    """The group with a new target assignment."""
-    subscribers = {
-        each.id: Subscriber(group.ids_of(each), each.instance_id, each.epochs) for each in group.members.values()
-    }
-    partitions = {known.id: known.partitions for known in group.topics.values()}
-    target = assignor(subscribers, partitions, group.target)
+def compute_target(group: G, assignor: Assignor, now_ms: int) -> G:
+    """Run the assignor, and return the group with the result as the target assignment of its epoch."""
+    subscribers = {}
+    for member in group.members.values():
+        subscribers[member.id] = Subscriber(group.subscribed_ids(member), member.instance_id, member.epochs)
+    partition_counts = {topic.id: topic.partitions for topic in group.topics.values()}
+    target = assignor(subscribers, partition_counts, group.target)
     return replace(
         group,
-        target={member: each for member, each in target.items() if each},
+        target={member_id: partitions for member_id, partitions in target.items() if partitions},
         target_epoch=group.epoch,
         target_ms=now_ms if group.assignment_interval_ms else 0,
     )

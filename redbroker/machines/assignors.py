@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -36,9 +36,10 @@ class Subscriber(NamedTuple):
     instance_id: str | None = None
     epochs: Mapping[Partition, int] = {}
 
-    def age(self, partition: Partition) -> tuple[float, int, str]:
-        """The sort key of a partition: the one that the member has had for the longest time comes first."""
-        return self.epochs.get(partition, inf), partition[1], partition[0]
+    def seniority_key(self, partition: Partition) -> tuple[float, int, str]:
+        """Return a key that sorts the partitions that the member has had longest first, and those it lacks last."""
+        topic_id, index = partition
+        return self.epochs.get(partition, inf), index, topic_id
 
 
 Assignor = Callable[[Mapping[str, Subscriber], Mapping[str, int], Mapping[str, Partitions]], dict[str, Partitions]]
@@ -47,159 +48,201 @@ Assignor = Callable[[Mapping[str, Subscriber], Mapping[str, int], Mapping[str, P
 def uniform(
     subscribers: Mapping[str, Subscriber], partitions: Mapping[str, int], current: Mapping[str, Partitions]
 ) -> dict[str, Partitions]:
-    """Balanced first, then sticky."""
+    """Return the partitions of each member: as even in number as possible, and then with the fewest moves.
+
+    `partitions` is the number of partitions of each topic id, and `current` is the last target.
+    """
     if not subscribers:
         return {}
-    readers = readers_by_topic(subscribers)
-    free = {(topic, number) for topic in readers for number in range(partitions[topic])}
+    members_by_topic = group_subscribers_by_topic(subscribers)
+    free = set(list_partitions(members_by_topic, partitions))
     owned: dict[str, set[Partition]] = {}
     for member in sorted(subscribers):
         topics = subscribers[member].topics
-        owned[member] = {each for each in current.get(member, NONE) if each in free and each[0] in topics}
+        still_free = free.intersection(current.get(member, NONE))
+        owned[member] = {(topic, index) for topic, index in still_free if topic in topics}
         free -= owned[member]
-    if len({each.topics for each in subscribers.values()}) == 1:
+    if have_equal_subscriptions(subscribers):
         assign_equally(owned, free, subscribers)
     else:
-        for each in sorted(free, key=lambda each: (len(readers[each[0]]), each)):
-            least = min(readers[each[0]], key=lambda member: (len(owned[member]), member))
-            owned[least].add(each)
-        balance(owned, subscribers, readers)
-    return {member: frozenset(each) for member, each in owned.items()}
+        assign_to_least_loaded(owned, free, members_by_topic)
+        balance(owned, subscribers, members_by_topic)
+    return {member: frozenset(assigned) for member, assigned in owned.items()}
 
 
-def readers_by_topic(subscribers: Mapping[str, Subscriber]) -> dict[str, list[str]]:
-    """The sorted subscribers of each topic."""
-    readers: dict[str, list[str]] = {}
+def group_subscribers_by_topic(subscribers: Mapping[str, Subscriber]) -> dict[str, list[str]]:
+    """Return the sorted ids of the members that subscribe to each topic."""
+    members_by_topic: dict[str, list[str]] = {}
     for member in sorted(subscribers):
         for topic in subscribers[member].topics:
-            readers.setdefault(topic, []).append(member)
-    return readers
+            members_by_topic.setdefault(topic, []).append(member)
+    return members_by_topic
+
+
+def list_partitions(topics: Iterable[str], partition_counts: Mapping[str, int]) -> list[Partition]:
+    """Return all partitions of these topics, in order."""
+    partitions: list[Partition] = []
+    for topic in topics:
+        partitions.extend((topic, index) for index in range(partition_counts[topic]))
+    return partitions
+
+
+def have_equal_subscriptions(subscribers: Mapping[str, Subscriber]) -> bool:
+    """Return whether there are members, and all subscribe to the same topics."""
+    return len({subscriber.topics for subscriber in subscribers.values()}) == 1
+
+
+def divide_evenly(total: int, members: Sequence[str]) -> dict[str, int]:
+    """Return each member's share of `total`. If it does not divide evenly, the first members get one more."""
+    share, remainder = divmod(total, len(members))
+    return {member: share + 1 if position < remainder else share for position, member in enumerate(members)}
+
+
+def assign_to_least_loaded(
+    owned: dict[str, set[Partition]], free: set[Partition], members_by_topic: Mapping[str, list[str]]
+) -> None:
+    """Add each free partition to `owned`, for the subscriber of its topic that has the fewest partitions."""
+
+    def fewest_subscribers_first(partition: Partition) -> tuple[int, Partition]:
+        topic, _ = partition
+        return len(members_by_topic[topic]), partition
+
+    for partition in sorted(free, key=fewest_subscribers_first):
+        topic, _ = partition
+        least_loaded = min(members_by_topic[topic], key=lambda member: (len(owned[member]), member))
+        owned[least_loaded].add(partition)
 
 
 def assign_equally(
     owned: dict[str, set[Partition]], free: set[Partition], subscribers: Mapping[str, Subscriber]
 ) -> None:
-    """Assign to members with equal subscriptions: the numbers differ by one at most, and existing differences stay."""
-    share, more = divmod(len(free) + sum(map(len, owned.values())), len(owned))
+    """Change `owned` so that members with equal subscriptions have all partitions, and differ by one at most.
 
-    def order(member: str) -> tuple[float, int, str]:
-        """By the age of the partition that the member would lose if it got no additional one."""
-        ages = sorted(subscribers[member].age(each)[0] for each in owned[member])
-        return ages[share] if len(ages) > share else inf, -len(ages), member
+    A member with too many gives up those that it got last: they are added to `free`, which is then dealt out. If some
+    members must have one more than the others, those that already have more keep it.
+    """
+    total = len(free) + sum(map(len, owned.values()))
+    share = total // len(owned)
 
-    wanting = []
-    for place, member in enumerate(sorted(owned, key=order)):
-        quota = share + (place < more)
-        mine = owned[member]
-        if len(mine) > quota:
-            surplus = set(sorted(mine, key=subscribers[member].age)[quota:])
-            mine -= surplus
+    def rank_for_extra_partition(member: str) -> tuple[float, int, str]:
+        """Rank a member by the epoch of the partition that it would lose if it got only `share`: oldest first."""
+        epochs = sorted(subscribers[member].epochs.get(partition, inf) for partition in owned[member])
+        epoch_at_stake = epochs[share] if len(epochs) > share else inf
+        return epoch_at_stake, -len(epochs), member
+
+    quotas = divide_evenly(total, sorted(owned, key=rank_for_extra_partition))
+    for member, quota in quotas.items():
+        if len(owned[member]) > quota:
+            oldest_first = sorted(owned[member], key=subscribers[member].seniority_key)
+            surplus = set(oldest_first[quota:])
+            owned[member] -= surplus
             free |= surplus
-        wanting.append((member, quota))
-    places = deque((member, quota) for member, quota in sorted(wanting) if len(owned[member]) < quota)
-    for each in sorted(free):  # round robin, so that each topic is spread
-        member, quota = places.popleft()
-        owned[member].add(each)
-        if len(owned[member]) < quota:
-            places.append((member, quota))
+    below_quota = deque(member for member in sorted(quotas) if len(owned[member]) < quotas[member])
+    for partition in sorted(free):  # round robin, so that each topic is spread
+        member = below_quota.popleft()
+        owned[member].add(partition)
+        if len(owned[member]) < quotas[member]:
+            below_quota.append(member)
 
 
 def balance(
-    owned: dict[str, set[Partition]], subscribers: Mapping[str, Subscriber], readers: Mapping[str, list[str]]
+    owned: dict[str, set[Partition]], subscribers: Mapping[str, Subscriber], members_by_topic: Mapping[str, list[str]]
 ) -> None:
-    """Balance members with different subscriptions.
+    """Move partitions in `owned` until members with different subscriptions are as even as possible.
 
-    A partition can move along a chain of members with common topics. While a chain connects two members whose numbers
-    differ by two or more, one partition moves along it. Without such a chain, the assignment is as even as possible. If
-    a search fails, all members that it reached are done.
+    A partition can move along a chain of members with common topics: each gives one to the next, so only the two ends
+    change their numbers. While a chain connects two members whose numbers differ by two or more, one partition moves
+    along it. If a search finds no such chain, all members that it reached are done.
     """
-    held: dict[str, dict[str, set[Partition]]] = {member: {} for member in owned}
-    for member, mine in owned.items():
-        for each in mine:
-            held[member].setdefault(each[0], set()).add(each)
+    owned_by_topic: dict[str, dict[str, set[Partition]]] = {member: {} for member in owned}
+    for member, partitions in owned.items():
+        for partition in partitions:
+            owned_by_topic[member].setdefault(partition[0], set()).add(partition)
     done: set[str] = set()
-    queue = [(len(mine), member) for member, mine in owned.items()]
-    heapq.heapify(queue)
-    while queue:
-        size, receiver = heapq.heappop(queue)
-        if receiver in done or size != len(owned[receiver]):
+    fewest_first = [(len(partitions), member) for member, partitions in owned.items()]
+    heapq.heapify(fewest_first)
+    while fewest_first:
+        size, receiver = heapq.heappop(fewest_first)
+        is_outdated = size != len(owned[receiver])  # the heap has a newer entry for this member
+        if receiver in done or is_outdated:
             continue
-        came_from, donor = find_donor(receiver, owned, held, subscribers, readers)
+        chain, donor = find_donor(receiver, owned, owned_by_topic, subscribers, members_by_topic)
         if donor is None:
-            done |= came_from.keys()
+            done |= chain.keys()
             continue
-        heapq.heappush(queue, (size + 1, receiver))
-        heapq.heappush(queue, (len(owned[donor]) - 1, donor))
+        heapq.heappush(fewest_first, (size + 1, receiver))
+        heapq.heappush(fewest_first, (len(owned[donor]) - 1, donor))
         while donor != receiver:
-            taker, topic = came_from[donor]
-            each = max(held[donor][topic], key=subscribers[donor].age)
-            held[donor][topic].discard(each)
-            held[taker].setdefault(topic, set()).add(each)
-            owned[donor].discard(each)
-            owned[taker].add(each)
+            taker, topic = chain[donor]
+            partition = max(owned_by_topic[donor][topic], key=subscribers[donor].seniority_key)
+            owned_by_topic[donor][topic].discard(partition)
+            owned_by_topic[taker].setdefault(topic, set()).add(partition)
+            owned[donor].discard(partition)
+            owned[taker].add(partition)
             donor = taker
 
 
 def find_donor(
     receiver: str,
     owned: Mapping[str, set[Partition]],
-    held: Mapping[str, Mapping[str, set[Partition]]],
+    owned_by_topic: Mapping[str, Mapping[str, set[Partition]]],
     subscribers: Mapping[str, Subscriber],
-    readers: Mapping[str, list[str]],
+    members_by_topic: Mapping[str, list[str]],
 ) -> tuple[dict[str, tuple[str, str]], str | None]:
-    """Find the nearest member that has at least two partitions more than `receiver`.
+    """Search, breadth first, for the nearest member that has at least two partitions more than `receiver`.
 
-    Also returns the chain: for each member that was reached, the next member and the topic of the partition to move.
+    Returns the chain, and this donor or None. For each member that was reached, the chain has the next member on the
+    way to `receiver`, and the topic of which it can give this member a partition.
     """
-    rich = len(owned[receiver]) + 2
-    came_from: dict[str, tuple[str, str]] = {receiver: (receiver, "")}
+    donor_size_min = len(owned[receiver]) + 2
+    chain: dict[str, tuple[str, str]] = {receiver: (receiver, "")}
     topics_seen: set[str] = set()
     queue = deque([receiver])
     while queue:
         taker = queue.popleft()
         for topic in sorted(subscribers[taker].topics - topics_seen):
             topics_seen.add(topic)
-            for donor in readers[topic]:
-                if donor in came_from or not held[donor].get(topic):
+            for donor in members_by_topic[topic]:
+                if donor in chain or not owned_by_topic[donor].get(topic):
                     continue
-                came_from[donor] = (taker, topic)
-                if len(owned[donor]) >= rich:
-                    return came_from, donor
+                chain[donor] = (taker, topic)
+                if len(owned[donor]) >= donor_size_min:
+                    return chain, donor
                 queue.append(donor)
-    return came_from, None
+    return chain, None
 
 
-def by_range(
+def assign_by_range(
     subscribers: Mapping[str, Subscriber], partitions: Mapping[str, int], current: Mapping[str, Partitions]
 ) -> dict[str, Partitions]:
-    """One contiguous range of each topic for each subscriber; `current` is ignored."""
-    order = sorted(subscribers, key=lambda member: instance_first(member, subscribers[member].instance_id))
-    readers: dict[str, list[str]] = {}
-    for member in order:
+    """Return one contiguous range of each topic for each of its subscribers. `current` is ignored."""
+    ordered_members = sorted(subscribers, key=lambda member: rank_static_first(member, subscribers[member].instance_id))
+    members_by_topic: dict[str, list[str]] = {}
+    for member in ordered_members:
         for topic in subscribers[member].topics:
-            readers.setdefault(topic, []).append(member)
+            members_by_topic.setdefault(topic, []).append(member)
     owned: dict[str, list[Partition]] = {member: [] for member in subscribers}
-    for topic, members in readers.items():
-        share, more = divmod(partitions[topic], len(members))
+    for topic, members in members_by_topic.items():
         start = 0
-        for place, member in enumerate(members):
-            end = start + share + (place < more)
-            owned[member] += ((topic, number) for number in range(start, end))
-            start = end
-    return {member: frozenset(each) for member, each in owned.items()}
+        for member, count in divide_evenly(partitions[topic], members).items():
+            owned[member].extend((topic, index) for index in range(start, start + count))
+            start += count
+    return {member: frozenset(assigned) for member, assigned in owned.items()}
 
 
-def instance_first(member: str, instance_id: str | None) -> tuple[bool, str]:
-    """Static members come first, because their ids survive a restart."""
-    return (True, member) if instance_id is None else (False, instance_id)
+def rank_static_first(member: str, instance_id: str | None) -> tuple[bool, str]:
+    """Return a key that sorts static members first, by instance id, which survives a restart; then others by id."""
+    if instance_id is None:
+        return True, member
+    return False, instance_id
 
 
-ASSIGNORS: dict[str, Assignor] = {"uniform": uniform, "range": by_range}
+ASSIGNORS: dict[str, Assignor] = {"uniform": uniform, "range": assign_by_range}
 DEFAULT_ASSIGNOR = "uniform"
 
 
-def preferred(requested: Iterable[str | None]) -> str:
-    """The assignor that most members request, or the first in `ASSIGNORS` of those with equal votes."""
+def choose_assignor(requested: Iterable[str | None]) -> str:
+    """Return the name of the assignor that most members request. In a tie, the first in `ASSIGNORS` wins."""
     votes = dict.fromkeys(ASSIGNORS, 0)
     for name in requested:
         if name in votes:

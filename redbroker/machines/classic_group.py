@@ -77,22 +77,28 @@ Event = JoinGroup | SyncGroup | Heartbeat | LeaveGroup | Tick | Expire
 
 
 def step(group: ClassicGroup | None, event: Event, now_ms: int, settings: Settings) -> Step:
-    """Apply an event to a group, or to None if there is none. Each event's class documents its responses."""
+    """Apply an event to a classic group, or to None if there is none. Deadlines that have passed are applied first.
+
+    The class of each event documents its responses.
+    """
     transition = _Transition(group, now_ms, settings)
-    transition.tick()
-    response = HANDLERS[type(event)](transition, event)
+    transition.apply_deadlines()
+    handler = HANDLERS[type(event)]
+    response = handler(transition, event)
     touched = frozenset(transition.touched & transition.members.keys())
-    return Step(transition.result(), response, transition.wake, touched)
+    return Step(transition.build_group(), response, transition.wake, touched)
 
 
 class _Transition:
     """A group while one event changes it. It has the fields of `ClassicGroup`, but mutable.
+    `changed`: the group must be stored. `wake`: delayed requests may have a response now. `touched`: the ids of the
+    members whose sessions are renewed.
 
-    `members` and `pending` are those of the group before, until `change` copies them: a group can have many members.
+    `members` and `pending` are those of `original` until `copy_on_write` copies them: a group can have many members.
     """
 
     def __init__(self, group: ClassicGroup | None, now_ms: int, settings: Settings) -> None:
-        self.before = group
+        self.original = group
         self.now_ms = now_ms
         self.settings = settings
         base = group or ClassicGroup(since_ms=now_ms)
@@ -115,66 +121,87 @@ class _Transition:
         self.copied = False
         self.touched: set[str] = set()
 
-    def result(self) -> ClassicGroup | None:
-        """The group after the event; the same object if nothing changed."""
+    def build_group(self) -> ClassicGroup | None:
+        """Return the group after the event: the original object if nothing has changed."""
         if not self.changed:
-            return self.before
+            return self.original
         return ClassicGroup(
-            self.state,
-            self.generation,
-            self.protocol_type,
-            self.protocol,
-            self.leader,
-            self.members,
-            self.pending,
-            self.deadline_ms,
-            self.remaining_ms,
-            self.expected,
-            self.since_ms,
-            self.nbytes,
-            self.common,
-            self.extra,
+            state=self.state,
+            generation=self.generation,
+            protocol_type=self.protocol_type,
+            protocol=self.protocol,
+            leader=self.leader,
+            members=self.members,
+            pending=self.pending,
+            deadline_ms=self.deadline_ms,
+            remaining_ms=self.remaining_ms,
+            expected=self.expected,
+            since_ms=self.since_ms,
+            nbytes=self.nbytes,
+            common=self.common,
+            extra=self.extra,
         )
 
     # --- basics --------------------------------------------------------------------------------------------------
 
-    def change(self) -> tuple[dict[str, Member], dict[str, int]]:
-        """Return `members` and `pending`, to be changed."""
+    def copy_on_write(self) -> None:
+        """Mark the group as changed. The first call copies `members` and `pending`, so the original stays intact."""
         if not self.copied:
             self.members = dict(self.members)
             self.pending = dict(self.pending)
             self.copied = True
         self.changed = True
-        return self.members, self.pending  # type: ignore[return-value]
 
-    def put(self, member: Member) -> None:
-        self.change()[0][member.id] = member
+    def edit_members(self) -> dict[str, Member]:
+        """Return `members` as a dict that may be changed, and mark the group as changed."""
+        self.copy_on_write()
+        return self.members  # type: ignore[return-value]
 
-    def enter(self, state: str) -> None:
+    def edit_pending(self) -> dict[str, int]:
+        """Return `pending` as a dict that may be changed, and mark the group as changed."""
+        self.copy_on_write()
+        return self.pending  # type: ignore[return-value]
+
+    @property
+    def in_initial_delay(self) -> bool:
+        """Whether the group was empty, and still waits for more members before its first generation."""
+        return self.remaining_ms is not None
+
+    def put_member(self, member: Member) -> None:
+        self.edit_members()[member.id] = member
+
+    def enter_state(self, state: str) -> None:
         self.state = state
         self.since_ms = self.now_ms
         self.changed = True
 
-    def static_id(self, instance_id: str) -> str | None:
-        """The member id of a static member."""
-        return next((each.id for each in self.members.values() if each.instance_id == instance_id), None)
+    def find_static_id(self, instance_id: str) -> str | None:
+        """Return the member id of the static member with this group.instance.id, or None."""
+        for member in self.members.values():
+            if member.instance_id == instance_id:
+                return member.id
+        return None
 
-    def unknown(self, member_id: str, instance_id: str | None) -> ErrorCode | None:
-        """The error if this is not a member."""
+    def check_member(self, member_id: str, instance_id: str | None) -> ErrorCode | None:
+        """Return None if these ids belong to a member, or else the error for its request."""
         if instance_id is not None:
-            owner = self.static_id(instance_id)
-            if owner is not None and owner != member_id:
-                return ErrorCode.FENCED_INSTANCE_ID
-            if owner is None:
+            static_id = self.find_static_id(instance_id)
+            if static_id is None:
                 return ErrorCode.UNKNOWN_MEMBER_ID
+            if static_id != member_id:
+                return ErrorCode.FENCED_INSTANCE_ID
         return None if member_id in self.members else ErrorCode.UNKNOWN_MEMBER_ID
 
     @property
     def initial_delay_ms(self) -> int:
-        """How much longer an empty group waits for more members, from now on.
+        """How much longer a group that was empty waits for more members, from now on.
 
-        By default, it does not wait if it has as many members as before. A new group expects only clients that have
-        requested an id. When they have joined, it waits for `QUIET_GAPS`: not long if many join at the same time.
+        group_initial_rebalance_delay_ms decides if it is set. Otherwise:
+
+        * The group waits while it expects members: clients that have requested an id, or as many as it had before.
+        * It does not wait if it has as many members as before, or if it is new and has only one.
+        * A new group with several members waits `QUIET_GAPS` times the average gap between their joins. That is not
+          long if many join at the same time.
         """
         delay_ms = self.settings.group_initial_rebalance_delay_ms
         if delay_ms is not None:
@@ -183,352 +210,399 @@ class _Transition:
             return INITIAL_DELAY_MS
         if self.expected or len(self.members) == 1:
             return 0
-        took_ms = max(self.now_ms - self.since_ms, JOINING_MS)
-        return min(QUIET_GAPS * took_ms // len(self.members), INITIAL_DELAY_MS)
+        joining_ms = max(self.now_ms - self.since_ms, JOINING_MS)
+        return min(QUIET_GAPS * joining_ms // len(self.members), INITIAL_DELAY_MS)
 
     @property
     def rebalance_timeout_ms(self) -> int:
+        """The longest rebalance timeout of all members."""
         return max((member.rebalance_timeout_ms for member in self.members.values()), default=0)
 
     @property
     def all_joined(self) -> bool:
+        """Whether each member has sent JoinGroup in this rebalance, and no client with a new id is still expected."""
         return not self.pending and all(member.joined for member in self.members.values())
 
-    def candidates(self) -> frozenset[str]:
-        """The protocols that every member supports."""
+    def find_common_protocols(self) -> frozenset[str]:
+        """Return the names of the protocols that every member supports, and cache them. The group must have members."""
         if self.common is None:
-            first, *others = {names_of(member.protocols) for member in self.members.values()}
+            first, *others = {collect_protocol_names(member.protocols) for member in self.members.values()}
             self.common = first.intersection(*others)
         return self.common
 
-    def supports(self, event: JoinGroup) -> bool:
-        """Whether all members have a protocol in common with this one."""
-        names = names_of(event.protocols)
+    def is_compatible(self, event: JoinGroup) -> bool:
+        """Return whether a joining member has the group's protocol type, and a protocol that all members support."""
+        names = collect_protocol_names(event.protocols)
         if not self.members:
             return bool(event.protocol_type and names)
-        return event.protocol_type == self.protocol_type and not names.isdisjoint(self.candidates())
+        return event.protocol_type == self.protocol_type and not names.isdisjoint(self.find_common_protocols())
 
-    def vote(self) -> str:
-        """The protocol of the next generation. Each member votes for its first protocol that all members support."""
-        candidates = self.candidates()
-        votes = Counter(
-            next(name for name, _ in member.protocols if name in candidates) for member in self.members.values()
-        )
-        return votes.most_common(1)[0][0]
+    def choose_protocol(self) -> str:
+        """Return the protocol for the next generation: each member votes for its first one that all members support."""
+        common_protocols = self.find_common_protocols()
+        votes: Counter[str] = Counter()
+        for member in self.members.values():
+            favourite = next(name for name, _ in member.protocols if name in common_protocols)
+            votes[favourite] += 1
+        winner, _ = votes.most_common(1)[0]
+        return winner
 
     # --- time ----------------------------------------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """Apply what is due."""
+    def apply_deadlines(self) -> None:
+        """Remove pending ids that have expired, and act on the group's deadline if it has passed.
+
+        If the deadline is long overdue, Redis or all workers were down, and the members could not meet it. Then it
+        begins again, and also if the clock was set back.
+        """
         if self.pending and min(self.pending.values()) <= self.now_ms:
-            for member_id in [each for each, until_ms in self.pending.items() if until_ms <= self.now_ms]:
-                self.drop_pending(member_id)
+            expired_ids = [member_id for member_id, until_ms in self.pending.items() if until_ms <= self.now_ms]
+            for member_id in expired_ids:
+                self.expire_pending(member_id)
         if self.deadline_ms is None:
             return
         overdue_ms = self.now_ms - self.deadline_ms
-        if overdue_ms > OVERDUE_MS or self.now_ms < self.since_ms - OVERDUE_MS:
-            first = self.remaining_ms is not None
-            span_ms = self.initial_delay_ms if first else self.rebalance_timeout_ms
-            self.deadline_ms = self.now_ms + span_ms
+        clock_was_set_back = self.now_ms < self.since_ms - OVERDUE_MS
+        if overdue_ms > OVERDUE_MS or clock_was_set_back:
+            timeout_ms = self.initial_delay_ms if self.in_initial_delay else self.rebalance_timeout_ms
+            self.deadline_ms = self.now_ms + timeout_ms
             self.since_ms = min(self.since_ms, self.now_ms)
             self.changed = True
             self.wake = True
         elif overdue_ms >= 0:
-            self.deadline_passed()
+            self.handle_deadline()
 
-    def deadline_passed(self) -> None:
-        """End the initial delay, the time to join, or the time to send SyncGroup."""
+    def handle_deadline(self) -> None:
+        """Act on the deadline, which has passed.
+
+        In PreparingRebalance, the initial delay or the time to join is over: complete the rebalance. Otherwise the time
+        to send SyncGroup is over: remove the members that have not, and begin a rebalance if there were any.
+        """
         if self.state == PREPARING:
-            self.complete()
+            self.complete_rebalance()
             return
         self.deadline_ms = None
         self.changed = True
-        late = [member.id for member in self.members.values() if member.unsynced]
-        for member_id in late:
-            self.remove(member_id)
-        if late:
-            self.prepare()
+        unsynced_ids = [member.id for member in self.members.values() if member.unsynced]
+        for member_id in unsynced_ids:
+            self.remove_member(member_id)
+        if unsynced_ids:
+            self.prepare_rebalance()
 
     # --- states --------------------------------------------------------------------------------------------------
 
     def rebalance(self) -> None:
         """Begin a rebalance, or complete the current one if all members have joined."""
         if self.state == PREPARING:
-            self.maybe_complete()
+            self.complete_if_all_joined()
         else:
-            self.prepare()
+            self.prepare_rebalance()
 
-    def prepare(self) -> None:
-        """Wait until all members have joined. An empty group waits for the initial delay, so that more can join."""
+    def prepare_rebalance(self) -> None:
+        """Enter PreparingRebalance, in which the group waits until all members have joined.
+
+        A group that was empty waits for the initial delay instead, so that more members can join.
+        """
         if self.state == COMPLETING:
             for member in list(self.members.values()):
-                self.put(replace(member, assignment=b"", syncing=False))
+                self.put_member(replace(member, assignment=b"", syncing=False))
         for member in list(self.members.values()):
             if member.unsynced:
-                self.put(replace(member, unsynced=False))
-        first = self.state == EMPTY
-        self.enter(PREPARING)
+                self.put_member(replace(member, unsynced=False))
+        was_empty = self.state == EMPTY
+        self.enter_state(PREPARING)
         self.wake = True
         self.deadline_ms = None
         self.remaining_ms = None
-        if first:
+        if was_empty:
             self.remaining_ms = self.rebalance_timeout_ms
             self.deadline_ms = self.now_ms
-            self.wait_for_more()
+            self.extend_initial_delay()
         elif self.all_joined:
-            self.complete()
+            self.complete_rebalance()
         else:
             self.deadline_ms = self.now_ms + self.rebalance_timeout_ms
 
-    def wait_for_more(self) -> None:
-        """Begin the initial delay again, within the rebalance timeout."""
+    def extend_initial_delay(self) -> None:
+        """Begin the initial delay again, within the rebalance timeout. Complete the rebalance if no time is left."""
         assert self.deadline_ms is not None
         assert self.remaining_ms is not None
-        last_ms = self.deadline_ms + self.remaining_ms
-        self.deadline_ms = min(self.now_ms + self.initial_delay_ms, last_ms)
-        self.remaining_ms = last_ms - self.deadline_ms
+        latest_deadline_ms = self.deadline_ms + self.remaining_ms
+        self.deadline_ms = min(self.now_ms + self.initial_delay_ms, latest_deadline_ms)
+        self.remaining_ms = latest_deadline_ms - self.deadline_ms
         self.changed = True
         if self.deadline_ms <= self.now_ms:
-            self.complete()
+            self.complete_rebalance()
 
-    def maybe_complete(self) -> None:
+    def complete_if_all_joined(self) -> None:
         """Complete the rebalance if all members have joined and the initial delay is over."""
-        if self.state == PREPARING and self.remaining_ms is None and self.all_joined:
-            self.complete()
+        if self.state == PREPARING and not self.in_initial_delay and self.all_joined:
+            self.complete_rebalance()
 
-    def complete(self) -> None:
-        """Begin a new generation with the members that have joined. Without any, the group is empty."""
+    def complete_rebalance(self) -> None:
+        """Begin a new generation, and enter CompletingRebalance, or Empty if no member is left.
+
+        Members that have not joined are removed, except static ones. If only such static members are left, the
+        rebalance continues with a new deadline.
+        """
         self.changed = True
         self.wake = True
         for member in list(self.members.values()):
             if not member.joined and member.instance_id is None:
-                self.remove(member.id)
-        joined = [member.id for member in self.members.values() if member.joined]
-        if self.members and not joined:  # static members can join until their sessions expire
+                self.remove_member(member.id)
+        joined_ids = [member.id for member in self.members.values() if member.joined]
+        if self.members and not joined_ids:  # static members can join until their sessions expire
             self.deadline_ms = self.now_ms + self.rebalance_timeout_ms
             self.remaining_ms = None
             return
-        self.generation = max(self.generation + 1, (self.now_ms - GENERATION_ZERO_MS) // 1000)
+        # The clock ensures that generations do not repeat if a failover loses the group.
+        lowest_generation = (self.now_ms - GENERATION_ZERO_MS) // 1000
+        self.generation = max(self.generation + 1, lowest_generation)
         self.deadline_ms = None
         self.remaining_ms = None
         if not self.members:
             self.protocol = None
             self.leader = None
-            self.enter(EMPTY)
+            self.enter_state(EMPTY)
             return
         self.expected = 0
-        if self.leader not in joined:
-            self.leader = joined[0]
-        self.protocol = self.vote()
+        if self.leader not in joined_ids:
+            self.leader = joined_ids[0]
+        self.protocol = self.choose_protocol()
         for member in list(self.members.values()):
-            self.put(replace(member, joined=False, new=False, unsynced=True))
+            self.put_member(replace(member, joined=False, new=False, unsynced=True))
         self.touched.update(self.members)
         self.deadline_ms = self.now_ms + self.rebalance_timeout_ms
-        self.enter(COMPLETING)
+        self.enter_state(COMPLETING)
 
     # --- members -------------------------------------------------------------------------------------------------
 
-    def add(self, event: JoinGroup, member_id: str) -> None:
-        """Add a member; its JoinGroup is delayed."""
+    def add_member(self, event: JoinGroup, member_id: str) -> None:
+        """Add a member whose JoinGroup waits. Then rebalance, or extend the initial delay if it is running."""
         if not self.members:
             self.protocol_type = event.protocol_type
-        self.change()[1].pop(member_id, None)
-        names = names_of(event.protocols)
-        self.common = self.candidates() & names if self.members else names
-        self.nbytes += weight(event.protocols)
-        self.put(
-            Member(
-                member_id,
-                event.instance_id,
-                event.client_id,
-                event.client_host,
-                event.session_timeout_ms,
-                rebalance_timeout(event),
-                event.protocols,
-                joined=True,
-                new=True,
-            )
+        self.edit_pending().pop(member_id, None)
+        names = collect_protocol_names(event.protocols)
+        if self.members:
+            self.common = self.find_common_protocols() & names
+        else:
+            self.common = names
+        self.nbytes += count_bytes(event.protocols)
+        member = Member(
+            id=member_id,
+            instance_id=event.instance_id,
+            client_id=event.client_id,
+            client_host=event.client_host,
+            session_timeout_ms=event.session_timeout_ms,
+            rebalance_timeout_ms=get_rebalance_timeout_ms(event),
+            protocols=event.protocols,
+            joined=True,
+            new=True,
         )
+        self.put_member(member)
         self.leader = self.leader or member_id
         self.touched.add(member_id)
-        if self.remaining_ms is None:
-            self.rebalance()
+        if self.in_initial_delay:
+            self.extend_initial_delay()
         else:
-            self.wait_for_more()
+            self.rebalance()
 
-    def update(self, event: JoinGroup, member_id: str) -> None:
-        """A member joins again, perhaps with other metadata; its JoinGroup is delayed."""
+    def update_member(self, event: JoinGroup, member_id: str) -> None:
+        """Mark a member as joined, and take over the timeouts and protocols of its JoinGroup."""
         before = self.members[member_id]
         after = replace(
             before,
             session_timeout_ms=event.session_timeout_ms,
-            rebalance_timeout_ms=rebalance_timeout(event),
+            rebalance_timeout_ms=get_rebalance_timeout_ms(event),
             protocols=event.protocols,
             joined=True,
         )
         if after != before:
-            self.nbytes += weight(after.protocols) - weight(before.protocols)
+            self.nbytes += count_bytes(after.protocols) - count_bytes(before.protocols)
             if after.protocols != before.protocols:
                 self.common = None
-            self.put(after)
+            self.put_member(after)
 
-    def remove(self, member_id: str) -> None:
-        """Remove a member; its delayed requests get a response."""
-        if self.remaining_ms is None:
+    def remove_member(self, member_id: str) -> None:
+        """Remove a member, and wake its delayed requests. If it was the leader, the first other member leads.
+
+        The group remembers its size in `expected`: if it becomes empty, the next initial delay waits for so many.
+        """
+        if not self.in_initial_delay:
             self.expected = max(self.expected, len(self.members))
-        self.nbytes -= weight(self.change()[0].pop(member_id).protocols)
+        member = self.edit_members().pop(member_id)
+        self.nbytes -= count_bytes(member.protocols)
         self.common = None
         self.wake = True
         if self.leader == member_id:
             self.leader = next(iter(self.members), None)
 
-    def drop_pending(self, member_id: str) -> None:
-        """Remove an id that MEMBER_ID_REQUIRED returned and that has expired."""
-        del self.change()[1][member_id]
+    def expire_pending(self, member_id: str) -> None:
+        """Remove an expired id that MEMBER_ID_REQUIRED returned. Complete a rebalance that waited only for it."""
+        del self.edit_pending()[member_id]
         if self.state == PREPARING and self.all_joined:
-            self.complete()
+            self.complete_rebalance()
 
     # --- JoinGroup -----------------------------------------------------------------------------------------------
 
     def join(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
+        """Handle JoinGroup: check the request and the limits of the group, then let the member join."""
         if event.delayed:
-            return self.join_again(event)
+            return self.resume_delayed_join(event)
         settings = self.settings
         shortest_ms = settings.group_min_session_timeout_ms
         longest_ms = settings.group_max_session_timeout_ms
         if not shortest_ms <= event.session_timeout_ms <= longest_ms:
-            return rejected(event, ErrorCode.INVALID_SESSION_TIMEOUT)
-        if weight(event.protocols) > settings.group_member_bytes_max:
-            return rejected(event, ErrorCode.INVALID_REQUEST)
-        if self.before is None and event.member_id:
-            return rejected(event, ErrorCode.UNKNOWN_MEMBER_ID)
+            return reject_join(event, ErrorCode.INVALID_SESSION_TIMEOUT)
+        if count_bytes(event.protocols) > settings.group_member_bytes_max:
+            return reject_join(event, ErrorCode.INVALID_REQUEST)
+        if self.original is None and event.member_id:
+            return reject_join(event, ErrorCode.UNKNOWN_MEMBER_ID)
         if not self.has_room(event):
             if event.member_id in self.members:
-                self.remove(event.member_id)
+                self.remove_member(event.member_id)
             self.forget_pending(event.member_id)
             return JoinGroupResponse(ErrorCode.GROUP_MAX_SIZE_REACHED, "")
-        if not self.supports(event):
-            return rejected(event, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
-        return self.join_known(event) if event.member_id else self.join_new(event)
+        if not self.is_compatible(event):
+            return reject_join(event, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+        return self.join_with_id(event) if event.member_id else self.join_without_id(event)
 
     def forget_pending(self, member_id: str) -> None:
+        """Remove an id that MEMBER_ID_REQUIRED returned, if the group has it."""
         if member_id in self.pending:
-            del self.change()[1][member_id]
+            del self.edit_pending()[member_id]
 
     def has_room(self, event: JoinGroup) -> bool:
-        """Whether the group stays within the maximum number of members and bytes of metadata."""
-        most = self.settings.group_max_size
-        if not event.member_id and len(self.pending) >= most:
+        """Return whether the group stays within its limits of members and bytes if it accepts this JoinGroup."""
+        size_max = self.settings.group_max_size
+        if not event.member_id and len(self.pending) >= size_max:
             return False
-        known = self.members.get(event.member_id)
-        if self.state == PREPARING and len(self.members) >= most:
-            joined = sum(member.joined for member in self.members.values())
-            if joined >= most and not (known and known.joined):
+        existing = self.members.get(event.member_id)
+        is_full = len(self.members) >= size_max
+        if is_full and self.state == PREPARING:
+            # Only members that have joined count, because the others may never come back.
+            joined_count = sum(member.joined for member in self.members.values())
+            has_joined = existing is not None and existing.joined
+            if joined_count >= size_max and not has_joined:
                 return False
-        elif self.state != EMPTY and known is None and len(self.members) >= most:
+        elif is_full and self.state != EMPTY and existing is None:
             return False
-        replaced = weight(known.protocols) if known else 0
-        return self.nbytes - replaced + weight(event.protocols) <= self.settings.group_bytes_max
+        replaced_bytes = count_bytes(existing.protocols) if existing else 0
+        return self.nbytes - replaced_bytes + count_bytes(event.protocols) <= self.settings.group_bytes_max
 
-    def join_new(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
+    def join_without_id(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
+        """Handle a JoinGroup without a member id: that of a new member, or of a static one that has restarted.
+
+        From v4 on, a member that is not static only receives its id, with MEMBER_ID_REQUIRED, and must join again.
+        """
         member_id = event.new_member_id
         if event.instance_id is not None:
-            owner = self.static_id(event.instance_id)
-            if owner is not None:
-                return self.replace_static(event, owner)
-            self.add(event, member_id)
+            static_id = self.find_static_id(event.instance_id)
+            if static_id is not None:
+                return self.replace_static(event, static_id)
+            self.add_member(event, member_id)
         elif event.known_id_required:
-            self.change()[1][member_id] = self.now_ms + event.session_timeout_ms
-            if self.remaining_ms is not None:
-                self.wait_for_more()
+            self.edit_pending()[member_id] = self.now_ms + event.session_timeout_ms
+            if self.in_initial_delay:
+                self.extend_initial_delay()
             return JoinGroupResponse(ErrorCode.MEMBER_ID_REQUIRED, member_id)
         else:
-            self.add(event, member_id)
-        return self.placed(event, member_id)
+            self.add_member(event, member_id)
+        return self.respond_or_delay(event, member_id)
 
-    def join_again(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
+    def resume_delayed_join(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
         """Apply a delayed request again. If another rebalance has begun, the member joins that one."""
-        if error := self.unknown(event.member_id, event.instance_id):
-            return rejected(event, error)
+        if error := self.check_member(event.member_id, event.instance_id):
+            return reject_join(event, error)
         if self.state == PREPARING and not self.members[event.member_id].joined:
-            self.update(event, event.member_id)
-            self.maybe_complete()
-        return self.placed(event, event.member_id)
+            self.update_member(event, event.member_id)
+            self.complete_if_all_joined()
+        return self.respond_or_delay(event, event.member_id)
 
-    def join_known(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
+    def join_with_id(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
+        """Handle a JoinGroup with a member id: one that MEMBER_ID_REQUIRED has returned, or that of a member.
+
+        Outside a rebalance, a member with unchanged protocols only receives the current generation. But the leader of
+        a Stable group always begins a rebalance: that is how it asks for a new assignment.
+        """
         member_id = event.member_id
         if member_id in self.pending:
-            if event.instance_id is not None and self.static_id(event.instance_id) is not None:
-                return rejected(event, ErrorCode.FENCED_INSTANCE_ID)
-            self.add(event, member_id)
-            return self.placed(event, member_id)
-        if error := self.unknown(member_id, event.instance_id):
-            return rejected(event, error)
-        same = self.members[member_id].protocols == event.protocols
-        leads = self.state == STABLE and self.leader == member_id
-        if self.state == PREPARING or not same or leads:
-            self.update(event, member_id)
+            if event.instance_id is not None and self.find_static_id(event.instance_id) is not None:
+                return reject_join(event, ErrorCode.FENCED_INSTANCE_ID)
+            self.add_member(event, member_id)
+            return self.respond_or_delay(event, member_id)
+        if error := self.check_member(member_id, event.instance_id):
+            return reject_join(event, error)
+        has_same_protocols = self.members[member_id].protocols == event.protocols
+        is_stable_leader = self.state == STABLE and self.leader == member_id
+        if self.state == PREPARING or not has_same_protocols or is_stable_leader:
+            self.update_member(event, member_id)
             self.rebalance()
-        return self.placed(event, member_id)
+        return self.respond_or_delay(event, member_id)
 
-    def replace_static(self, event: JoinGroup, owner: str) -> JoinGroupResponse | Delayed:
-        """A static member has restarted: replace its old member id."""
+    def replace_static(self, event: JoinGroup, old_id: str) -> JoinGroupResponse | Delayed:
+        """Give a static member that has restarted a new member id, and return the response to its JoinGroup.
+
+        A Stable group stays Stable, and the member keeps its assignment, unless the group's protocol would change.
+        """
         member_id = event.new_member_id
-        led = self.leader == owner
-        leader_before = self.leader
-        # At the same place: the order of the members decides which one becomes the leader.
-        self.members = {
-            (member_id if each.id == owner else each.id): replace(
-                each,
-                id=member_id,
-                client_id=event.client_id,
-                client_host=event.client_host,
-                joined=False,
-                new=False,
-                syncing=False,
-            )
-            if each.id == owner
-            else each
-            for each in self.members.values()
-        }
-        self.leader = member_id if led else self.leader
+        was_leader = self.leader == old_id
+        old_leader = self.leader
+        restarted = replace(
+            self.members[old_id],
+            id=member_id,
+            client_id=event.client_id,
+            client_host=event.client_host,
+            joined=False,
+            new=False,
+            syncing=False,
+        )
+        # It keeps its position: the order of the members decides which one becomes the leader.
+        members = [restarted if member.id == old_id else member for member in self.members.values()]
+        self.members = {member.id: member for member in members}
+        if was_leader:
+            self.leader = member_id
         self.wake = True
         self.touched.add(member_id)
-        self.update(event, member_id)
-        if self.state == STABLE and self.vote() == self.protocol:
-            self.put(replace(self.members[member_id], joined=False))
+        self.update_member(event, member_id)
+        if self.state == STABLE and self.choose_protocol() == self.protocol:
+            self.put_member(replace(self.members[member_id], joined=False))
             if event.skip_supported:
-                return replace(self.info(member_id, leads=led), skip_assignment=led)
+                response = self.build_join_response(member_id, with_members=was_leader)
+                return replace(response, skip_assignment=was_leader)
             # Before v9, a leader would assign again if it knew that it is the leader: it gets its old id.
-            return replace(self.info(member_id, leads=False), leader=leader_before or "")
+            response = self.build_join_response(member_id, with_members=False)
+            return replace(response, leader=old_leader or "")
         self.rebalance()
-        return self.placed(event, member_id)
+        return self.respond_or_delay(event, member_id)
 
-    def placed(self, event: JoinGroup, member_id: str) -> JoinGroupResponse | Delayed:
-        """The response to a member of the group: delayed until the rebalance is complete."""
+    def respond_or_delay(self, event: JoinGroup, member_id: str) -> JoinGroupResponse | Delayed:
+        """Return the response to an accepted JoinGroup, or `Delayed` while the group waits for other members."""
         if self.state != PREPARING:
-            return self.info(member_id, leads=self.state == COMPLETING and self.leader == member_id)
+            must_assign = self.state == COMPLETING and self.leader == member_id
+            return self.build_join_response(member_id, with_members=must_assign)
         assert self.deadline_ms is not None
         return Delayed(self.deadline_ms, replace(event, member_id=member_id, delayed=True))
 
-    def info(self, member_id: str, *, leads: bool) -> JoinGroupResponse:
-        """The response with the current generation."""
-        members = self.members.values() if leads else ()
+    def build_join_response(self, member_id: str, *, with_members: bool) -> JoinGroupResponse:
+        """Return a successful response with the current generation. `with_members` adds all members, for the leader."""
+        members = self.members.values() if with_members else ()
         return JoinGroupResponse(
-            ErrorCode.NONE,
-            member_id,
-            self.generation,
-            self.protocol_type,
-            self.protocol,
-            self.leader or "",
-            False,
-            tuple((each.id, each.instance_id, each.metadata(self.protocol)) for each in members),
+            error=ErrorCode.NONE,
+            member_id=member_id,
+            generation=self.generation,
+            protocol_type=self.protocol_type,
+            protocol=self.protocol,
+            leader=self.leader or "",
+            skip_assignment=False,
+            members=tuple((member.id, member.instance_id, member.metadata(self.protocol)) for member in members),
         )
 
     # --- SyncGroup, Heartbeat, LeaveGroup, Expire ----------------------------------------------------------------
 
     def sync(self, event: SyncGroup) -> SyncGroupResponse | Delayed | KafkaError:
-        if error := self.unknown(event.member_id, event.instance_id):
+        """Handle SyncGroup: return the member's assignment, or `Delayed` until the leader has sent all assignments."""
+        if error := self.check_member(event.member_id, event.instance_id):
             return KafkaError(error)
         if event.generation != self.generation:
             return KafkaError(ErrorCode.ILLEGAL_GENERATION)
@@ -536,39 +610,40 @@ class _Transition:
             return KafkaError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         if self.state == PREPARING:
             return KafkaError(ErrorCode.REBALANCE_IN_PROGRESS)
-        if weight(event.assignments) > self.settings.group_bytes_max:
+        if count_bytes(event.assignments) > self.settings.group_bytes_max:
             return KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, "The assignment exceeds group_bytes_max.")
         member = self.members[event.member_id]
         if self.state == COMPLETING and self.leader == member.id:
-            self.assign(dict(event.assignments))
+            self.store_assignments(dict(event.assignments))
         elif self.state == COMPLETING:
             if member.unsynced or not member.syncing:
-                self.put(replace(member, unsynced=False, syncing=True))
+                self.put_member(replace(member, unsynced=False, syncing=True))
             assert self.deadline_ms is not None
             return Delayed(self.deadline_ms, event)
         if self.members[member.id].unsynced:
-            self.put(replace(self.members[member.id], unsynced=False))
-            self.all_synced()
+            self.put_member(replace(self.members[member.id], unsynced=False))
+            self.clear_deadline_if_synced()
         assert self.protocol is not None
         return SyncGroupResponse(self.protocol_type, self.protocol, self.members[member.id].assignment)
 
-    def assign(self, assignments: dict[str, bytes]) -> None:
-        """Store the leader's assignment: the generation is stable. A member may get nothing."""
+    def store_assignments(self, assignments: dict[str, bytes]) -> None:
+        """Store the leader's assignments, enter Stable, and wake waiting members. Those not named get an empty one."""
         for member in list(self.members.values()):
             if member.syncing:
                 self.touched.add(member.id)
-            self.put(replace(member, assignment=assignments.get(member.id, b""), syncing=False))
-        self.enter(STABLE)
+            self.put_member(replace(member, assignment=assignments.get(member.id, b""), syncing=False))
+        self.enter_state(STABLE)
         self.wake = True
-        self.all_synced()
+        self.clear_deadline_if_synced()
 
-    def all_synced(self) -> None:
+    def clear_deadline_if_synced(self) -> None:
         """Remove the deadline if all members have sent SyncGroup."""
         if not any(member.unsynced for member in self.members.values()):
             self.deadline_ms = None
 
     def heartbeat(self, event: Heartbeat) -> KafkaError | None:
-        if error := self.unknown(event.member_id, event.instance_id):
+        """Handle Heartbeat: renew the session. Returns REBALANCE_IN_PROGRESS if the member must join again."""
+        if error := self.check_member(event.member_id, event.instance_id):
             return KafkaError(error)
         if event.generation != self.generation:
             return KafkaError(ErrorCode.ILLEGAL_GENERATION)
@@ -576,39 +651,42 @@ class _Transition:
         return KafkaError(ErrorCode.REBALANCE_IN_PROGRESS) if self.state == PREPARING else None
 
     def leave(self, event: LeaveGroup) -> LeaveGroupResponse:
-        errors = tuple(self.leave_one(each) for each in event.leavers)
+        """Handle LeaveGroup: remove the members, and rebalance if at least one has left."""
+        errors = tuple(self.leave_one(leaver) for leaver in event.leavers)
         if ErrorCode.NONE in errors and self.state != EMPTY:
             self.rebalance()
         return LeaveGroupResponse(errors)
 
     def leave_one(self, leaver: Leave) -> ErrorCode:
+        """Remove one member or pending id, and return NONE or the error. An instance id alone names a static member."""
         member_id: str | None = leaver.member_id
         if not member_id and leaver.instance_id is not None:
-            member_id = self.static_id(leaver.instance_id)
+            member_id = self.find_static_id(leaver.instance_id)
         if not member_id:
             return ErrorCode.UNKNOWN_MEMBER_ID
         if member_id in self.pending:
-            del self.change()[1][member_id]
+            del self.edit_pending()[member_id]
             return ErrorCode.NONE
-        if error := self.unknown(member_id, leaver.instance_id):
+        if error := self.check_member(member_id, leaver.instance_id):
             return error
-        self.remove(member_id)
+        self.remove_member(member_id)
         return ErrorCode.NONE
 
     def expire(self, event: Expire) -> None:
-        """Remove members whose sessions have expired, except those with a delayed request."""
-        gone = [each for each in event.member_ids if each in self.members and self.members[each].expires]
-        for member_id in gone:
-            self.remove(member_id)
-        if not gone:
+        """Remove members whose sessions have expired, except those with a delayed request, and rebalance."""
+        existing_ids = [member_id for member_id in event.member_ids if member_id in self.members]
+        expired_ids = [member_id for member_id in existing_ids if self.members[member_id].expires]
+        if not expired_ids:
             return
+        for member_id in expired_ids:
+            self.remove_member(member_id)
         if self.state != PREPARING:
-            self.prepare()
+            self.prepare_rebalance()
         elif self.all_joined:
-            self.complete()
+            self.complete_rebalance()
 
-    def nothing(self, event: Tick) -> None:
-        """`tick` has applied it already."""
+    def ignore_tick(self, event: Tick) -> None:
+        """Do nothing: `step` applies the deadlines before every event."""
 
 
 HANDLERS: dict[type[Any], Callable[[_Transition, Any], Any]] = {
@@ -617,25 +695,25 @@ HANDLERS: dict[type[Any], Callable[[_Transition, Any], Any]] = {
     Heartbeat: _Transition.heartbeat,
     LeaveGroup: _Transition.leave,
     Expire: _Transition.expire,
-    Tick: _Transition.nothing,
+    Tick: _Transition.ignore_tick,
 }
 
 
-def rebalance_timeout(event: JoinGroup) -> int:
-    """Before v1, it is the session timeout."""
+def get_rebalance_timeout_ms(event: JoinGroup) -> int:
+    """Return the rebalance timeout of a JoinGroup. v0 has none (-1), so its session timeout applies."""
     return event.rebalance_timeout_ms if event.rebalance_timeout_ms >= 0 else event.session_timeout_ms
 
 
-def rejected(event: JoinGroup, error: ErrorCode) -> JoinGroupResponse:
-    """A response with an error."""
+def reject_join(event: JoinGroup, error: ErrorCode) -> JoinGroupResponse:
+    """Return a response to JoinGroup with this error."""
     return JoinGroupResponse(error, event.member_id)
 
 
-def names_of(protocols: Protocols) -> frozenset[str]:
-    """The names of protocols."""
+def collect_protocol_names(protocols: Protocols) -> frozenset[str]:
+    """Return the names of these protocols, without their metadata."""
     return frozenset([name for name, _ in protocols])
 
 
-def weight(pairs: Iterable[tuple[str, bytes]]) -> int:
-    """The number of bytes of all names and values."""
+def count_bytes(pairs: Iterable[tuple[str, bytes]]) -> int:
+    """Return the total length of all names and values: the size of protocols or of assignments."""
     return sum(len(name) + len(value) for name, value in pairs)

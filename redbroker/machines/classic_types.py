@@ -146,21 +146,24 @@ class Member:
 
     @property
     def expires(self) -> bool:
-        """Whether its session can expire: not while a request of it is delayed."""
+        """Whether its session can expire. It cannot while a request of it is delayed, except its first JoinGroup."""
         return self.new or not (self.joined or self.syncing)
 
     @property
     def session(self) -> Session:
-        """What heartbeats and commits need to know."""
+        """Its session: what heartbeats and commits need to know without loading the group."""
         timeout_ms = NEW_MEMBER_JOIN_MS if self.new else self.session_timeout_ms
         return Session(timeout_ms, instance_id=self.instance_id, expires=self.expires, classic=True)
 
     def metadata(self, protocol: str | None) -> bytes:
-        """Its metadata for one protocol."""
-        return next((data for name, data in self.protocols if name == protocol), b"")
+        """Return the metadata that the member has sent for this protocol, or b"" if it does not support it."""
+        for name, metadata in self.protocols:
+            if name == protocol:
+                return metadata
+        return b""
 
     def to_json(self) -> dict[str, Any]:
-        """The stored form: bytes in base64, and only flags that are set."""
+        """Return the value to store: bytes in base64, and only the flags that are set."""
         value: dict[str, Any] = {
             "instance_id": self.instance_id,
             "client_id": self.client_id,
@@ -175,23 +178,28 @@ class Member:
 
     @classmethod
     def from_json(cls, member_id: str, value: Mapping[str, Any]) -> Member:
-        """Read `to_json`."""
+        """Build a member from the value that `to_json` has returned."""
+        protocols = tuple((name, b64decode(metadata)) for name, metadata, *_ in value["protocols"])
+        flags = {flag: True for flag in FLAGS if value.get(flag)}
         return cls(
-            member_id,
-            value["instance_id"],
-            value["client_id"],
-            value["client_host"],
-            value["session_timeout_ms"],
-            value["rebalance_timeout_ms"],
-            tuple((name, b64decode(data)) for name, data, *_ in value["protocols"]),
-            b64decode(value["assignment"]),
-            **{flag: True for flag in FLAGS if value.get(flag)},
+            id=member_id,
+            instance_id=value["instance_id"],
+            client_id=value["client_id"],
+            client_host=value["client_host"],
+            session_timeout_ms=value["session_timeout_ms"],
+            rebalance_timeout_ms=value["rebalance_timeout_ms"],
+            protocols=protocols,
+            assignment=b64decode(value["assignment"]),
+            **flags,
             extra=later_fields(value, MEMBER_FIELDS),
         )
 
 
 FLAGS = ("joined", "new", "unsynced", "syncing")
-MEMBER_FIELDS = Member("", None, "", "", 0, 0, ()).to_json().keys() | set(FLAGS)
+_BLANK_MEMBER = Member(
+    id="", instance_id=None, client_id="", client_host="", session_timeout_ms=0, rebalance_timeout_ms=0, protocols=()
+)
+MEMBER_FIELDS = _BLANK_MEMBER.to_json().keys() | set(FLAGS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,13 +244,16 @@ class ClassicGroup:
     @property
     def next_deadline_ms(self) -> int | None:
         """The earliest time at which `Tick` would change something."""
-        times = [*self.pending.values()]
+        deadlines_ms = [*self.pending.values()]
         if self.deadline_ms is not None:
-            times.append(self.deadline_ms)
-        return min(times, default=None)
+            deadlines_ms.append(self.deadline_ms)
+        return min(deadlines_ms, default=None)
 
     def not_before(self, due_ms: int) -> ClassicGroup:
-        """The group, with deadlines at or after `due_ms`. The initial delay stays: its end removes no member."""
+        """Return the group with earlier deadlines postponed to `due_ms`.
+
+        The initial rebalance delay (`remaining_ms` is set) is not postponed, because its end removes no member.
+        """
         next_ms = self.next_deadline_ms
         if next_ms is None or next_ms >= due_ms:
             return self
@@ -258,11 +269,11 @@ class ClassicGroup:
         return self.state not in (PREPARING, COMPLETING)
 
     def sessions(self) -> Mapping[str, Session]:
-        """A session for each member."""
+        """Return the session of each member, by member id."""
         return {member_id: member.session for member_id, member in self.members.items()}
 
     def to_json(self) -> dict[str, Any]:
-        """The stored form; it begins with what people look for."""
+        """Return the value to store. It begins with the fields that people look for."""
         return {
             "type": self.type,
             "phase": self.state,
@@ -282,15 +293,16 @@ class ClassicGroup:
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> ClassicGroup:
-        """Read `to_json`. Raises LaterValue for an unknown state."""
+        """Build a group from the value that `to_json` has returned. Raises LaterValue for an unknown state."""
         if value["phase"] not in STATES:
             raise LaterValue(f"the state {value['phase']}")
-        members = {member_id: Member.from_json(member_id, each) for member_id, each in value["members"].items()}
-        fields = {name: value[name] for name in PLAIN_FIELDS if name in value}
+        members = {member_id: Member.from_json(member_id, stored) for member_id, stored in value["members"].items()}
+        fields = {name: value[name] for name in VERBATIM_FIELDS if name in value}
         extra = later_fields(value, GROUP_FIELDS)
         return cls(value["phase"], members=members, expected=int(value["grown"]), extra=extra, **fields)
 
 
 STATES = (EMPTY, PREPARING, COMPLETING, STABLE)
 GROUP_FIELDS = ClassicGroup().to_json().keys()
-PLAIN_FIELDS = GROUP_FIELDS - {"type", "phase", "members", "grown"}
+VERBATIM_FIELDS = GROUP_FIELDS - {"type", "phase", "members", "grown"}
+"""The fields of `ClassicGroup` that are stored under their own name, without a conversion."""

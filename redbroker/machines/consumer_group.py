@@ -28,25 +28,27 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import (
     AssignedGroup,
     HeartbeatResponse,
-    from_values,
-    is_due,
-    new_target,
+    compute_target,
+    is_assignment_due,
+    read_common_fields,
     remove_members,
     update_intervals,
     update_topics,
     with_member,
 )
-from redbroker.machines.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, NONE, Partitions, preferred
+from redbroker.machines.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, NONE, Partitions, choose_assignor
 from redbroker.machines.group import CONSUMER_PROTOCOL, Expire, GroupContext, Refresh, Session, Step, Tick
-from redbroker.machines.members import check_deadlines, find_member, static_member
+from redbroker.machines.members import check_deadlines, find_member, find_static_member
 from redbroker.machines.reconciliation import (
+    JOIN,
     LEAVE_STATIC,
     STABLE,
+    UNCHANGED_TIMEOUT,
     UNRELEASED,
     UNREVOKED,
     Member,
     advance,
-    unsubscribe,
+    revoke_unsubscribed,
 )
 from redbroker.machines.subscriptions import matcher
 
@@ -66,7 +68,7 @@ class ConsumerHeartbeat:
     member_epoch: int
     instance_id: str | None = None
     rack_id: str | None = None
-    rebalance_timeout_ms: int = -1
+    rebalance_timeout_ms: int = UNCHANGED_TIMEOUT
     session_timeout_ms: int = 0
     topics: tuple[str, ...] | None = None
     pattern: str | None = None
@@ -78,9 +80,9 @@ class ConsumerHeartbeat:
 
     @property
     def plain(self) -> bool:
-        """Whether it only renews the session."""
+        """Whether it reports and changes nothing, and so only renews the session."""
         fields = (self.rack_id, self.topics, self.pattern, self.assignor, self.owned)
-        return self.rebalance_timeout_ms == -1 and all(each is None for each in fields)
+        return self.rebalance_timeout_ms == UNCHANGED_TIMEOUT and all(value is None for value in fields)
 
     @property
     def subscribes(self) -> bool:
@@ -88,10 +90,14 @@ class ConsumerHeartbeat:
         return self.topics is not None or bool(self.pattern)
 
     @property
-    def full(self) -> bool:
-        """Whether the member joins, or sends all fields because it lost a response. It then needs its assignment."""
-        all_fields = self.rebalance_timeout_ms != -1 and (self.topics is not None or self.pattern is not None)
-        return self.member_epoch == 0 or (all_fields and self.owned is not None)
+    def needs_full_response(self) -> bool:
+        """Whether the member needs its assignment even if it is unchanged.
+
+        It does if it joins, or if it sends all fields, which a client does after it has lost a response.
+        """
+        has_subscription = self.topics is not None or self.pattern is not None
+        has_all_fields = has_subscription and self.rebalance_timeout_ms != UNCHANGED_TIMEOUT and self.owned is not None
+        return self.member_epoch == JOIN or has_all_fields
 
 
 Event = ConsumerHeartbeat | Refresh | Expire | Tick
@@ -118,11 +124,11 @@ class ConsumerGroup(AssignedGroup):
             return "Empty"
         if self.needs_assignment:
             return "Assigning"
-        return "Stable" if all(each.reconciled(self.epoch) for each in self.members.values()) else "Reconciling"
+        return "Stable" if all(member.reconciled(self.epoch) for member in self.members.values()) else "Reconciling"
 
-    def session_of(self, member: Member) -> Session:
-        """The session of a member. A classic one only needs the state machine if it must join again."""
-        session = AssignedGroup.session_of(self, member)
+    def build_session(self, member: Member) -> Session:
+        """Return the session of a member. Heartbeats of a classic one need the state machine only if it must rejoin."""
+        session = AssignedGroup.build_session(self, member)
         if member.classic is None:
             return session
         timeout_ms = member.classic.session_timeout_ms
@@ -130,33 +136,42 @@ class ConsumerGroup(AssignedGroup):
         return session._replace(timeout_ms=timeout_ms, reconciled=reconciled, classic=True)
 
     def must_rejoin(self, member: Member) -> bool:
-        """Whether a classic member must join again, because only JoinGroup can change its assignment."""
+        """Return whether a classic member must join again, because only JoinGroup can change its assignment.
+
+        It must if there is a new target, if it has to revoke partitions, or if all that it waits for are free now.
+        """
         if member.epoch != self.target_epoch or member.state == UNREVOKED:
             return True
-        wanted = self.target.get(member.id, NONE) - member.assigned
-        return member.state == UNRELEASED and not wanted & held_by_others(self, member.id)
+        if member.state != UNRELEASED:
+            return False
+        awaited = self.target.get(member.id, NONE) - member.assigned
+        return awaited.isdisjoint(find_held_by_others(self, member.id))
 
     def owners(self) -> dict[str, str]:
-        """`topic:partition` -> `member id epoch client host`. Commits with an older epoch need the epoch."""
-        names = {known.id: name for name, known in self.topics.items()}
-        return {
-            f"{names.get(topic, topic)}:{number}": f"{each.id} {epoch} {each.client_id} {each.client_host}"
-            for each in self.members.values()
-            for (topic, number), epoch in sorted(each.epochs.items())
-        }
+        """Return the owner of each held partition, as `topic:partition` -> `member_id epoch client_id client_host`.
 
-    def static(self, instance_id: str | None) -> Member | None:
-        """The member with this group.instance.id."""
-        return static_member(self.members, instance_id)
+        The epoch is that in which the member got the partition. Commits with an older member epoch are checked by it.
+        """
+        names_by_id = {topic.id: name for name, topic in self.topics.items()}
+        owners = {}
+        for member in self.members.values():
+            for (topic_id, partition), epoch in sorted(member.epochs.items()):
+                name = names_by_id.get(topic_id, topic_id)
+                owners[f"{name}:{partition}"] = f"{member.id} {epoch} {member.client_id} {member.client_host}"
+        return owners
+
+    def find_static_member(self, instance_id: str | None) -> Member | None:
+        """Return the member with this group.instance.id, or None."""
+        return find_static_member(self.members, instance_id)
 
     def to_json(self) -> dict[str, Any]:
-        """The stored value."""
-        return {"type": self.type, "assignor": self.assignor} | self.values()
+        """Return the value to store."""
+        return {"type": self.type, "assignor": self.assignor} | self.common_fields_to_json()
 
 
 def from_json(value: Mapping[str, Any]) -> ConsumerGroup:
-    """Read `to_json`, also of older and newer versions."""
-    return ConsumerGroup(assignor=value["assignor"], **from_values(value, FIELDS))
+    """Build a consumer group from its stored value, also one of an older or newer version."""
+    return ConsumerGroup(assignor=value["assignor"], **read_common_fields(value, FIELDS))
 
 
 FIELDS = ConsumerGroup().to_json().keys()
@@ -166,27 +181,32 @@ FIELDS = ConsumerGroup().to_json().keys()
 
 
 def step(group: Any, event: Event, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Apply an event to a consumer group, or to None if there is none; also what is due by now."""
-    return assign_if_due(apply(group, event, now_ms, settings, context), now_ms)
+    """Apply an event to a consumer group, or to None if there is none. Also apply deadlines and a due assignment."""
+    result = apply_event(group, event, now_ms, settings, context)
+    return assign_if_due(result, now_ms)
 
 
-def apply(group: Any, event: Event, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Like `step`, but a due assignment may be missing."""
+def apply_event(group: Any, event: Event, now_ms: int, settings: Settings, context: GroupContext) -> Step:
+    """Apply the deadlines that have passed, and then the event. A `KafkaError` becomes the response.
+
+    The group in the result may still need a new target assignment.
+    """
     if group is not None:
         group = apply_deadlines(group, now_ms)
     session_ms = settings.group_consumer_session_timeout_ms
     interval_ms = settings.group_consumer_assignment_interval_ms
-    current = update_intervals(group or ConsumerGroup(), session_ms, interval_ms)
+    configured_group = update_intervals(group or ConsumerGroup(), session_ms, interval_ms)
     try:
         match event:
-            case ConsumerHeartbeat(member_epoch=0):
-                return join(current, event, now_ms, settings, context)
-            case ConsumerHeartbeat(member_epoch=epoch) if epoch < 0:
-                return leave(current, event)
+            case ConsumerHeartbeat(member_epoch=epoch) if epoch == JOIN:
+                return join(configured_group, event, now_ms, settings, context)
+            case ConsumerHeartbeat(member_epoch=epoch) if epoch < 0:  # LEAVE or LEAVE_STATIC
+                return leave(configured_group, event)
             case ConsumerHeartbeat():
-                return heartbeat(current, current_member(current, event), event, now_ms, context)
+                member = find_sender(configured_group, event)
+                return apply_heartbeat(configured_group, member, event, now_ms, context)
             case Refresh() if group is not None:
-                return Step(update_topics(current, context))
+                return Step(update_topics(configured_group, context))
             case Expire() if group is not None:
                 return Step(remove_members(group, event.member_ids))
     except KafkaError as error:
@@ -197,40 +217,49 @@ def apply(group: Any, event: Event, now_ms: int, settings: Settings, context: Gr
 def join(
     group: ConsumerGroup, event: ConsumerHeartbeat, now_ms: int, settings: Settings, context: GroupContext
 ) -> Step:
-    """A member joins or joins again; a static one may have another member id."""
-    static = group.static(event.instance_id)
-    if static is None or static.id == event.member_id:
-        member = static or group.members.get(event.member_id)
+    """Apply the heartbeat of a member that joins, or joins again.
+
+    A static member may come back with another member id, if the old one has left temporarily or was a classic member.
+    Otherwise this raises UNRELEASED_INSTANCE_ID. It raises GROUP_MAX_SIZE_REACHED if a new member finds the group full.
+    """
+    static_member = group.find_static_member(event.instance_id)
+    if static_member is None or static_member.id == event.member_id:
+        member = static_member or group.members.get(event.member_id)
         if member is None:
             if len(group.members) >= settings.group_consumer_max_size:
                 raise KafkaError(
                     ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group has {settings.group_consumer_max_size} members."
                 )
             member = Member(event.member_id)
-        elif member.away:
+        elif member.is_away:
             member = replace(member, epoch=0, previous_epoch=0)
-        return heartbeat(group, member, event, now_ms, context)
-    if not (static.away or static.classic):
+        return apply_heartbeat(group, member, event, now_ms, context)
+    if not (static_member.is_away or static_member.classic):
         raise KafkaError(
-            ErrorCode.UNRELEASED_INSTANCE_ID, f"{event.instance_id!r} is still used by member {static.id}."
+            ErrorCode.UNRELEASED_INSTANCE_ID, f"{event.instance_id!r} is still used by member {static_member.id}."
         )
-    group, member = replace_static(group, static, event.member_id)
-    return heartbeat(group, member, event, now_ms, context)
+    group, member = replace_static(group, static_member, event.member_id)
+    return apply_heartbeat(group, member, event, now_ms, context)
 
 
-def replace_static(group: ConsumerGroup, static: Member, member_id: str) -> tuple[ConsumerGroup, Member]:
-    """Replace the member id of a static member. Returns the group without it, and the new member."""
-    own_target = {member_id: group.target[static.id]} if static.id in group.target else {}
-    group = replace(
-        group,
-        members={each.id: each for each in group.members.values() if each is not static},
-        target={each: has for each, has in group.target.items() if each != static.id} | own_target,
-    )
-    return group, replace(static, id=member_id, epoch=0, previous_epoch=0)
+def replace_static(group: ConsumerGroup, old_member: Member, new_id: str) -> tuple[ConsumerGroup, Member]:
+    """Give a static member a new member id. It keeps its partitions and its target, and begins at epoch 0.
+
+    Returns the group without the old member, and the new member, which the caller must add to it.
+    """
+    members = {member.id: member for member in group.members.values() if member is not old_member}
+    target = dict(group.target)
+    if old_member.id in target:
+        target[new_id] = target.pop(old_member.id)
+    new_member = replace(old_member, id=new_id, epoch=0, previous_epoch=0)
+    return replace(group, members=members, target=target), new_member
 
 
-def current_member(group: ConsumerGroup, event: ConsumerHeartbeat) -> Member:
-    """The member that sent a heartbeat. Raises an error if its ids or its epoch are wrong."""
+def find_sender(group: ConsumerGroup, event: ConsumerHeartbeat) -> Member:
+    """Return the member that has sent a heartbeat. Raises `KafkaError` if its ids or its epoch are wrong.
+
+    Its previous epoch is accepted if it owns only assigned partitions: it may have lost the last response.
+    """
     member = find_member(group.members, event.member_id, event.instance_id)
     if event.member_epoch == member.epoch:
         return member
@@ -244,54 +273,81 @@ def current_member(group: ConsumerGroup, event: ConsumerHeartbeat) -> Member:
     )
 
 
-def heartbeat(
+def apply_heartbeat(
     group: ConsumerGroup, member: Member, event: ConsumerHeartbeat, now_ms: int, context: GroupContext
 ) -> Step:
-    """Apply a member's heartbeat, and move the member towards its target assignment."""
-    changed, updated = reconcile(group, member, updated_member(member, event), context, event.owned, now_ms)
-    changed_or_lost = event.full or updated.assigned != member.assigned
+    """Apply a member's heartbeat, and move the member towards its target assignment.
+
+    The response contains the assignment only if it has changed, or if the member may not know it.
+    """
+    updated = update_member(member, event)
+    new_group, updated = reconcile(group, member, updated, context=context, owned=event.owned, now_ms=now_ms)
+    sends_assignment = event.needs_full_response or updated.assigned != member.assigned
     response = HeartbeatResponse(
-        updated.id, updated.epoch, updated.assigned if changed_or_lost else None, updated.reconciled(changed.epoch)
+        member_id=updated.id,
+        member_epoch=updated.epoch,
+        assigned=updated.assigned if sends_assignment else None,
+        reconciled=updated.reconciled(new_group.epoch),
     )
-    anew = event.member_epoch != member.epoch or event.member_epoch == 0
-    return Step(group if changed == group else changed, response, touched=frozenset({updated.id} if anew else ()))
+    if new_group == group:
+        new_group = group  # the same object means that nothing needs to be stored
+    renews_session = event.member_epoch != member.epoch or event.member_epoch == JOIN
+    touched = frozenset({updated.id}) if renews_session else frozenset()
+    return Step(new_group, response, touched=touched)
 
 
 def reconcile(
-    group: ConsumerGroup, member: Member, updated: Member, context: GroupContext, owned: Partitions | None, now_ms: int
+    group: ConsumerGroup,
+    member: Member,
+    updated: Member,
+    *,
+    context: GroupContext,
+    owned: Partitions | None,
+    now_ms: int,
 ) -> tuple[ConsumerGroup, Member]:
-    """Replace `member` by `updated`, and move it one step towards its target. Returns the group and the member."""
-    resubscribed = (updated.topics, updated.search) != (member.topics, member.search)
-    if resubscribed or not group.epoch:
-        group = update_topics(with_member(group, updated), context, bump=True)
-        updated = unsubscribe(updated, group.ids_of(updated), now_ms)
-    group = assign(group, now_ms, at_once=resubscribed and bool(member.assigned))
+    """Replace `member` by `updated`, and move it one step towards its target. Returns the new group and member.
+
+    A changed subscription increases the group epoch, and a due target is computed first. `owned` are the partitions
+    that the member reports to have, or None.
+    """
+    resubscribed = (updated.topics, updated.search_key) != (member.topics, member.search_key)
+    is_new_group = not group.epoch
+    if resubscribed or is_new_group:
+        group = update_topics(with_member(group, updated), context, bump_epoch=True)
+        updated = revoke_unsubscribed(updated, group.subscribed_ids(updated), now_ms)
+    group = update_target(group, now_ms, at_once=resubscribed and bool(member.assigned))
     if not updated.reconciled(group.target_epoch):
         target = group.target.get(updated.id, NONE)
-        if group.needs_assignment:
-            topics = group.ids_of(updated)
-            target = frozenset(each for each in target if each[0] in topics)
-        updated = advance(updated, target, group.target_epoch, held_by_others(group, updated.id), owned, now_ms)
+        if group.needs_assignment:  # the target is outdated, and may have topics that the member has unsubscribed from
+            subscribed_ids = group.subscribed_ids(updated)
+            target = frozenset((topic_id, index) for topic_id, index in target if topic_id in subscribed_ids)
+        updated = advance(
+            updated,
+            target,
+            target_epoch=group.target_epoch,
+            held_by_others=find_held_by_others(group, updated.id),
+            owned=owned,
+            now_ms=now_ms,
+        )
     return with_member(group, updated), updated
 
 
-def updated_member(member: Member, event: ConsumerHeartbeat) -> Member:
-    """The member with the fields of its heartbeat. Raises an error for an unknown assignor or an invalid pattern."""
+def update_member(member: Member, event: ConsumerHeartbeat) -> Member:
+    """Return the member with the fields that its heartbeat sets. Raises `KafkaError` for a bad assignor or pattern."""
     if event.assignor is not None and event.assignor not in ASSIGNORS:
         raise KafkaError(
             ErrorCode.UNSUPPORTED_ASSIGNOR,
             f"{event.assignor[:100]!r} is not an assignor. Use one of: {', '.join(ASSIGNORS)}.",
         )
     if event.pattern:
-        matcher(event.pattern)
+        matcher(event.pattern)  # raises if it is invalid
+    keeps_timeout = event.rebalance_timeout_ms == UNCHANGED_TIMEOUT
     return replace(
         member,
         instance_id=event.instance_id or member.instance_id,
         rack_id=event.rack_id or member.rack_id,
-        rebalance_timeout_ms=member.rebalance_timeout_ms
-        if event.rebalance_timeout_ms == -1
-        else event.rebalance_timeout_ms,
-        session_timeout_ms=event.session_timeout_ms if event.member_epoch == 0 else member.session_timeout_ms,
+        rebalance_timeout_ms=member.rebalance_timeout_ms if keeps_timeout else event.rebalance_timeout_ms,
+        session_timeout_ms=event.session_timeout_ms if event.member_epoch == JOIN else member.session_timeout_ms,
         assignor=event.assignor or member.assignor,
         topics=member.topics if event.topics is None else tuple(sorted(set(event.topics))),
         pattern=member.pattern if event.pattern is None else event.pattern,
@@ -303,12 +359,12 @@ def updated_member(member: Member, event: ConsumerHeartbeat) -> Member:
 
 
 def leave(group: ConsumerGroup, event: ConsumerHeartbeat) -> Step:
-    """A member leaves. A static member that leaves temporarily keeps its partitions until its session expires."""
+    """Remove a member. A static one that leaves temporarily stays, with its partitions, until its session expires."""
     member = find_member(group.members, event.member_id, event.instance_id)
     response = HeartbeatResponse(member.id, event.member_epoch)
     if event.member_epoch == LEAVE_STATIC and member.instance_id is not None:
-        away = replace(member, epoch=LEAVE_STATIC, revoking=NONE, revoke_by_ms=None, state=STABLE)
-        return Step(with_member(group, away), response)
+        absent_member = replace(member, epoch=LEAVE_STATIC, revoking=NONE, revoke_by_ms=None, state=STABLE)
+        return Step(with_member(group, absent_member), response)
     return Step(remove_members(group, (member.id,)), response)
 
 
@@ -316,30 +372,34 @@ def leave(group: ConsumerGroup, event: ConsumerHeartbeat) -> Step:
 
 
 def apply_deadlines(group: ConsumerGroup, now_ms: int) -> ConsumerGroup:
-    """Remove members that missed a deadline. If no worker checked it, the deadline begins again."""
-    missed, unchecked = check_deadlines(group.members, now_ms)
-    return remove_members(replace(group, members={**group.members, **unchecked}) if unchecked else group, missed)
+    """Return the group without the members that missed a deadline. One that no worker checked begins again instead."""
+    missed_ids, postponed_members = check_deadlines(group.members, now_ms)
+    if postponed_members:
+        group = replace(group, members={**group.members, **postponed_members})
+    return remove_members(group, missed_ids)
 
 
 def assign_if_due(result: Step, now_ms: int) -> Step:
-    """The step, with a new target assignment if it is due."""
+    """Return the step, whose group has a new target assignment if one is due."""
     if result.group is None or not result.group.needs_assignment:
         return result
-    return replace(result, group=assign(result.group, now_ms))
+    return replace(result, group=update_target(result.group, now_ms))
 
 
-def assign(group: ConsumerGroup, now_ms: int, *, at_once: bool = False) -> ConsumerGroup:
-    """The group with a new target assignment, by the assignor that most members prefer.
+def update_target(group: ConsumerGroup, now_ms: int, *, at_once: bool = False) -> ConsumerGroup:
+    """Return the group with a new target assignment, computed by the assignor that most members prefer.
 
     It is the same object if its target is current, or if the last one is younger than the assignment interval.
-    `at_once` ignores the interval: a member still has partitions that it no longer subscribes to.
+    `at_once` ignores the interval. It is for a member that may have partitions that it no longer subscribes to.
     """
-    if not is_due(group, now_ms) and not (at_once and group.needs_assignment):
+    is_urgent = at_once and group.needs_assignment
+    if not (is_urgent or is_assignment_due(group, now_ms)):
         return group
-    assignor = preferred(each.assignor for each in group.members.values())
-    return replace(new_target(group, ASSIGNORS[assignor], now_ms), assignor=assignor)
+    assignor_name = choose_assignor(member.assignor for member in group.members.values())
+    group = compute_target(group, ASSIGNORS[assignor_name], now_ms)
+    return replace(group, assignor=assignor_name)
 
 
-def held_by_others(group: ConsumerGroup, member_id: str) -> Partitions:
-    """The partitions that other members have or still revoke."""
-    return NONE.union(*(each.held for each in group.members.values() if each.id != member_id))
+def find_held_by_others(group: ConsumerGroup, member_id: str) -> Partitions:
+    """Return the partitions that all other members have or are still revoking."""
+    return NONE.union(*(member.held for member in group.members.values() if member.id != member_id))

@@ -26,7 +26,7 @@ class Session(NamedTuple):
 
     `epoch` is the member epoch (KIP-848). Members of classic groups have -1: the generation of the group counts.
     `expires`: the session can expire. It cannot while a request of the member is delayed.
-    `reconciled`: the member has its whole assignment, so a plain heartbeat is enough (KIP-848).
+    `reconciled`: the member has its whole assignment, so a heartbeat only needs to renew the session (KIP-848).
     `classic`: the member uses the classic protocol, so a wrong epoch is ILLEGAL_GENERATION.
     `keeps_deadline`: a change of this session does not renew it, because the member has left temporarily.
     """
@@ -54,10 +54,12 @@ class Delayed:
 
 @dataclass(frozen=True, slots=True)
 class GroupContext:
-    """All topics, and the codec of the metadata that consumers send. It raises ValueError for invalid metadata.
+    """What a state machine needs besides its group: all topics, and functions for the bytes of classic consumers.
 
-    `read_subscription` returns `version`, `topics`, `owned` and `rack`. Partitions are (topic name, partition).
-    `visible` limits the topics of patterns. Only workers that check ACLs have it.
+    `read_subscription` returns an object with `version`, `topics`, `owned` and `rack`. Partitions are (topic name,
+    partition). The functions raise ValueError for invalid bytes.
+    `visible` limits the topics that patterns match to those that a principal may see. Only workers that check ACLs
+    have it.
     """
 
     catalogue: Catalogue
@@ -72,7 +74,8 @@ class Step:
     """The result of an event.
 
     `group` is the same object if nothing changed, and None if there is no group. `wake`: delayed requests may have a
-    response now. `touched` are members whose session is renewed, in addition to those whose own change has done that.
+    response now. `touched` are the ids of members whose session is renewed, in addition to those whose own change has
+    done that.
     """
 
     group: Any
@@ -82,7 +85,7 @@ class Step:
 
 
 class LaterValue(ValueError):
-    """A stored group has a value that only a later version knows. The text names it: "the state Paused"."""
+    """A stored group has a value that only a later version knows. The message names it: "the state Paused"."""
 
 
 class Group(Protocol):
@@ -113,17 +116,17 @@ class Group(Protocol):
         """Whether the members' assignments are complete. They are not while a classic group rebalances."""
 
     def sessions(self) -> Mapping[str, Session]:
-        """The session of each member."""
+        """Return the session of each member, by member id."""
 
     @property
     def next_deadline_ms(self) -> int | None:
         """The earliest time at which `Tick` would change something."""
 
     def not_before(self, due_ms: int) -> Group:
-        """The group, with deadlines at or after `due_ms`: members could not meet an earlier one."""
+        """Return the group with earlier deadlines postponed to `due_ms`, because members could not have met them."""
 
     def to_json(self) -> dict[str, Any]:
-        """The stored value. It begins with `type`."""
+        """Return the value to store. Its first key is `type`."""
 
 
 @dataclass(frozen=True, slots=True)

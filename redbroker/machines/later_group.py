@@ -16,12 +16,12 @@ from redbroker.machines.group import Expire, Refresh, Session, Step, Tick
 
 @dataclass(frozen=True, slots=True)
 class LaterGroup:
-    """The group. `unknown` names what this version does not know: "the type connect"."""
+    """A stand-in for a group that this version cannot read. `unknown` names the obstacle: "the type connect"."""
 
     type: str
     unknown: str
     other_type: bool
-    """Whether no request of this version can be meant for it."""
+    """Whether its type is unknown, and not only a state. Then no request of this version can be meant for it."""
     state: str = "Unknown"
     epoch: int = 0
     protocol_type: str = ""
@@ -30,32 +30,32 @@ class LaterGroup:
     owners_known: bool = False
 
     def sessions(self) -> Mapping[str, Session]:
-        """Redis has them, and they stay there."""
+        """Return no sessions: this version cannot know them. Those in Redis stay there."""
         return {}
 
     def not_before(self, due_ms: int) -> LaterGroup:
-        """Its deadlines are unknown."""
+        """Return the group unchanged, because its deadlines are unknown."""
         return self
 
     def to_json(self) -> dict[str, Any]:
-        """It must never be stored."""
+        """Raise `error`: this stand-in must never replace the stored group."""
         raise self.error
 
     @property
     def error(self) -> KafkaError:
-        """The error for who wants to read, change or delete it."""
+        """The error for a request that reads, changes or deletes this group."""
         return known_later(f"The group has {self.unknown}")
 
 
 def of_type(name: str) -> LaterGroup:
-    """A group whose type this version does not know."""
+    """Return a stand-in for a group whose type this version does not know."""
     return LaterGroup(name, f"the type {name}", other_type=True)
 
 
 def step(group: LaterGroup, event: Any) -> Step:
     """Reject an event with the error that leads to the right reaction of the client.
 
-    If only a state is unknown, the client is right here, and tries again until this worker is updated.
+    If only a state is unknown, the client has reached the correct group, and tries again until this worker is updated.
     """
     if isinstance(event, Refresh):
         return Step(group)

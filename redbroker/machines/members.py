@@ -32,32 +32,56 @@ class AnyMember(Protocol):
 M = TypeVar("M", bound=AnyMember)
 
 
-def static_member(members: Mapping[str, M], instance_id: str | None) -> M | None:
-    """The member with this group.instance.id."""
+def find_static_member(members: Mapping[str, M], instance_id: str | None) -> M | None:
+    """Return the member with this group.instance.id, or None if there is none or `instance_id` is None."""
     if instance_id is None:
         return None
-    return next((each for each in members.values() if each.instance_id == instance_id), None)
+    for member in members.values():
+        if member.instance_id == instance_id:
+            return member
+    return None
 
 
 def find_member(members: Mapping[str, M], member_id: str, instance_id: str | None) -> M:
-    """The member by its group.instance.id, if there is one, or else by its id."""
+    """Return the member with this group.instance.id or, if `instance_id` is None, with this member id.
+
+    Raises UNKNOWN_MEMBER_ID if there is none, and FENCED_INSTANCE_ID if the static member has another member id now.
+    """
     if instance_id is None:
         if member := members.get(member_id):
             return member
         raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{member_id!r} is not a member of the group.")
-    static = static_member(members, instance_id)
-    if static is None:
+    static_member = find_static_member(members, instance_id)
+    if static_member is None:
         raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{instance_id!r} is not a static member of the group.")
-    if static.id != member_id:
-        raise KafkaError(ErrorCode.FENCED_INSTANCE_ID, f"{instance_id!r} belongs to member {static.id} now.")
-    return static
+    if static_member.id != member_id:
+        raise KafkaError(ErrorCode.FENCED_INSTANCE_ID, f"{instance_id!r} belongs to member {static_member.id} now.")
+    return static_member
+
+
+def has_deadline_before(members: Mapping[str, M], time_ms: int) -> bool:
+    """Return whether any member has a deadline before this time."""
+    for member in members.values():
+        for deadline_ms in member.deadlines:
+            if deadline_ms < time_ms:
+                return True
+    return False
 
 
 def check_deadlines(members: Mapping[str, M], now_ms: int) -> tuple[set[str], dict[str, M]]:
-    """Return the ids of members that missed a deadline, and members with a new one, because no worker checked it."""
-    late = {each.id: now_ms - min(each.deadlines) for each in members.values() if each.deadlines}
-    unchecked = [members[member_id] for member_id, late_ms in late.items() if late_ms > OVERDUE_MS]
-    return (
-        {member_id for member_id, late_ms in late.items() if 0 <= late_ms <= OVERDUE_MS},
-        {each.id: each.not_before(now_ms + each.rebalance_timeout_ms) for each in unchecked},
-    )
+    """Return the ids of the members that have missed a deadline, and the members whose deadline begins again.
+
+    A deadline begins again if it is overdue by more than `OVERDUE_MS`: no worker was there to check it, so the member
+    could not meet it either. These members are returned by id, with a whole rebalance timeout from now on.
+    """
+    missed_ids: set[str] = set()
+    postponed_members: dict[str, M] = {}
+    for member in members.values():
+        if not member.deadlines:
+            continue
+        overdue_ms = now_ms - min(member.deadlines)
+        if overdue_ms > OVERDUE_MS:
+            postponed_members[member.id] = member.not_before(now_ms + member.rebalance_timeout_ms)
+        elif overdue_ms >= 0:
+            missed_ids.add(member.id)
+    return missed_ids, postponed_members

@@ -24,87 +24,112 @@ from redbroker.machines.classic_group import Member as ClassicMember
 from redbroker.machines.classic_members import update_rejoin_deadline
 from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.machines.group import CONSUMER_PROTOCOL, GroupContext, Step
-from redbroker.machines.reconciliation import ClassicClient, Member
-from redbroker.machines.subscriptions import resolve, with_ids
+from redbroker.machines.reconciliation import JOIN, ClassicClient, Member
+from redbroker.machines.subscriptions import convert_to_topic_ids, resolve
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
 def step(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Apply an event to a consumer group, or a heartbeat of the consumer protocol to a classic group."""
+    """Apply an event to a consumer group, or a heartbeat of the consumer protocol to a classic group.
+
+    The group in the result may have the other protocol.
+    """
     if isinstance(group, ClassicGroup):
         return upgrade(group, event, now_ms, settings, context)
-    if type(event) not in classic_members.HANDLERS:
-        return finish(consumer_group.step(group, event, now_ms, settings, context), group, now_ms, settings)
-    if not group.members:
+    is_classic_event = type(event) in classic_members.HANDLERS
+    if not is_classic_event:
+        result = consumer_group.step(group, event, now_ms, settings, context)
+    elif group.members:
+        result = classic_members.step(group, event, now_ms, settings, context)
+    else:  # an empty group takes the protocol of its first member
         return classic_group.step(to_classic(group, now_ms), event, now_ms, settings)
-    return finish(classic_members.step(group, event, now_ms, settings, context), group, now_ms, settings)
+    return finish_step(result, group, now_ms, settings)
 
 
 # --- from one protocol to the other ------------------------------------------------------------------------------
 
 
 def upgrade(group: ClassicGroup, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """A member of the consumer protocol joins a classic group: change the group, or return an error."""
-    if event.member_epoch != 0:
+    """Convert a classic group, and let a member of the consumer protocol join it. After an error it stays classic."""
+    if event.member_epoch != JOIN:
         return Step(
             group, KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{event.member_id!r} is not a member of the group.")
         )
     try:
-        consumer = to_consumer(group, settings, context)
+        converted = to_consumer(group, settings, context)
     except KafkaError as error:
         return Step(group, error)
-    result = consumer_group.step(consumer, event, now_ms, settings, context)
+    result = consumer_group.step(converted, event, now_ms, settings, context)
     if isinstance(result.response, KafkaError):
         return Step(group, result.response)
-    return replace(finish(result, None, now_ms, settings), wake=True)
+    result = finish_step(result, before=None, now_ms=now_ms, settings=settings)
+    return replace(result, wake=True)
 
 
 def to_consumer(group: ClassicGroup, settings: Settings, context: GroupContext) -> ConsumerGroup:
-    """Convert a classic group. Its members keep their partitions, and the generation becomes their epoch."""
+    """Convert a classic group. Its members keep their partitions, and the generation becomes their epoch.
+
+    Raises GROUP_ID_NOT_FOUND if the settings forbid it, or if the members are not consumers with readable metadata.
+    """
     if not group.members:
         return ConsumerGroup(epoch=group.generation)
-    rejected = KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, "The group uses the classic protocol and cannot change.")
-    allowed = settings.group_consumer_migration_policy in ("bidirectional", "upgrade")
-    if group.protocol_type != CONSUMER_PROTOCOL or not allowed:
-        raise rejected
-    members: dict[str, Member] = {}
-    taken: Partitions = NONE
+    rejection = KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, "The group uses the classic protocol and cannot change.")
+    may_upgrade = settings.group_consumer_migration_policy in ("bidirectional", "upgrade")
+    if group.protocol_type != CONSUMER_PROTOCOL or not may_upgrade:
+        raise rejection
     try:
-        for each in group.members.values():
-            read = context.read_subscription(each.metadata(group.protocol) or each.protocols[0][1])
-            assigned = with_ids(context.read_assignment(each.assignment), context.catalogue) - taken
-            taken |= assigned
-            members[each.id] = Member(
-                each.id,
-                each.instance_id,
-                read.rack,
-                each.client_id,
-                each.client_host,
-                each.rebalance_timeout_ms,
-                topics=tuple(sorted(set(read.topics))),
-                epoch=group.generation,
-                previous_epoch=group.generation,
-                assigned=assigned,
-                since=group.generation,
-                classic=ClassicClient(each.session_timeout_ms, each.protocols),
-            )
+        members = convert_classic_members(group, context)
     except ValueError:
-        raise rejected from None
-    topics, _ = resolve({name for each in members.values() for name in each.topics}, (), context.catalogue)
-    target = {each.id: each.assigned for each in members.values() if each.assigned}
+        raise rejection from None
+    topic_names: set[str] = set()
+    for member in members.values():
+        topic_names.update(member.topics)
+    topics, _ = resolve(topic_names, search_keys=(), catalogue=context.catalogue)
     return ConsumerGroup(
-        group.generation,
-        members,
-        target,
-        topics,
+        epoch=group.generation,
+        members=members,
+        target={member.id: member.assigned for member in members.values() if member.assigned},
+        topics=topics,
         session_timeout_ms=settings.group_consumer_session_timeout_ms,
         target_epoch=group.generation,
     )
 
 
-def finish(result: Step, before: ConsumerGroup | None, now_ms: int, settings: Settings) -> Step:
+def convert_classic_members(group: ClassicGroup, context: GroupContext) -> dict[str, Member]:
+    """Return the members of a classic group as members of a consumer group. Raises ValueError for unreadable bytes.
+
+    If several members were assigned the same partition, the first one keeps it.
+    """
+    members: dict[str, Member] = {}
+    taken: Partitions = NONE
+    for member in group.members.values():
+        metadata = member.metadata(group.protocol)
+        if not metadata:
+            _, metadata = member.protocols[0]
+        subscription = context.read_subscription(metadata)
+        named_partitions = context.read_assignment(member.assignment)
+        assigned = convert_to_topic_ids(named_partitions, context.catalogue) - taken
+        taken |= assigned
+        members[member.id] = Member(
+            id=member.id,
+            instance_id=member.instance_id,
+            rack_id=subscription.rack,
+            client_id=member.client_id,
+            client_host=member.client_host,
+            rebalance_timeout_ms=member.rebalance_timeout_ms,
+            topics=tuple(sorted(set(subscription.topics))),
+            epoch=group.generation,
+            previous_epoch=group.generation,
+            assigned=assigned,
+            since=group.generation,
+            classic=ClassicClient(member.session_timeout_ms, member.protocols),
+        )
+    return members
+
+
+def finish_step(result: Step, before: ConsumerGroup | None, now_ms: int, settings: Settings) -> Step:
     """Complete a step: wake members that it concerns, and set the deadlines of classic members.
 
     If only classic members are left, the group becomes a classic group.
@@ -112,25 +137,28 @@ def finish(result: Step, before: ConsumerGroup | None, now_ms: int, settings: Se
     group = result.group
     if concerns_others(before, group):
         result = replace(result, wake=True)
-    if group is None or group is before or not any(each.classic for each in group.members.values()):
+    if group is None or group is before or not any(member.classic for member in group.members.values()):
         return result
-    back = settings.group_consumer_migration_policy in ("bidirectional", "downgrade")
-    if back and all(each.classic for each in group.members.values()):
+    may_downgrade = settings.group_consumer_migration_policy in ("bidirectional", "downgrade")
+    if may_downgrade and all(member.classic for member in group.members.values()):
         return replace(result, group=to_classic(group, now_ms), wake=True)
-    members = {each.id: update_rejoin_deadline(group, each, now_ms) for each in group.members.values()}
+    members = {member.id: update_rejoin_deadline(group, member, now_ms) for member in group.members.values()}
     return result if members == group.members else replace(result, group=replace(group, members=members))
 
 
 def concerns_others(before: ConsumerGroup | None, after: ConsumerGroup | None) -> bool:
-    """Whether a change concerns other members: there is a new target, or a partition is free."""
+    """Return whether other members should learn of a change: there is a new target, or a partition has become free."""
     if before is None or after is None or before is after:
         return False
-    return before.target_epoch != after.target_epoch or not held(before) <= held(after)
+    if before.target_epoch != after.target_epoch:
+        return True
+    freed = collect_held_partitions(before) - collect_held_partitions(after)
+    return bool(freed)
 
 
-def held(group: ConsumerGroup) -> Partitions:
-    """The partitions that members may be reading."""
-    return NONE.union(*(each.held for each in group.members.values()))
+def collect_held_partitions(group: ConsumerGroup) -> Partitions:
+    """Return the partitions that members may be reading: those that they have or are still revoking."""
+    return NONE.union(*(member.held for member in group.members.values()))
 
 
 def to_classic(group: ConsumerGroup, now_ms: int) -> ClassicGroup:
@@ -138,30 +166,29 @@ def to_classic(group: ConsumerGroup, now_ms: int) -> ClassicGroup:
 
     They know its generation, so their heartbeats receive REBALANCE_IN_PROGRESS and not ILLEGAL_GENERATION.
     """
-    members = {
-        each.id: ClassicMember(
-            each.id,
-            each.instance_id,
-            each.client_id,
-            each.client_host,
-            each.classic.session_timeout_ms,
-            each.rebalance_timeout_ms,
-            each.classic.protocols,
-        )
-        for each in group.members.values()
-        if each.classic
-    }
+    members = {}
+    for member in group.members.values():
+        if member.classic:
+            members[member.id] = ClassicMember(
+                id=member.id,
+                instance_id=member.instance_id,
+                client_id=member.client_id,
+                client_host=member.client_host,
+                session_timeout_ms=member.classic.session_timeout_ms,
+                rebalance_timeout_ms=member.rebalance_timeout_ms,
+                protocols=member.classic.protocols,
+            )
     if not members:
-        return ClassicGroup(EMPTY, group.epoch, CONSUMER_PROTOCOL, since_ms=now_ms)
-    longest_ms = max(each.rebalance_timeout_ms for each in members.values())
+        return ClassicGroup(state=EMPTY, generation=group.epoch, protocol_type=CONSUMER_PROTOCOL, since_ms=now_ms)
+    longest_timeout_ms = max(member.rebalance_timeout_ms for member in members.values())
     generation = max(group.members[member_id].epoch for member_id in members)
     return ClassicGroup(
-        PREPARING,
-        generation,
-        CONSUMER_PROTOCOL,
-        None,
-        next(iter(members)),
-        members,
-        deadline_ms=now_ms + longest_ms,
+        state=PREPARING,
+        generation=generation,
+        protocol_type=CONSUMER_PROTOCOL,
+        protocol=None,
+        leader=next(iter(members)),
+        members=members,
+        deadline_ms=now_ms + longest_timeout_ms,
         since_ms=now_ms,
     )

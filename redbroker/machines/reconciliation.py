@@ -19,15 +19,19 @@ from typing import Any
 from redbroker.base.later_fields import later_fields
 from redbroker.machines.assignors import NONE, Partition, Partitions
 from redbroker.machines.group import LaterValue
-from redbroker.machines.subscriptions import OWNER_END
+from redbroker.machines.subscriptions import PRINCIPAL_END
 
 STABLE = "stable"
 UNREVOKED = "unrevoked_partitions"
 UNRELEASED = "unreleased_partitions"
 
+JOIN = 0
+"""The member epoch in the heartbeat with which a member joins."""
 LEAVE = -1
 LEAVE_STATIC = -2
 """Member epochs of KIP-848 in the last heartbeat: of any member, and of a static member that leaves temporarily."""
+UNCHANGED_TIMEOUT = -1
+"""The rebalance timeout in a heartbeat that does not change it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +61,7 @@ class Member:
     client_id: str = ""
     client_host: str = ""
     rebalance_timeout_ms: int = -1
-    session_timeout_ms: int = 0  # the group's
+    session_timeout_ms: int = 0  # 0: that of the group
     assignor: str | None = None
     topics: tuple[str, ...] = ()
     pattern: str = ""
@@ -75,14 +79,21 @@ class Member:
 
     @property
     def nbytes(self) -> int:
-        """The size of its subscription."""
-        protocols = self.classic.protocols if self.classic else ()
-        return len(self.pattern) + sum(map(len, self.topics)) + sum(len(name) + len(data) for name, data in protocols)
+        """The size of its subscription: the pattern, the topic names, and the protocols of a classic member."""
+        size = len(self.pattern) + sum(map(len, self.topics))
+        if self.classic:
+            size += sum(len(name) + len(metadata) for name, metadata in self.classic.protocols)
+        return size
 
     @property
-    def search(self) -> str:
-        """The key of its pattern in the group's `matches`. Members with other permissions get other topics."""
-        return f"{self.principal}{OWNER_END}{self.pattern}" if self.principal and self.pattern else self.pattern
+    def search_key(self) -> str:
+        """The key of its pattern in the group's `matches`, or "" if it has no pattern.
+
+        With ACLs, the key begins with the principal, because members with other permissions get other topics.
+        """
+        if self.principal and self.pattern:
+            return f"{self.principal}{PRINCIPAL_END}{self.pattern}"
+        return self.pattern
 
     @property
     def held(self) -> Partitions:
@@ -95,178 +106,219 @@ class Member:
         return {**dict.fromkeys(self.held, self.since), **self.later}
 
     @property
-    def away(self) -> bool:
+    def is_away(self) -> bool:
         """Whether it is a static member that has left temporarily."""
         return self.epoch == LEAVE_STATIC
 
     @property
     def deadlines(self) -> list[int]:
-        """Its deadlines to revoke partitions, to join again and to send SyncGroup, if it has to."""
-        times = [self.revoke_by_ms]
-        if self.classic:
-            times = [self.classic.rejoin_by_ms, self.classic.sync_by_ms]
-        return [due for due in times if due is not None]
+        """The deadlines that it must meet: to revoke partitions or, for a classic member, to join again and to sync."""
+        deadlines_ms = [self.classic.rejoin_by_ms, self.classic.sync_by_ms] if self.classic else [self.revoke_by_ms]
+        return [deadline_ms for deadline_ms in deadlines_ms if deadline_ms is not None]
 
     def not_before(self, due_ms: int) -> Member:
-        """The member, with deadlines at or after `due_ms`."""
+        """Return the member with earlier deadlines postponed to `due_ms`."""
 
-        def later(time_ms: int | None) -> int | None:
-            return None if time_ms is None else max(time_ms, due_ms)
+        def postpone(deadline_ms: int | None) -> int | None:
+            return None if deadline_ms is None else max(deadline_ms, due_ms)
 
         if self.classic is None:
-            return replace(self, revoke_by_ms=later(self.revoke_by_ms))
-        classic = self.classic
-        return replace(
-            self,
-            classic=replace(classic, rejoin_by_ms=later(classic.rejoin_by_ms), sync_by_ms=later(classic.sync_by_ms)),
+            return replace(self, revoke_by_ms=postpone(self.revoke_by_ms))
+        classic = replace(
+            self.classic, rejoin_by_ms=postpone(self.classic.rejoin_by_ms), sync_by_ms=postpone(self.classic.sync_by_ms)
         )
+        return replace(self, classic=classic)
 
     def reconciled(self, epoch: int) -> bool:
-        """Whether the member has its whole target of this epoch."""
+        """Return whether the member has its whole target of this epoch."""
         return self.state == STABLE and self.epoch == epoch
 
 
 def advance(
-    member: Member, target: Partitions, epoch: int, taken: Partitions, owned: Partitions | None, now_ms: int
+    member: Member,
+    target: Partitions,
+    *,
+    target_epoch: int,
+    held_by_others: Partitions,
+    owned: Partitions | None,
+    now_ms: int,
 ) -> Member:
-    """The member after a heartbeat; the same object if nothing changes.
+    """Move a member one step towards its target, and return it; the same object if nothing changes.
 
-    `target` belongs to the group's `epoch`. `taken` are the partitions of other members. `owned` are those that the
-    member reports to have, or None.
+    The member first revokes what is not in its target, and does not reach `target_epoch` before it has confirmed that.
+    Then it gets the partitions that no other member holds, and waits for the rest.
+
+    `owned` are the partitions that the member reports to have, or None if its heartbeat has no report.
     """
-    if member.reconciled(epoch):
+    if member.reconciled(target_epoch):
         return member
+    if member.state == UNREVOKED and may_still_own(member.revoking, owned):
+        return member
+    to_revoke = member.assigned - target
+    if may_still_own(to_revoke, owned):
+        return begin_revocation(member, to_revoke, now_ms)
+    return assign_free_partitions(member, target, target_epoch, held_by_others)
+
+
+def begin_revocation(member: Member, to_revoke: Partitions, now_ms: int) -> Member:
+    """Return the member, which must now revoke these partitions within its rebalance timeout.
+
+    It keeps its epoch, unless it has just confirmed an earlier revocation: then the epoch increases by one.
+    """
     if member.state == UNREVOKED:
-        if still_owned(member.revoking, owned):
-            return member
-        return next_assignment(member, member.epoch + 1, target, epoch, taken, owned, now_ms)
-    return next_assignment(member, member.epoch, target, epoch, taken, owned, now_ms)
-
-
-def next_assignment(
-    member: Member, at: int, target: Partitions, epoch: int, taken: Partitions, owned: Partitions | None, now_ms: int
-) -> Member:
-    """The next assignment of a member at epoch `at`. It revokes first, then gets free partitions, then waits."""
-    keep = member.assigned & target
-    revoke = member.assigned - target
-    if revoke and still_owned(revoke, owned):
-        return replace(
-            member,
-            state=UNREVOKED,
-            epoch=at,
-            previous_epoch=member.previous_epoch if at == member.epoch else member.epoch,
-            assigned=keep,
-            revoking=revoke,
-            revoke_by_ms=now_ms + member.rebalance_timeout_ms,
-        )
-    assigned = target - (taken - keep)
-    later = {each: since for each, since in member.later.items() if each in keep}
-    if epoch != member.since:
-        later |= dict.fromkeys(assigned - keep, epoch)
-    moved = replace(
-        member,
-        state=UNRELEASED if (target - keep) & taken else STABLE,
-        epoch=epoch,
-        previous_epoch=member.previous_epoch if epoch == member.epoch else member.epoch,
-        assigned=assigned,
-        revoking=NONE,
-        since=member.since if keep else epoch,
-        later=later if keep else {},
-        revoke_by_ms=None,
-    )
-    return member if moved == member else moved
-
-
-def unsubscribe(member: Member, topics: frozenset[str], now_ms: int) -> Member:
-    """If a member is revoking partitions, it also revokes those of topics that it no longer subscribes to."""
-    gone = frozenset(each for each in member.assigned if each[0] not in topics)
-    if member.state != UNREVOKED or not gone:
-        return member
+        member = replace(member, epoch=member.epoch + 1, previous_epoch=member.epoch)
     return replace(
         member,
-        assigned=member.assigned - gone,
-        revoking=member.revoking | gone,
+        state=UNREVOKED,
+        assigned=member.assigned - to_revoke,
+        revoking=to_revoke,
         revoke_by_ms=now_ms + member.rebalance_timeout_ms,
     )
 
 
-def still_owned(revoked: Partitions, owned: Partitions | None) -> bool:
-    """Whether the member may still read revoked partitions. Without a report, it may read all of them."""
+def assign_free_partitions(member: Member, target: Partitions, target_epoch: int, held_by_others: Partitions) -> Member:
+    """Return the member at `target_epoch`, with all partitions of its target that it has or that are free.
+
+    It is stable unless other members still hold some of its target. It is the same object if nothing changes.
+    """
+    kept = member.assigned & target
+    unreleased = (target - kept) & held_by_others
+    assigned = target - unreleased
+    if kept:
+        since = member.since
+        later = {partition: epoch for partition, epoch in member.later.items() if partition in kept}
+        if target_epoch != since:
+            later |= dict.fromkeys(assigned - kept, target_epoch)
+    else:
+        since = target_epoch
+        later = {}
+    updated = replace(
+        member,
+        state=UNRELEASED if unreleased else STABLE,
+        epoch=target_epoch,
+        previous_epoch=member.previous_epoch if target_epoch == member.epoch else member.epoch,
+        assigned=assigned,
+        revoking=NONE,
+        since=since,
+        later=later,
+        revoke_by_ms=None,
+    )
+    return member if updated == member else updated
+
+
+def revoke_unsubscribed(member: Member, subscribed_ids: frozenset[str], now_ms: int) -> Member:
+    """Return a member that is revoking partitions with those of unsubscribed topics added, and with a new deadline.
+
+    Any other member is returned unchanged.
+    """
+    unsubscribed = frozenset((topic_id, index) for topic_id, index in member.assigned if topic_id not in subscribed_ids)
+    if member.state != UNREVOKED or not unsubscribed:
+        return member
+    return replace(
+        member,
+        assigned=member.assigned - unsubscribed,
+        revoking=member.revoking | unsubscribed,
+        revoke_by_ms=now_ms + member.rebalance_timeout_ms,
+    )
+
+
+def may_still_own(revoked: Partitions, owned: Partitions | None) -> bool:
+    """Return whether a member that reports `owned` may still read any of `revoked`. Without a report, it may."""
     return bool(revoked) if owned is None else bool(revoked & owned)
 
 
 def partitions_to_json(partitions: Partitions) -> dict[str, list[int]]:
-    """`{topic id: [partition, …]}`, in order."""
+    """Return partitions as `{topic id: [partition, …]}`, sorted."""
     by_topic: dict[str, list[int]] = {}
-    for topic, number in sorted(partitions):
-        by_topic.setdefault(topic, []).append(number)
+    for topic, partition in sorted(partitions):
+        by_topic.setdefault(topic, []).append(partition)
     return by_topic
 
 
 def partitions_from_json(value: dict[str, list[int]]) -> Partitions:
-    """Read `partitions_to_json`."""
-    return frozenset((topic, number) for topic, numbers in value.items() for number in numbers)
+    """Return the set of (topic id, partition) in `{topic id: [partition, …]}`."""
+    partitions: list[Partition] = []
+    for topic_id, indexes in value.items():
+        partitions.extend((topic_id, index) for index in indexes)
+    return frozenset(partitions)
 
 
 def member_to_json(member: Member) -> dict[str, Any]:
-    """The fields that differ from their defaults; bytes as Latin-1 text."""
-    value: dict[str, Any] = {}
+    """Return the value to store for a member: the fields that differ from their defaults, without its id."""
+    stored: dict[str, Any] = {}
     for name, default in DEFAULTS.items():
-        given = getattr(member, name)
-        if given == default:
+        value = getattr(member, name)
+        if value == default:
             continue
-        if isinstance(given, frozenset):
-            given = partitions_to_json(given)
+        if isinstance(value, frozenset):
+            stored[name] = partitions_to_json(value)
         elif name == "later":
-            given = [[epoch, partitions_to_json(partitions)] for epoch, partitions in by_epoch(given).items()]
-        elif isinstance(given, ClassicClient):
-            given = {
-                "session_timeout_ms": given.session_timeout_ms,
-                "protocols": [[name, data.decode("latin-1")] for name, data in given.protocols],
-                "rejoin_by_ms": given.rejoin_by_ms,
-                "sync_by_ms": given.sync_by_ms,
-                **given.extra,
-            }
-        value[name] = given
-    value.update(member.extra)
-    return value
+            stored[name] = epochs_to_json(value)
+        elif isinstance(value, ClassicClient):
+            stored[name] = classic_client_to_json(value)
+        else:
+            stored[name] = value
+    stored.update(member.extra)
+    return stored
 
 
-def by_epoch(epochs: Mapping[Partition, int]) -> dict[int, Partitions]:
-    """The partitions of each epoch."""
+def epochs_to_json(epochs: Mapping[Partition, int]) -> list[list[Any]]:
+    """Return the epoch of each partition as `[[epoch, {topic id: [partition, …]}], …]`, sorted by epoch."""
+    stored = []
+    for epoch in sorted(set(epochs.values())):
+        partitions = frozenset(partition for partition in epochs if epochs[partition] == epoch)
+        stored.append([epoch, partitions_to_json(partitions)])
+    return stored
+
+
+def epochs_from_json(stored: list[list[Any]]) -> dict[Partition, int]:
+    """Return the epoch of each partition from the value that `epochs_to_json` has returned."""
+    epochs: dict[Partition, int] = {}
+    for epoch, partitions, *_ in stored:
+        epochs.update(dict.fromkeys(partitions_from_json(partitions), epoch))
+    return epochs
+
+
+def classic_client_to_json(classic: ClassicClient) -> dict[str, Any]:
+    """Return the value to store for the classic part of a member. Bytes become Latin-1 strings."""
     return {
-        epoch: frozenset(each for each, its in epochs.items() if its == epoch) for epoch in sorted({*epochs.values()})
+        "session_timeout_ms": classic.session_timeout_ms,
+        "protocols": [[name, metadata.decode("latin-1")] for name, metadata in classic.protocols],
+        "rejoin_by_ms": classic.rejoin_by_ms,
+        "sync_by_ms": classic.sync_by_ms,
+        **classic.extra,
     }
 
 
+def classic_client_from_json(stored: Mapping[str, Any]) -> ClassicClient:
+    """Build the classic part of a member from the value that `classic_client_to_json` has returned."""
+    return ClassicClient(
+        session_timeout_ms=stored["session_timeout_ms"],
+        protocols=tuple((name, metadata.encode("latin-1")) for name, metadata, *_ in stored["protocols"]),
+        rejoin_by_ms=stored.get("rejoin_by_ms"),
+        sync_by_ms=stored.get("sync_by_ms"),
+        extra=later_fields(stored, CLASSIC_FIELDS),
+    )
+
+
 def member_from_json(member_id: str, value: dict[str, Any]) -> Member:
-    """Read `member_to_json`; older versions wrote no `since`. Raises LaterValue for an unknown state."""
+    """Build a member from the value that `member_to_json` has returned. Raises LaterValue for an unknown state."""
     if value.get("state", STABLE) not in STATES:
         raise LaterValue(f"the member state {value['state']}")
     extra = later_fields(value, DEFAULTS.keys())
-    known = {"since": value.get("epoch", 0), **value}
+    fields = {"since": value.get("epoch", 0), **value}  # older versions wrote no `since`
     for name in extra:
-        del known[name]
-    if "later" in known:
-        known["later"] = {
-            each: epoch for epoch, partitions, *_ in known["later"] for each in partitions_from_json(partitions)
-        }
+        del fields[name]
+    if "later" in fields:
+        fields["later"] = epochs_from_json(fields["later"])
     for name in ("assigned", "revoking"):
-        if name in known:
-            known[name] = partitions_from_json(known[name])
-    if "topics" in known:
-        known["topics"] = tuple(known["topics"])
-    if known.get("classic"):
-        classic = known["classic"]
-        protocols = tuple((name, data.encode("latin-1")) for name, data, *_ in classic["protocols"])
-        known["classic"] = ClassicClient(
-            classic["session_timeout_ms"],
-            protocols,
-            classic.get("rejoin_by_ms"),
-            classic.get("sync_by_ms"),
-            later_fields(classic, CLASSIC_FIELDS),
-        )
-    return Member(member_id, **known, extra=extra)
+        if name in fields:
+            fields[name] = partitions_from_json(fields[name])
+    if "topics" in fields:
+        fields["topics"] = tuple(fields["topics"])
+    if fields.get("classic"):
+        fields["classic"] = classic_client_from_json(fields["classic"])
+    return Member(member_id, **fields, extra=extra)
 
 
 STATES = (STABLE, UNREVOKED, UNRELEASED)

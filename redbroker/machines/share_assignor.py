@@ -9,59 +9,89 @@ If all members subscribe to the same topics, these are assigned together. Otherw
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
-from redbroker.machines.assignors import NONE, Partition, Partitions, Subscriber, readers_by_topic
+from redbroker.machines.assignors import (
+    NONE,
+    Partition,
+    Partitions,
+    Subscriber,
+    divide_evenly,
+    group_subscribers_by_topic,
+    have_equal_subscriptions,
+    list_partitions,
+)
 
 
 def simple(
     subscribers: Mapping[str, Subscriber], partitions: Mapping[str, int], current: Mapping[str, Partitions]
 ) -> dict[str, Partitions]:
-    """An `Assignor` whose partitions can have several readers."""
-    readers = readers_by_topic(subscribers)
-    equal = len({each.topics for each in subscribers.values()}) == 1
+    """Return the partitions of each member of a share group. A partition can have several readers.
+
+    `partitions` is the number of partitions of each topic id, and `current` is the last target. If all members have the
+    same subscription, all topics are assigned together. Otherwise each topic is assigned by itself.
+    """
+    members_by_topic = group_subscribers_by_topic(subscribers)
+    all_topics = sorted(members_by_topic)
+    assigns_together = have_equal_subscriptions(subscribers)
+    topic_batches = [all_topics] if assigns_together else [[topic] for topic in all_topics]
     target: dict[str, set[Partition]] = {member: set() for member in subscribers}
-    for topics in [sorted(readers)] if equal else [[topic] for topic in sorted(readers)]:
-        wanted = [(topic, number) for topic in topics for number in range(partitions[topic])]
-        if wanted:
-            members = sorted(readers[topics[0]], key=lambda member: len(target[member]))
-            for member, given in spread(members, wanted, current).items():
-                target[member] |= given
-    return {member: frozenset(given) for member, given in target.items()}
+    for topics in topic_batches:
+        batch_partitions = list_partitions(topics, partitions)
+        if not batch_partitions:
+            continue
+        least_loaded_first = sorted(members_by_topic[topics[0]], key=lambda member: len(target[member]))
+        for member, assigned in spread(least_loaded_first, batch_partitions, current).items():
+            target[member] |= assigned
+    return {member: frozenset(assigned) for member, assigned in target.items()}
 
 
 def spread(
     members: Sequence[str], partitions: Sequence[Partition], current: Mapping[str, Partitions]
 ) -> dict[str, set[Partition]]:
-    """Assign partitions to members that all subscribe to them. The first members may get one more than the others."""
-    copies = -(-len(members) // len(partitions))
-    share, more = divmod(copies * len(partitions), len(members))
-    had = {member: current.get(member, NONE).intersection(partitions) for member in members}
-    most_first = sorted(members, key=lambda member: -len(had[member]))
-    places = {member: share + (place < more) for place, member in enumerate(most_first)}
-    readers: dict[Partition, set[str]] = {each: set() for each in partitions}
-    given: dict[str, set[Partition]] = {member: set() for member in members}
+    """Return the partitions of each member, for members that all subscribe to all these partitions.
+
+    Each partition gets the same number of readers: the lowest with which each member gets a partition. Members keep
+    what they have in `current` if they can. Those that had the most may get one more than the others; in a tie, the
+    first in `members`.
+    """
+    readers_per_partition = math.ceil(len(members) / len(partitions))
+    previous = {member: current.get(member, NONE).intersection(partitions) for member in members}
+    most_first = sorted(members, key=lambda member: -len(previous[member]))
+    # How many more partitions each member gets. A member that has all of them is removed.
+    open_slots = divide_evenly(readers_per_partition * len(partitions), most_first)
+    readers: dict[Partition, set[str]] = {partition: set() for partition in partitions}
+    assigned: dict[str, set[Partition]] = {member: set() for member in members}
 
     def assign(member: str, partition: Partition) -> None:
-        given[member].add(partition)
+        assigned[member].add(partition)
         readers[partition].add(member)
-        if left := places.pop(member) - 1:
-            places[member] = left  # as the last one, so that each topic is spread
+        slots_left = open_slots.pop(member) - 1
+        if slots_left:
+            open_slots[member] = slots_left  # as the last one, so that each topic is spread
+
+    def find_reader(partition: Partition) -> str:
+        """Return a member with an open slot that does not read the partition yet. Free a slot if there is none."""
+        for member in open_slots:
+            if member not in readers[partition]:
+                return member
+        # All members with open slots read it already. One of them takes over a partition from a member that does not.
+        receiver = next(iter(open_slots))
+        donor = next(member for member in members if member not in readers[partition])
+        moved_partition = min(assigned[donor] - assigned[receiver])
+        assigned[donor].remove(moved_partition)
+        readers[moved_partition].remove(donor)
+        open_slots[donor] = 1
+        assign(receiver, moved_partition)
+        return donor
 
     for member in reversed(most_first):  # a member with few partitions has the least choice
-        for each in sorted(had[member], key=lambda each: (len(readers[each]), each)):
-            if member in places and len(readers[each]) < copies:
-                assign(member, each)
-    for each in partitions:
-        while len(readers[each]) < copies:
-            taker = next((member for member in places if member not in readers[each]), None)
-            if taker is None:  # all members with free places read it already: one of them takes another partition
-                receiver = next(iter(places))
-                taker = next(member for member in members if member not in readers[each])
-                other = min(given[taker] - given[receiver])
-                given[taker].remove(other)
-                readers[other].remove(taker)
-                places[taker] = 1
-                assign(receiver, other)
-            assign(taker, each)
-    return given
+        fewest_readers_first = sorted(previous[member], key=lambda partition: (len(readers[partition]), partition))
+        for partition in fewest_readers_first:
+            if member in open_slots and len(readers[partition]) < readers_per_partition:
+                assign(member, partition)
+    for partition in partitions:
+        while len(readers[partition]) < readers_per_partition:
+            assign(find_reader(partition), partition)
+    return assigned

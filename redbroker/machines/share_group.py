@@ -24,9 +24,9 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import (
     AssignedGroup,
     HeartbeatResponse,
-    from_values,
-    is_due,
-    new_target,
+    compute_target,
+    is_assignment_due,
+    read_common_fields,
     remove_members,
     update_intervals,
     update_topics,
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 JOIN = 0
+"""The member epoch in the heartbeat with which a member joins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +61,7 @@ class ShareHeartbeat:
 
     @property
     def plain(self) -> bool:
-        """Whether it only renews the session."""
+        """Whether it changes nothing, and so only renews the session."""
         return self.rack_id is None and self.topics is None
 
     @property
@@ -85,7 +86,7 @@ Event = ShareHeartbeat | ChangeOffsets | Refresh | Expire | Tick
 
 @dataclass(frozen=True, slots=True)
 class ShareGroup(AssignedGroup):
-    """A share group. `read_topics` are all that its members have read: their partitions have its progress."""
+    """A share group. `read_topics` are all topics that its members have read, in which it has stored progress."""
 
     read_topics: frozenset[str] = frozenset()
 
@@ -108,45 +109,52 @@ class ShareGroup(AssignedGroup):
         return "Stable" if self.members else "Empty"
 
     def to_json(self) -> dict[str, Any]:
-        """The stored value."""
-        return {"type": self.type, "read_topics": sorted(self.read_topics)} | self.values()
+        """Return the value to store."""
+        return {"type": self.type, "read_topics": sorted(self.read_topics)} | self.common_fields_to_json()
 
 
 def from_json(value: Mapping[str, Any]) -> ShareGroup:
-    """Read `to_json`, also of older and newer versions."""
-    return ShareGroup(read_topics=frozenset(value["read_topics"]), **from_values(value, FIELDS))
+    """Build a share group from its stored value, also one of an older or newer version."""
+    return ShareGroup(read_topics=frozenset(value["read_topics"]), **read_common_fields(value, FIELDS))
 
 
 FIELDS = ShareGroup().to_json().keys()
 
 
 def step(group: ShareGroup | None, event: Event, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Apply an event to a share group, or to None if there is none. It wakes other members if the target changes."""
+    """Apply an event to a share group, or to None if there is none. A `KafkaError` becomes the response.
+
+    Then compute a due target, which wakes the other members, and add newly subscribed topics to `read_topics`.
+    """
     try:
-        result = apply(group, event, now_ms, settings, context)
+        result = apply_event(group, event, now_ms, settings, context)
     except KafkaError as error:
         result = Step(group, error)
     if result.group is None:
         return result
-    after = assign(result.group, now_ms)
-    if not after.topics.keys() <= after.read_topics:
-        read_topics = (after.read_topics | after.topics.keys()) & context.catalogue.keys()  # without deleted ones
-        after = replace(after, read_topics=read_topics)
-    return replace(result, group=after, wake=group is not None and group.target_epoch != after.target_epoch)
+    new_group = update_target(result.group, now_ms)
+    if not new_group.topics.keys() <= new_group.read_topics:
+        read_topics = (
+            new_group.read_topics | new_group.topics.keys()
+        ) & context.catalogue.keys()  # without deleted ones
+        new_group = replace(new_group, read_topics=read_topics)
+    has_new_target = group is not None and group.target_epoch != new_group.target_epoch
+    return replace(result, group=new_group, wake=has_new_target)
 
 
-def apply(group: ShareGroup | None, event: Event, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Like `step`, but a due assignment may be missing."""
+def apply_event(group: ShareGroup | None, event: Event, now_ms: int, settings: Settings, context: GroupContext) -> Step:
+    """Apply an event, or raise `KafkaError`. The group in the result may still need a new target assignment."""
     match event:
         case ShareHeartbeat(member_epoch=epoch) if epoch != LEAVE:
             session_ms = settings.group_share_session_timeout_ms
             interval_ms = settings.group_share_assignment_interval_ms
-            current = update_intervals(group or ShareGroup(), session_ms, interval_ms)
-            member = find_member(current, event, settings.group_share_max_size)
-            return heartbeat(current, member, event, now_ms, context)
-        case ShareHeartbeat():
-            member = find_member(group or ShareGroup(), event, 0)
-            return Step(group and remove_members(group, (member.id,)), HeartbeatResponse(member.id, LEAVE))
+            configured_group = update_intervals(group or ShareGroup(), session_ms, interval_ms)
+            member = find_sender(configured_group, event, settings.group_share_max_size)
+            return apply_heartbeat(configured_group, member, event, now_ms, context)
+        case ShareHeartbeat():  # the member leaves
+            group = group or ShareGroup()
+            member = find_sender(group, event, size_max=0)
+            return Step(remove_members(group, (member.id,)), HeartbeatResponse(member.id, LEAVE))
         case ChangeOffsets():
             return Step(change_offsets(group, event))
         case Refresh() if group is not None:
@@ -157,18 +165,27 @@ def apply(group: ShareGroup | None, event: Event, now_ms: int, settings: Setting
 
 
 def change_offsets(group: ShareGroup | None, event: ChangeOffsets) -> ShareGroup | None:
-    """The group, which now has progress in other topics."""
-    if group is not None and group.members:
+    """Return the group with the moved topics added to `read_topics`, and the forgotten ones removed.
+
+    Moved topics create the group if there is none. Raises NON_EMPTY_GROUP or GROUP_ID_NOT_FOUND.
+    """
+    if group is None:
+        if not event.moved:
+            raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, "There is no share group with this name.")
+        group = ShareGroup()
+    if group.members:
         raise KafkaError(ErrorCode.NON_EMPTY_GROUP, "The group has members. Stop them first.")
-    if group is None and not event.moved:
-        raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, "There is no share group with this name.")
-    current = group or ShareGroup()
-    read_topics = (current.read_topics | event.moved) - event.forgotten
-    return current if group and read_topics == group.read_topics else replace(current, read_topics=read_topics)
+    read_topics = (group.read_topics | event.moved) - event.forgotten
+    if read_topics == group.read_topics:
+        return group
+    return replace(group, read_topics=read_topics)
 
 
-def find_member(group: ShareGroup, event: ShareHeartbeat, size_max: int) -> Member:
-    """The member that sent a heartbeat, or a new one that joins. Raises an error if its id or epoch is wrong."""
+def find_sender(group: ShareGroup, event: ShareHeartbeat, size_max: int) -> Member:
+    """Return the member that has sent a heartbeat, or a new one if it joins.
+
+    Raises `KafkaError` if its id or epoch is wrong, or if it is new and the group has `size_max` members.
+    """
     member = group.members.get(event.member_id)
     if member is None:
         if event.member_epoch != JOIN:
@@ -184,8 +201,13 @@ def find_member(group: ShareGroup, event: ShareHeartbeat, size_max: int) -> Memb
     return member
 
 
-def heartbeat(group: ShareGroup, member: Member, event: ShareHeartbeat, now_ms: int, context: GroupContext) -> Step:
-    """Apply a member's heartbeat, and return its part of the target."""
+def apply_heartbeat(
+    group: ShareGroup, member: Member, event: ShareHeartbeat, now_ms: int, context: GroupContext
+) -> Step:
+    """Apply a member's heartbeat, and assign it its whole part of the target at once.
+
+    The response contains the assignment only if it has changed, or if the member joins or sends its topics.
+    """
     updated = replace(
         member,
         rack_id=event.rack_id or member.rack_id,
@@ -196,26 +218,26 @@ def heartbeat(group: ShareGroup, member: Member, event: ShareHeartbeat, now_ms: 
     )
     resubscribed = updated.topics != member.topics or member.id not in group.members
     if resubscribed:
-        group = update_topics(with_member(group, updated), context, bump=True)
-    group = assign(group, now_ms)
+        group = update_topics(with_member(group, updated), context, bump_epoch=True)
+    group = update_target(group, now_ms)
     if resubscribed or updated.epoch != group.target_epoch:
-        topics = group.ids_of(updated)
+        subscribed_ids = group.subscribed_ids(updated)
+        target = group.target.get(member.id, NONE)
         updated = replace(
             updated,
-            assigned=frozenset(each for each in group.target.get(member.id, NONE) if each[0] in topics),
+            assigned=frozenset((topic_id, index) for topic_id, index in target if topic_id in subscribed_ids),
             epoch=group.target_epoch,
             since=group.target_epoch,
             previous_epoch=member.previous_epoch if member.epoch == group.target_epoch else member.epoch,
         )
     if updated != member:
         group = with_member(group, updated)
-    full = event.member_epoch == JOIN or event.topics is not None
-    response = HeartbeatResponse(
-        member.id, updated.epoch, updated.assigned if full or updated.assigned != member.assigned else None
-    )
-    return Step(group, response, touched=frozenset({member.id} if event.member_epoch != member.epoch else ()))
+    sends_assignment = event.member_epoch == JOIN or event.topics is not None or updated.assigned != member.assigned
+    response = HeartbeatResponse(member.id, updated.epoch, updated.assigned if sends_assignment else None)
+    touched = frozenset({member.id}) if event.member_epoch != member.epoch else frozenset()
+    return Step(group, response, touched=touched)
 
 
-def assign(group: ShareGroup, now_ms: int) -> ShareGroup:
-    """The group with a new target assignment if one is due."""
-    return new_target(group, simple, now_ms) if is_due(group, now_ms) else group
+def update_target(group: ShareGroup, now_ms: int) -> ShareGroup:
+    """Return the group with a new target assignment if one is due, or else the same object."""
+    return compute_target(group, simple, now_ms) if is_assignment_due(group, now_ms) else group

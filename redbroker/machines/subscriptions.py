@@ -38,11 +38,14 @@ Catalogue = Mapping[str, TopicInfo]
 Visible = Callable[[str, tuple[str, ...]], tuple[str, ...]]
 """Returns those of the topics that a principal may describe."""
 
-OWNER_END = "\0"
-"""A search is a pattern, or a principal, this character and a pattern: it finds only what the principal may see."""
+PRINCIPAL_END = "\0"
+"""Separates a principal from a pattern in a search key.
+A search key is a pattern alone, or a principal, this character and a pattern. The second form matches only the topics
+that the principal may see.
+"""
 
 
-class Known(NamedTuple):
+class KnownTopic(NamedTuple):
     """A topic as the group last saw it. The id has 32 hex digits."""
 
     id: str
@@ -51,7 +54,10 @@ class Known(NamedTuple):
 
 @lru_cache(maxsize=256)
 def matcher(pattern: str) -> Callable[[str], Any]:
-    """The function that matches topic names. Raises INVALID_REGULAR_EXPRESSION for an invalid pattern."""
+    """Compile an RE2 pattern, and return a function that matches a whole string against it.
+
+    Raises INVALID_REGULAR_EXPRESSION if the pattern is invalid or too long.
+    """
     if len(pattern) > PATTERN_LENGTH_MAX:
         raise KafkaError(ErrorCode.INVALID_REGULAR_EXPRESSION, f"The pattern exceeds {PATTERN_LENGTH_MAX} characters.")
     import re2  # few groups have patterns, and it takes 3 MB
@@ -61,76 +67,92 @@ def matcher(pattern: str) -> Callable[[str], Any]:
     options.max_mem = PATTERN_BYTES_MAX
     try:
         return re2.compile(pattern, options).fullmatch  # type: ignore[no-any-return]
-    except (re2.error, UnicodeError) as wrong:
-        why = wrong.args[0] if wrong.args else wrong
-        why = (why.decode(errors="replace") if isinstance(why, bytes) else str(why))[:200]
+    except (re2.error, UnicodeError) as error:
+        detail = error.args[0] if error.args else error
+        reason = detail.decode(errors="replace") if isinstance(detail, bytes) else str(detail)
         raise KafkaError(
-            ErrorCode.INVALID_REGULAR_EXPRESSION, f"{pattern[:100]!r} is not a valid RE2 pattern: {why}."
+            ErrorCode.INVALID_REGULAR_EXPRESSION, f"{pattern[:100]!r} is not a valid RE2 pattern: {reason[:200]}."
         ) from None
 
 
-class _Found(NamedTuple):
-    """What patterns match in `names`, and what they matched before the names `added` came."""
+class _MatchCache(NamedTuple):
+    """The topics that each pattern matches among `names`, and what it matched before `added_names` were created."""
 
     names: Set[str]
     matches: dict[str, tuple[str, ...]]
-    added: Set[str]
-    before: Mapping[str, tuple[str, ...]]
+    added_names: Set[str]
+    previous_matches: Mapping[str, tuple[str, ...]]
 
 
-class Matches:
+class TopicMatcher:
     """A cache of the topics that patterns match. After a change of the topics, only the new names are matched.
 
     Each match takes microseconds, but there may be thousands of topics and groups.
     """
 
     def __init__(self) -> None:
-        self._last = _Found(frozenset(), {}, frozenset(), {})
+        self._cache = _MatchCache(names=frozenset(), matches={}, added_names=frozenset(), previous_matches={})
 
-    def of(self, patterns: Collection[str], catalogue: Catalogue) -> dict[str, tuple[str, ...]]:
-        """The sorted names that each pattern matches."""
+    def match_topics(self, patterns: Collection[str], catalogue: Catalogue) -> dict[str, tuple[str, ...]]:
+        """Return the sorted topic names that each pattern matches, and keep them in the cache."""
         if not patterns:
             return {}
-        last = self._last  # read once: event loops in other threads may have other topics
-        if last.names != catalogue.keys() or len(last.matches) > PATTERNS_MAX:
+        cache = self._cache  # read once: event loops in other threads may have other topics
+        if cache.names != catalogue.keys() or len(cache.matches) > PATTERNS_MAX:
             names = frozenset(catalogue)
-            last = self._last = _Found(names, {}, names - last.names, last.matches)
-        for each in patterns:
-            if each not in last.matches:
-                kept, new = (last.before[each], last.added) if each in last.before else ((), last.names)
-                found = [name for name in kept if name in last.names] + [*filter(matcher(each), new)]
-                last.matches[each] = tuple(sorted(found))
-        return {each: last.matches[each] for each in patterns}
+            cache = _MatchCache(names, matches={}, added_names=names - cache.names, previous_matches=cache.matches)
+            self._cache = cache
+        for pattern in patterns:
+            if pattern in cache.matches:
+                continue
+            if pattern in cache.previous_matches:
+                matching_names = [name for name in cache.previous_matches[pattern] if name in cache.names]
+                unchecked_names = cache.added_names
+            else:
+                matching_names = []
+                unchecked_names = cache.names
+            matching_names.extend(filter(matcher(pattern), unchecked_names))
+            cache.matches[pattern] = tuple(sorted(matching_names))
+        return {pattern: cache.matches[pattern] for pattern in patterns}
 
 
-MATCHES = Matches()
+TOPIC_MATCHER = TopicMatcher()
 
 
 def resolve(
     names: Iterable[str],
-    searches: Iterable[str],
+    search_keys: Iterable[str],
     catalogue: Catalogue,
     visible: Visible | None = None,
-    before: Mapping[str, tuple[str, ...]] = MappingProxyType({}),
-) -> tuple[dict[str, Known], dict[str, tuple[str, ...]]]:
-    """Return the existing topics of these names and searches, and the names that each search finds.
+    previous_matches: Mapping[str, tuple[str, ...]] = MappingProxyType({}),
+) -> tuple[dict[str, KnownTopic], dict[str, tuple[str, ...]]]:
+    """Return the existing topics among these names and patterns, and the names that each search key matches.
 
-    Without `visible`, this process does not know the permissions. Searches of a principal then keep their names in `before`.
+    A search key is a pattern, perhaps with a principal in front (`PRINCIPAL_END`). Empty ones are ignored. A key with a
+    principal matches only what `visible` allows this principal to see. Without `visible`, this process does not know
+    the permissions, so such a key keeps its names from `previous_matches`.
     """
-    owners = {each: each.rpartition(OWNER_END)[0] for each in sorted(set(filter(None, searches)))}
-    found = MATCHES.of({each.rpartition(OWNER_END)[2] for each in owners}, catalogue)
+    sorted_keys = sorted({search_key for search_key in search_keys if search_key})
+    patterns = {search_key.rpartition(PRINCIPAL_END)[2] for search_key in sorted_keys}
+    names_by_pattern = TOPIC_MATCHER.match_topics(patterns, catalogue)
     matches = {}
-    for search, owner in owners.items():
-        matches[search] = found[search.rpartition(OWNER_END)[2]]
-        if owner:
-            matches[search] = visible(owner, matches[search]) if visible else before.get(search, ())
-    read = set(names).union(*matches.values())
-    return (
-        {name: Known(catalogue[name].id.hex, catalogue[name].partitions) for name in sorted(read) if name in catalogue},
-        matches,
-    )
+    for search_key in sorted_keys:
+        principal, _, pattern = search_key.rpartition(PRINCIPAL_END)
+        if not principal:
+            matches[search_key] = names_by_pattern[pattern]
+        elif visible:
+            matches[search_key] = visible(principal, names_by_pattern[pattern])
+        else:
+            matches[search_key] = previous_matches.get(search_key, ())
+    subscribed_names = set(names).union(*matches.values())
+    topics = {}
+    for name in sorted(subscribed_names):
+        if name in catalogue:
+            topic = catalogue[name]
+            topics[name] = KnownTopic(topic.id.hex, topic.partitions)
+    return topics, matches
 
 
-def with_ids(partitions: Iterable[tuple[str, int]], catalogue: Catalogue) -> frozenset[tuple[str, int]]:
-    """(topic name, partition) as (topic id, partition), without topics that do not exist."""
-    return frozenset((catalogue[topic].id.hex, number) for topic, number in partitions if topic in catalogue)
+def convert_to_topic_ids(partitions: Iterable[tuple[str, int]], catalogue: Catalogue) -> frozenset[tuple[str, int]]:
+    """Convert (topic name, partition) to (topic id, partition), and leave out topics that do not exist."""
+    return frozenset((catalogue[topic].id.hex, partition) for topic, partition in partitions if topic in catalogue)

@@ -37,6 +37,8 @@ COMPLETE_ABORT = "CompleteAbort"
 ENDING = frozenset({PREPARE_COMMIT, PREPARE_ABORT})
 CLOSED = frozenset({EMPTY, COMPLETE_COMMIT, COMPLETE_ABORT})
 
+NOT_STARTED = -1
+"""Kafka's start time if no transaction has begun."""
 EPOCH_MAX = 32_766
 """The last epoch that a client receives. After it, the producer gets a new id (KIP-360)."""
 GROUPS_MAX = 1_000
@@ -51,7 +53,7 @@ ENDED = frozenset(
         ErrorCode.PRODUCER_FENCED,
     }
 )
-"""The transaction is over: it was open for too long, or another producer has its transactional id."""
+"""The errors that mean that a transaction is over: it was open for too long, or another producer has its id."""
 
 
 class ProducerEpoch(NamedTuple):
@@ -79,7 +81,7 @@ class Transaction(NamedTuple):
     before: ProducerEpoch | None = None
     marker: ProducerEpoch | None = None
     number: int = 0
-    started_ms: int = -1
+    started_ms: int = NOT_STARTED
     partitions: frozenset[tuple[str, int]] = frozenset()
     groups: frozenset[str] = frozenset()
     committed: tuple[int, ...] = ()
@@ -91,7 +93,7 @@ class Transaction(NamedTuple):
         return self.state not in CLOSED
 
     def open_ms(self, now_ms: int) -> int:
-        """How long it is open, or 0 if only a later version knows when it began."""
+        """Return how long the transaction has been open, or 0 if it has no start time that this version can read."""
         return max(0, now_ms - self.started_ms) if self.started_ms >= 0 else 0
 
     @property
@@ -115,7 +117,7 @@ class Transaction(NamedTuple):
         return self.started_ms + self.timeout_ms if self.state == ONGOING else None
 
     def to_json(self) -> dict[str, Any]:
-        """The stored value."""
+        """Return the value to store."""
         topics: dict[str, list[int]] = {}
         for topic, partition in sorted(self.partitions):
             topics.setdefault(topic, []).append(partition)
@@ -123,8 +125,8 @@ class Transaction(NamedTuple):
             "producer": list(self.producer),
             "timeout_ms": self.timeout_ms,
             "state": self.state,
-            "before": self.before and list(self.before),
-            "marker": self.marker and list(self.marker),
+            "before": None if self.before is None else list(self.before),
+            "marker": None if self.marker is None else list(self.marker),
             "number": self.number,
             "started_ms": self.started_ms,
             "partitions": topics,
@@ -135,25 +137,28 @@ class Transaction(NamedTuple):
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> Transaction:
-        """Read a stored value."""
+        """Build a transaction from its stored value. What a later version has appended to a producer is ignored."""
         before = value["before"]
         marker = value["marker"]
+        partitions: list[tuple[str, int]] = []
+        for topic_id, indexes in value["partitions"].items():
+            partitions.extend((topic_id, index) for index in indexes)
         return cls(
-            ProducerEpoch(*value["producer"][:2]),
-            int(value["timeout_ms"]),
-            str(value["state"]),
-            None if before is None else ProducerEpoch(*before[:2]),
-            None if marker is None else ProducerEpoch(*marker[:2]),
-            int(value["number"]),
-            int(value["started_ms"]),
-            frozenset((topic, each) for topic, numbers in value["partitions"].items() for each in numbers),
-            frozenset(value["groups"]),
-            tuple(value["committed"]),
-            later_fields(value, FIELDS),
+            producer=ProducerEpoch(*value["producer"][:2]),
+            timeout_ms=int(value["timeout_ms"]),
+            state=str(value["state"]),
+            before=None if before is None else ProducerEpoch(*before[:2]),
+            marker=None if marker is None else ProducerEpoch(*marker[:2]),
+            number=int(value["number"]),
+            started_ms=int(value["started_ms"]),
+            partitions=frozenset(partitions),
+            groups=frozenset(value["groups"]),
+            committed=tuple(value["committed"]),
+            extra=later_fields(value, FIELDS),
         )
 
 
-FIELDS = Transaction(ProducerEpoch(0, 0), 0).to_json().keys()
+FIELDS = Transaction(ProducerEpoch(id=0, epoch=0), timeout_ms=0).to_json().keys()
 
 
 # --- events ------------------------------------------------------------------------------------------------------
@@ -245,25 +250,29 @@ class Step(NamedTuple):
     response: Any
 
 
-def step(now: Transaction | None, event: Event, now_ms: int) -> Step:
-    """Apply an event to a transactional id, which is None if it is unknown. `now_ms` is the server's time."""
-    if now is not None and not now.is_known:
-        return Step(now, LATER_STATE)
+def step(transaction: Transaction | None, event: Event, now_ms: int) -> Step:
+    """Apply an event to the last transaction of a transactional id, or to None if the id is unknown.
+
+    `now_ms` is the server's time. The class of each event documents its response. Errors are returned, not raised.
+    """
+    if transaction is not None and not transaction.is_known:
+        return Step(transaction, LATER_STATE)
     if isinstance(event, InitProducer):
-        return _init_producer(now, event)
+        return _init_producer(transaction, event)
     if isinstance(event, Complete):
-        return _complete(now, event)
+        return _complete(transaction, event)
     if isinstance(event, Abort):
-        if now is None or now.state != ONGOING or now.number != event.number:
-            return Step(now, False)
-        return Step(_decided(now, commit=False, bumps=True, new_id=event.new_id), True)
+        return _abort(transaction, event)
     if isinstance(event, Finish):
-        return Step(now, UNFINISHED if now is not None and now.ending else None)
-    if now is None:
-        return Step(now, UNKNOWN_ID)
+        is_ending = transaction is not None and transaction.ending
+        return Step(transaction, UNFINISHED if is_ending else None)
+    if transaction is None:
+        return Step(transaction, UNKNOWN_ID)
     if isinstance(event, Add):
-        return _add(now, event, now_ms)
-    return _end_bumping(now, event) if event.bumps else _end(now, event)
+        return _add(transaction, event, now_ms)
+    if event.bumps:
+        return _end_bumping_epoch(transaction, event)
+    return _end_keeping_epoch(transaction, event)
 
 
 UNKNOWN_ID = KafkaError(
@@ -286,107 +295,159 @@ LATER_STATE = known_later("The transaction has an unknown state", ErrorCode.COOR
 OTHER_NUMBER = KafkaError(ErrorCode.CONCURRENT_TRANSACTIONS, "Another transaction is open. Send the request again.")
 
 
-def _next(producer: ProducerEpoch, new_id: int) -> ProducerEpoch:
-    """The producer with the next epoch. `new_id` is from the clock of a worker, which can be behind that of another."""
+def _bump_epoch(producer: ProducerEpoch, new_id: int) -> ProducerEpoch:
+    """Return the producer with the next epoch, or with a new id if its epochs are used up."""
     if producer.epoch >= EPOCH_MAX:
-        return ProducerEpoch(max(new_id, producer.id + 1), 0)
+        return _replace_producer_id(producer, new_id)
     return producer._replace(epoch=producer.epoch + 1)
 
 
-def _init_producer(now: Transaction | None, event: InitProducer) -> Step:
-    if now is None:
-        created = Transaction(ProducerEpoch(event.new_id, 0), event.timeout_ms)
+def _replace_producer_id(producer: ProducerEpoch, new_id: int) -> ProducerEpoch:
+    """Return a producer with epoch 0 and a higher id: `new_id`, if that is higher.
+
+    It need not be, because it is from the clock of a worker, which can be behind that of another.
+    """
+    return ProducerEpoch(max(new_id, producer.id + 1), epoch=0)
+
+
+def _init_producer(transaction: Transaction | None, event: InitProducer) -> Step:
+    """Handle InitProducerId: respond with a new producer id or epoch, which fences earlier producers.
+
+    An open transaction is aborted first. The response is then `UNFINISHED`, and the event must be applied again.
+    """
+    if transaction is None:
+        created = Transaction(ProducerEpoch(event.new_id, epoch=0), event.timeout_ms)
         return Step(created, created.producer)
-    if now.ending:
-        return Step(now, UNFINISHED)
+    if transaction.ending:
+        return Step(transaction, UNFINISHED)
+    claimed = event.known
+    is_current = claimed is None or claimed == transaction.producer
     # A client that missed the last response sends the producer before. It cannot have begun a transaction since.
-    valid = (None, now.producer) if now.state == ONGOING else (None, now.producer, now.before)
-    lost = event.known if event.outlives_restore and event.known and event.known > now.producer else None
-    if event.known not in valid and lost is None:
-        return Step(now, FENCED)
-    if now.state == ONGOING:
-        return Step(_decided(now, commit=False, bumps=True, new_id=event.new_id), UNFINISHED)
-    changed = now._replace(state=EMPTY, started_ms=-1, timeout_ms=event.timeout_ms)
-    if lost:
-        changed = changed._replace(producer=_next(lost._replace(epoch=EPOCH_MAX), event.new_id), before=lost)
-    elif event.known is None or event.known == now.producer:
-        before = None if event.known is None else now.producer
-        changed = changed._replace(producer=_next(now.producer, event.new_id), before=before)
-    return Step(changed, changed.producer)  # if `known` is the one before, this is a retry: the same response again
+    is_retry = claimed == transaction.before and transaction.state != ONGOING
+    # A client can only be ahead if Redis has older data, for example from a backup.
+    is_ahead = event.outlives_restore and claimed is not None and claimed > transaction.producer
+    if not (is_current or is_retry or is_ahead):
+        return Step(transaction, FENCED)
+    if transaction.state == ONGOING:
+        return Step(_decide_outcome(transaction, commit=False, bumps=True, new_id=event.new_id), UNFINISHED)
+    changed = transaction._replace(state=EMPTY, started_ms=NOT_STARTED, timeout_ms=event.timeout_ms)
+    if is_ahead:
+        assert claimed is not None
+        changed = changed._replace(producer=_replace_producer_id(claimed, event.new_id), before=claimed)
+    elif is_current:
+        changed = changed._replace(producer=_bump_epoch(transaction.producer, event.new_id), before=claimed)
+    return Step(changed, changed.producer)  # a retry gets the same response again
 
 
-def _add(now: Transaction, event: Add, now_ms: int) -> Step:
-    if event.producer.id != now.producer.id:
-        return Step(now, UNKNOWN_ID)
-    if event.producer != now.producer:
-        return Step(now, FENCED)
-    added = now.state == ONGOING and event.partitions <= now.partitions and event.groups <= now.groups
-    if added or not event.new:
-        return Step(now, now.number if added else NOT_ADDED)
-    if now.ending:
-        return Step(now, UNFINISHED)
-    before = now
-    if now.state != ONGOING:
-        number = max(now.number + 1, now_ms)
-        now = now._replace(state=ONGOING, number=number, started_ms=now_ms, partitions=frozenset(), groups=frozenset())
-    changed = now._replace(partitions=now.partitions | event.partitions, groups=now.groups | event.groups)
+def _abort(transaction: Transaction | None, event: Abort) -> Step:
+    """Abort the transaction and fence its producer, if it is open and has this number. Respond whether it was."""
+    if transaction is None or transaction.state != ONGOING or transaction.number != event.number:
+        return Step(transaction, response=False)
+    aborted = _decide_outcome(transaction, commit=False, bumps=True, new_id=event.new_id)
+    return Step(aborted, response=True)
+
+
+def _add(transaction: Transaction, event: Add, now_ms: int) -> Step:
+    """Add partitions and groups, and begin a transaction if none is open. Respond with its number.
+
+    Without `event.new`, only check that the open transaction has them all.
+    """
+    if event.producer.id != transaction.producer.id:
+        return Step(transaction, UNKNOWN_ID)
+    if event.producer != transaction.producer:
+        return Step(transaction, FENCED)
+    has_all = event.partitions <= transaction.partitions and event.groups <= transaction.groups
+    if transaction.state == ONGOING and has_all:
+        return Step(transaction, transaction.number)
+    if not event.new:
+        return Step(transaction, NOT_ADDED)
+    if transaction.ending:
+        return Step(transaction, UNFINISHED)
+    ongoing = transaction
+    if transaction.state != ONGOING:
+        ongoing = transaction._replace(
+            state=ONGOING,
+            number=max(transaction.number + 1, now_ms),
+            started_ms=now_ms,
+            partitions=frozenset(),
+            groups=frozenset(),
+        )
+    changed = ongoing._replace(partitions=ongoing.partitions | event.partitions, groups=ongoing.groups | event.groups)
     if len(changed.groups) > GROUPS_MAX:
-        return Step(before, TOO_MANY_GROUPS)
+        return Step(transaction, TOO_MANY_GROUPS)
     return Step(changed, changed.number)
 
 
-def _end(now: Transaction, event: End) -> Step:
-    """The first protocol: the epoch stays, so a repeated request looks like a new one."""
-    if event.producer.id != now.producer.id:
-        return Step(now, UNKNOWN_ID)
-    if event.producer != now.producer:
-        return Step(now, FENCED)
-    if now.ending:
-        return Step(now, UNFINISHED)
-    if now.state == ONGOING:
-        if event.number not in (None, now.number):
-            return Step(now, OTHER_NUMBER)
-        return Step(_decided(now, commit=event.commit, bumps=False, new_id=event.new_id), now.producer)
-    done = COMPLETE_COMMIT if event.commit else COMPLETE_ABORT
-    return Step(now, now.producer if now.state == done else WRONG_STATE)
+def _end_keeping_epoch(transaction: Transaction, event: End) -> Step:
+    """Handle EndTxn before v5: decide to commit or abort, and respond with the unchanged producer.
+
+    The epoch stays, so a repeated request looks like a new one. It succeeds if the last transaction has this outcome.
+    """
+    if event.producer.id != transaction.producer.id:
+        return Step(transaction, UNKNOWN_ID)
+    if event.producer != transaction.producer:
+        return Step(transaction, FENCED)
+    if transaction.ending:
+        return Step(transaction, UNFINISHED)
+    if transaction.state == ONGOING:
+        if event.number not in (None, transaction.number):
+            return Step(transaction, OTHER_NUMBER)
+        decided = _decide_outcome(transaction, commit=event.commit, bumps=False, new_id=event.new_id)
+        return Step(decided, transaction.producer)
+    completed_state = COMPLETE_COMMIT if event.commit else COMPLETE_ABORT
+    return Step(transaction, transaction.producer if transaction.state == completed_state else WRONG_STATE)
 
 
-def _end_bumping(now: Transaction, event: End) -> Step:
-    """The second protocol (KIP-890): a request with the producer before the current one is a repeated one."""
-    repeated = event.producer == now.before
-    if event.producer.id != now.producer.id and not repeated:
-        return Step(now, UNKNOWN_ID)
-    if now.ending:
-        return Step(now, UNFINISHED)
-    if event.producer == now.producer:
-        if now.state == ONGOING:
-            changed = _decided(now, commit=event.commit, bumps=True, new_id=event.new_id)
+def _end_bumping_epoch(transaction: Transaction, event: End) -> Step:
+    """Handle EndTxn from v5 on (KIP-890): decide to commit or abort, and respond with the producer's next epoch.
+
+    A request with the producer before the current one is a retry. It succeeds if the last transaction has this outcome.
+    """
+    is_retry = event.producer == transaction.before
+    if event.producer.id != transaction.producer.id and not is_retry:
+        return Step(transaction, UNKNOWN_ID)
+    if transaction.ending:
+        return Step(transaction, UNFINISHED)
+    if event.producer == transaction.producer:
+        if transaction.state == ONGOING:
+            changed = _decide_outcome(transaction, commit=event.commit, bumps=True, new_id=event.new_id)
             return Step(changed, changed.producer)
         if event.commit:
-            return Step(now, WRONG_STATE)
+            return Step(transaction, WRONG_STATE)
         # The client aborts a transaction to which it has added nothing. It expects a new epoch.
-        producer = _next(now.producer, event.new_id)
-        return Step(now._replace(state=COMPLETE_ABORT, producer=producer, before=now.producer), producer)
-    if not repeated or now.state not in (COMPLETE_COMMIT, COMPLETE_ABORT):
-        return Step(now, FENCED)
-    if event.commit == now.commits:
-        return Step(now, now.producer)
+        producer = _bump_epoch(transaction.producer, event.new_id)
+        return Step(
+            transaction._replace(state=COMPLETE_ABORT, producer=producer, before=transaction.producer), producer
+        )
+    if not is_retry or transaction.state not in (COMPLETE_COMMIT, COMPLETE_ABORT):
+        return Step(transaction, FENCED)
+    if event.commit == transaction.commits:
+        return Step(transaction, transaction.producer)
     # It wanted to commit, but the transaction was open too long and is aborted. Or it repeats the request wrongly.
-    return Step(now, FENCED if event.commit else WRONG_STATE)
+    return Step(transaction, FENCED if event.commit else WRONG_STATE)
 
 
-def _decided(now: Transaction, *, commit: bool, bumps: bool, new_id: int) -> Transaction:
-    """The transaction with its outcome, and with a new epoch if `bumps`."""
-    committed = (now.number, *now.committed)[:COMMITTED_MAX] if commit else now.committed
-    changed = now._replace(state=PREPARE_COMMIT if commit else PREPARE_ABORT, marker=now.producer, committed=committed)
+def _decide_outcome(transaction: Transaction, *, commit: bool, bumps: bool, new_id: int) -> Transaction:
+    """Return the transaction in PrepareCommit or PrepareAbort, with the producer for its markers.
+
+    With `bumps`, the markers and the producer get the next epoch. If the epochs are used up, the producer gets a new
+    id, but the markers keep the old one.
+    """
+    if commit:
+        committed = (transaction.number, *transaction.committed)[:COMMITTED_MAX]
+        changed = transaction._replace(state=PREPARE_COMMIT, committed=committed)
+    else:
+        changed = transaction._replace(state=PREPARE_ABORT)
+    producer = transaction.producer
     if not bumps:
-        return changed
-    marker = now.producer._replace(epoch=now.producer.epoch + 1)
-    return changed._replace(producer=_next(now.producer, new_id), before=now.producer, marker=marker)
+        return changed._replace(marker=producer)
+    marker = producer._replace(epoch=producer.epoch + 1)
+    return changed._replace(producer=_bump_epoch(producer, new_id), before=producer, marker=marker)
 
 
-def _complete(now: Transaction | None, event: Complete) -> Step:
-    if now is None or not now.ending or now.number != event.number:
-        return Step(now, None)
-    state = COMPLETE_COMMIT if now.commits else COMPLETE_ABORT
-    return Step(now._replace(state=state, partitions=frozenset(), groups=frozenset()), None)
+def _complete(transaction: Transaction | None, event: Complete) -> Step:
+    """Enter CompleteCommit or CompleteAbort, as all markers are stored. Ignore the event if it is for another one."""
+    if transaction is None or not transaction.ending or transaction.number != event.number:
+        return Step(transaction, response=None)
+    state = COMPLETE_COMMIT if transaction.commits else COMPLETE_ABORT
+    return Step(transaction._replace(state=state, partitions=frozenset(), groups=frozenset()), response=None)

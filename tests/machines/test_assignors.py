@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.machines.assignors import ASSIGNORS, Partitions, Subscriber, by_range, preferred, uniform
+from redbroker.machines.assignors import ASSIGNORS, Partitions, Subscriber, assign_by_range, choose_assignor, uniform
 from tests.support.subsets import subsets
 
 TOPICS = ("a", "b", "c", "d")
@@ -134,7 +134,7 @@ def test_new_partitions_move_no_old_ones_for_equal_subscriptions(data) -> None: 
 @given(st.data())
 def test_range_assigns_contiguous_ranges_that_differ_by_one_at_most(data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions())
-    target = by_range(members, partitions, {})
+    target = assign_by_range(members, partitions, {})
     for topic in partitions:
         shares = [
             sorted(number for name, number in target[member] if name == topic)
@@ -147,15 +147,15 @@ def test_range_assigns_contiguous_ranges_that_differ_by_one_at_most(data) -> Non
 
 def test_range_co_partitions_topics_of_the_same_size() -> None:
     both = frozenset({"clicks", "views"})
-    target = by_range({"m1": Subscriber(both), "m2": Subscriber(both)}, {"clicks": 3, "views": 3}, {})
+    target = assign_by_range({"m1": Subscriber(both), "m2": Subscriber(both)}, {"clicks": 3, "views": 3}, {})
     assert target["m1"] == {("clicks", 0), ("clicks", 1), ("views", 0), ("views", 1)}
     assert target["m2"] == {("clicks", 2), ("views", 2)}
 
 
 def test_range_sorts_by_instance_id_so_a_restart_changes_nothing() -> None:
     topic = frozenset({"orders"})
-    before = by_range({"zz": Subscriber(topic, "pod-0"), "aa": Subscriber(topic, "pod-1")}, {"orders": 3}, {})
-    after = by_range({"bb": Subscriber(topic, "pod-0"), "yy": Subscriber(topic, "pod-1")}, {"orders": 3}, {})
+    before = assign_by_range({"zz": Subscriber(topic, "pod-0"), "aa": Subscriber(topic, "pod-1")}, {"orders": 3}, {})
+    after = assign_by_range({"bb": Subscriber(topic, "pod-0"), "yy": Subscriber(topic, "pod-1")}, {"orders": 3}, {})
     assert (before["zz"], before["aa"]) == (after["bb"], after["yy"])
     assert before["zz"] == {("orders", 0), ("orders", 1)}
 
@@ -172,10 +172,10 @@ def test_uniform_moves_partitions_through_a_member_in_between() -> None:
 
 
 def test_the_assignor_with_most_votes_is_used_and_uniform_if_votes_are_equal() -> None:
-    assert preferred([]) == "uniform"
-    assert preferred([None, "range", "range", "uniform"]) == "range"
-    assert preferred(["range", "uniform"]) == "uniform"
-    assert preferred(["sticky", None]) == "uniform"
+    assert choose_assignor([]) == "uniform"
+    assert choose_assignor([None, "range", "range", "uniform"]) == "range"
+    assert choose_assignor(["range", "uniform"]) == "uniform"
+    assert choose_assignor(["sticky", None]) == "uniform"
 
 
 @pytest.mark.parametrize("assignor", ASSIGNORS.values(), ids=ASSIGNORS)

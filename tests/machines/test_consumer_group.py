@@ -77,7 +77,7 @@ class Story:
             before = self.group
             assert self.group is not None
             for each in list(self.group.members.values()):
-                if not each.away:
+                if not each.is_away:
                     self.heartbeat(
                         each.id, self.group.members[each.id].epoch, owned=self.group.members[each.id].assigned
                     )

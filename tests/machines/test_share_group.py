@@ -233,7 +233,7 @@ class AnyOrder(RuleBasedStateMachine):
         wanted = {name for each in group.members.values() for name in each.topics} & story.topics.keys()
         assert read == NONE.union(*(of(story.topics[name], *range(story.topics[name].partitions)) for name in wanted))
         for each in story.group.members.values():
-            assert {topic for topic, _ in each.assigned} <= story.group.ids_of(each)
+            assert {topic for topic, _ in each.assigned} <= story.group.subscribed_ids(each)
 
 
 TestAnyOrder = AnyOrder.TestCase

@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.machines import subscriptions
-from redbroker.machines.subscriptions import OWNER_END, PATTERN_LENGTH_MAX, Known, matcher, resolve
+from redbroker.machines.subscriptions import PATTERN_LENGTH_MAX, PRINCIPAL_END, KnownTopic, matcher, resolve
 from tests.machines.topics import Topic
 from tests.support.errors import raises_code
 
@@ -19,7 +19,7 @@ CATALOGUE = {name: Topic(UUID(int=number), number) for number, name in enumerate
 
 def test_existing_names_and_matches_are_resolved_once() -> None:
     topics, matches = resolve(["a", "missing"], ["a.*", "", "a.*"], CATALOGUE)
-    assert topics == {"a": Known(UUID(int=1).hex, 1), "ab": Known(UUID(int=2).hex, 2)}
+    assert topics == {"a": KnownTopic(UUID(int=1).hex, 1), "ab": KnownTopic(UUID(int=2).hex, 2)}
     assert matches == {"a.*": ("a", "ab")}
 
 
@@ -63,7 +63,7 @@ def test_a_pattern_that_needs_too_much_memory_is_rejected() -> None:
 
 def test_a_search_of_a_principal_finds_only_visible_topics() -> None:
     names = resolve([], [".*"], CATALOGUE)[1][".*"]
-    searches = [f"{who}{OWNER_END}.*" for who in ("User:a", "User:b", f"User:a{OWNER_END}User:b")]
+    searches = [f"{who}{PRINCIPAL_END}.*" for who in ("User:a", "User:b", f"User:a{PRINCIPAL_END}User:b")]
 
     def visible(principal: str, topics: tuple[str, ...]) -> tuple[str, ...]:
         return {"User:a": topics[:1], "User:b": topics}.get(principal, ())
@@ -80,19 +80,19 @@ def test_names_alone_need_no_loop_over_all_topics() -> None:
     class NoLoops(dict[str, Topic]):
         __iter__ = keys = items = None  # type: ignore[assignment]
 
-    assert resolve(["a"], [""], NoLoops(CATALOGUE)) == ({"a": Known(UUID(int=1).hex, 1)}, {})
+    assert resolve(["a"], [""], NoLoops(CATALOGUE)) == ({"a": KnownTopic(UUID(int=1).hex, 1)}, {})
 
 
 def test_after_a_change_of_the_topics_only_new_names_are_matched(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
     monkeypatch.setattr(subscriptions, "matcher", lambda pattern: lambda name: asked.append(name) or pattern in name)
-    matches = subscriptions.Matches()
+    matches = subscriptions.TopicMatcher()
     topic = CATALOGUE["a"]
-    assert matches.of(["a"], CATALOGUE) == {"a": ("a", "ab")}
+    assert matches.match_topics(["a"], CATALOGUE) == {"a": ("a", "ab")}
     asked.clear()
     changed = dict.fromkeys(("ab", "b", "aa", "c"), topic)
-    assert matches.of(["a"], changed) == {"a": ("aa", "ab")}
+    assert matches.match_topics(["a"], changed) == {"a": ("aa", "ab")}
     assert sorted(asked) == ["aa", "c"]
-    assert matches.of(["b"], changed) == {"b": ("ab", "b")}
-    assert matches.of(["b"], CATALOGUE) == {"b": ("ab", "b")}
-    assert matches.of(["a"], changed | {"ba": topic}) == {"a": ("aa", "ab", "ba")}  # it has missed a change
+    assert matches.match_topics(["b"], changed) == {"b": ("ab", "b")}
+    assert matches.match_topics(["b"], CATALOGUE) == {"b": ("ab", "b")}
+    assert matches.match_topics(["a"], changed | {"ba": topic}) == {"a": ("aa", "ab", "ba")}  # it has missed a change

@@ -15,6 +15,7 @@ no warm-up tasks. Equal arguments have equal results.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -48,6 +49,7 @@ class Process:
 
     @property
     def load(self) -> float:
+        """The average number of tasks per member."""
         return len(self.tasks) / len(self.members)
 
 
@@ -61,17 +63,18 @@ class Member:
 
 @dataclass(slots=True)
 class Share:
-    """The number of tasks per member, rounded up. When a member reaches it, the other members share the other tasks."""
+    """Keeps track of a member's fair share: `tasks` are left for the `members` that have not reached theirs."""
 
     tasks: int
     members: int
 
     @property
     def size(self) -> int:
-        return -(-self.tasks // self.members) if self.members else 0
+        """The number of tasks per member, rounded up; 0 if all members have reached their share."""
+        return math.ceil(self.tasks / self.members) if self.members else 0
 
-    def count(self, member: Member) -> None:
-        """Call this when the member has got a task."""
+    def note_task(self, member: Member) -> None:
+        """Note that the member has got a task. If it has reached its share, the others share the remaining tasks."""
         if len(member.tasks) == self.size:
             self.tasks -= len(member.tasks)
             self.members -= 1
@@ -80,17 +83,39 @@ class Share:
 def assign(
     members: Mapping[str, Candidate], tasks: Mapping[str, int], stateful: Set[str], standby_replicas: int
 ) -> dict[str, Tasks]:
-    """The target of each member. `tasks` is their number by subtopology id, and `stateful` has the ids with state."""
+    """Return the target tasks of each member.
+
+    `tasks` is the number of tasks by subtopology id. The tasks of the subtopologies in `stateful` also get up to
+    `standby_replicas` standby copies.
+    """
     if not members:
         return {}
-    everything = [(name, number) for name, count in tasks.items() for number in range(count)]
-    everything.sort(key=lambda task: (task[1], task[0]))  # so that a member keeps some tasks of each subtopology
-    with_state = [task for task in everything if task[0] in stateful] if standby_replicas > 0 else []
-    plan = Plan(members, len(everything) + len(with_state) * standby_replicas)
-    plan.add_active(everything)
-    active = {name: frozenset(member.tasks) for name, member in plan.members.items()}
-    plan.add_standby(reversed(with_state), standby_replicas)
-    return {name: Tasks(mine, frozenset(plan.members[name].tasks[len(mine) :])) for name, mine in active.items()}
+    all_tasks: list[Task] = []
+    for subtopology, count in tasks.items():
+        all_tasks.extend((subtopology, partition) for partition in range(count))
+    # By partition first, so that a member keeps some tasks of each subtopology.
+    all_tasks.sort(key=lambda task: (task[1], task[0]))
+    replicated_tasks = []
+    if standby_replicas > 0:
+        replicated_tasks = [(subtopology, partition) for subtopology, partition in all_tasks if subtopology in stateful]
+    plan = Plan(members, total=len(all_tasks) + len(replicated_tasks) * standby_replicas)
+    plan.add_active(all_tasks)
+    active_by_member = {member_id: frozenset(member.tasks) for member_id, member in plan.members.items()}
+    plan.add_standby(reversed(replicated_tasks), standby_replicas)
+    target = {}
+    for member_id, active in active_by_member.items():
+        standby = plan.members[member_id].tasks[len(active) :]  # they were added after the active ones
+        target[member_id] = Tasks(active, frozenset(standby))
+    return target
+
+
+class StateCopy(NamedTuple):
+    """A member has the state of a task. These sort the best copy first: standby tasks, then the highest offset."""
+
+    lacks_standby: bool
+    negated_offset: int
+    member_id: str
+    task: Task
 
 
 class Plan:
@@ -100,84 +125,110 @@ class Plan:
         self.share = Share(total, len(candidates))
         self.processes: dict[str, Process] = {}
         self.members: dict[str, Member] = {}
-        self.owners: dict[Task, Member] = {}
-        self.holders: dict[Task, list[Member]] = {}  # the members that have the state of a task, the best one first
-        copies: list[tuple[bool, int, str, Task]] = []
-        for name, (process_id, tasks, offsets) in sorted(candidates.items()):
+        self.previous_owners: dict[Task, Member] = {}  # the member in which each task is active now
+        self.members_with_state: dict[Task, list[Member]] = {}  # the best one first
+        copies: list[StateCopy] = []
+        for member_id, (process_id, tasks, offsets) in sorted(candidates.items()):
             process = self.processes.setdefault(process_id, Process())
-            member = self.members[name] = Member(process)
+            member = Member(process)
+            self.members[member_id] = member
             process.members.append(member)
-            self.owners.update(dict.fromkeys(tasks.active, member))
-            held = tasks.standby.union(offsets)
-            copies += ((task not in tasks.standby, -offsets.get(task, 0), name, task) for task in held)
-        for _, _, name, task in sorted(copies):
-            self.holders.setdefault(task, []).append(self.members[name])
+            self.previous_owners.update(dict.fromkeys(tasks.active, member))
+            for task in tasks.standby.union(offsets):
+                lacks_standby = task not in tasks.standby
+                copies.append(StateCopy(lacks_standby, -offsets.get(task, 0), member_id, task))
+        for copy in sorted(copies):
+            self.members_with_state.setdefault(copy.task, []).append(self.members[copy.member_id])
 
     def add_active(self, tasks: list[Task]) -> None:
-        share = Share(len(tasks), len(self.members))
-        for choose in (self.owner, self.holder):
-            rest = []
+        """Make each task active in one member: its previous owner, one with its state, or else the least loaded one.
+
+        The first two get it only while they have less than their share of the active tasks.
+        """
+        active_share = Share(len(tasks), len(self.members))
+        for find_member in (self.find_previous_owner, self.find_member_with_state):
+            unassigned = []
             for task in tasks:
-                if (member := choose(task)) and len(member.tasks) < share.size:
+                member = find_member(task)
+                if member and len(member.tasks) < active_share.size:
                     self.give(member, task)
-                    share.count(member)
+                    active_share.note_task(member)
                 else:
-                    rest.append(task)
-            tasks = rest
+                    unassigned.append(task)
+            tasks = unassigned
         self.spread((task, 1) for task in sorted(tasks))
 
     def add_standby(self, tasks: Iterable[Task], replicas: int) -> None:
-        rest = []
+        """Add `replicas` standby copies of each task: to its previous owner, members with its state, then others."""
+        unassigned = []
         for task in tasks:
-            wanted = replicas
-            while wanted and (self.offer(self.owner(task), task) or self.offer(self.holder(task), task)):
-                wanted -= 1
-            if wanted:
-                rest.append((task, wanted))
-        self.spread(sorted(rest, reverse=True))
+            missing_copies = replicas
+            while missing_copies:
+                accepted = self.offer_standby(self.find_previous_owner(task), task)
+                if not accepted:
+                    accepted = self.offer_standby(self.find_member_with_state(task), task)
+                if not accepted:
+                    unassigned.append((task, missing_copies))
+                    break
+                missing_copies -= 1
+        self.spread(sorted(unassigned, reverse=True))
 
-    def owner(self, task: Task) -> Member | None:
-        """The member that has run the task, unless its process has got the task again."""
-        member = self.owners.get(task)
+    def find_previous_owner(self, task: Task) -> Member | None:
+        """Return the member that has run the task, or None if there is none or its process has got the task again."""
+        member = self.previous_owners.get(task)
         return member if member and task not in member.process.tasks else None
 
-    def holder(self, task: Task) -> Member | None:
-        """The best member with the state of the task. A worse one wins if it and its process both have less to do."""
+    def find_member_with_state(self, task: Task) -> Member | None:
+        """Return the member with the best copy of a task's state, among those whose process has not got the task.
+
+        A member with a worse copy wins if it and its process both have less to do. Returns None if there is none.
+        """
         best = None
-        for each in self.holders.get(task, ()):
-            if task not in each.process.tasks and (
-                best is None or (len(each.tasks) < len(best.tasks) and each.process.load < best.process.load)
-            ):
-                best = each
+        for member in self.members_with_state.get(task, ()):
+            if task in member.process.tasks:
+                continue
+            if best is None or (len(member.tasks) < len(best.tasks) and member.process.load < best.process.load):
+                best = member
         return best
 
-    def offer(self, member: Member | None, task: Task) -> bool:
-        """Give a standby task to the member, unless it has its share."""
+    def offer_standby(self, member: Member | None, task: Task) -> bool:
+        """Give a standby task to the member, unless it is None or has its share. Returns whether it got the task."""
         if member is None or len(member.tasks) >= self.share.size:
             return False
         self.give(member, task)
         return True
 
     def give(self, member: Member, task: Task) -> None:
+        """Add a task to a member and its process, and count it towards the member's share of all tasks."""
         member.tasks.append(task)
         member.process.tasks.add(task)
-        self.share.count(member)
+        self.share.note_task(member)
 
-    def spread(self, wanted: Iterable[tuple[Task, int]]) -> None:
-        """Step 3: give each task to this number of processes, if so many do not have it yet."""
+    def spread(self, copies_by_task: Iterable[tuple[Task, int]]) -> None:
+        """Give each task to this number of processes, the least loaded first, and there to the least loaded member.
+
+        A process never gets a task twice, so a task gets fewer copies if there are too few processes.
+        """
         processes = list(self.processes.values())
-        by_load = sorted((each.load, place) for place, each in enumerate(processes))  # a sorted list is a heap
-        threads = [sorted((len(one.tasks), index) for index, one in enumerate(each.members)) for each in processes]
-        for task, copies in wanted:
-            asked = []
-            given = 0
-            while given < copies and by_load:
-                _, place = heapq.heappop(by_load)
-                asked.append(place)
-                if task not in processes[place].tasks:
-                    count, index = threads[place][0]
-                    heapq.heapreplace(threads[place], (count + 1, index))
-                    self.give(processes[place].members[index], task)
-                    given += 1
-            for place in asked:
-                heapq.heappush(by_load, (processes[place].load, place))
+        # A heap of (load, process index), and for each process one of (tasks, member index). A sorted list is a heap.
+        process_heap = sorted((process.load, index) for index, process in enumerate(processes))
+        member_heaps = []
+        for process in processes:
+            member_heap = sorted((len(member.tasks), index) for index, member in enumerate(process.members))
+            member_heaps.append(member_heap)
+        for task, copies in copies_by_task:
+            popped_indexes = []
+            missing_copies = copies
+            while missing_copies > 0 and process_heap:
+                _, process_index = heapq.heappop(process_heap)
+                popped_indexes.append(process_index)
+                process = processes[process_index]
+                if task in process.tasks:
+                    continue
+                member_heap = member_heaps[process_index]
+                task_count, member_index = member_heap[0]
+                heapq.heapreplace(member_heap, (task_count + 1, member_index))
+                self.give(process.members[member_index], task)
+                missing_copies -= 1
+            for process_index in popped_indexes:
+                heapq.heappush(process_heap, (processes[process_index].load, process_index))

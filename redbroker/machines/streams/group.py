@@ -18,11 +18,12 @@ from typing import Any
 
 from redbroker.base.later_fields import later_fields
 from redbroker.machines.group import STREAMS_PROTOCOL, Session
+from redbroker.machines.members import has_deadline_before
 from redbroker.machines.streams.assignor import Candidate, Task, Tasks, assign
 from redbroker.machines.streams.internal_topics import Configured, configure
 from redbroker.machines.streams.member import Member, member_from_json, tasks_from_json, tasks_to_json
 from redbroker.machines.streams.topology import Topology, topology_from_json
-from redbroker.machines.subscriptions import Known
+from redbroker.machines.subscriptions import KnownTopic
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +37,7 @@ class StreamsGroup:
 
     topology: Topology
     configured: Configured
-    topics: Mapping[str, Known] = field(default_factory=dict)
+    topics: Mapping[str, KnownTopic] = field(default_factory=dict)
     members: Mapping[str, Member] = field(default_factory=dict)
     target: Mapping[str, Tasks] = field(default_factory=dict)
     epoch: int = 1
@@ -73,67 +74,89 @@ class StreamsGroup:
             return "Empty"
         if not self.configured.ready:
             return "NotReady"
-        if self.epoch > self.target_epoch:
+        if self.needs_assignment:
             return "Assigning"
-        return "Stable" if all(each.reconciled(self.epoch) for each in self.members.values()) else "Reconciling"
+        return "Stable" if all(member.reconciled(self.epoch) for member in self.members.values()) else "Reconciling"
+
+    @property
+    def needs_assignment(self) -> bool:
+        """Whether the target of the group's epoch is not computed yet."""
+        return self.epoch > self.target_epoch
 
     def sessions(self) -> dict[str, Session]:
-        """The session of each member. Every heartbeat reaches the state machine, because its response has a status."""
+        """Return the session of each member, by member id.
+
+        None counts as reconciled: every heartbeat must reach the state machine, because its response has a status.
+        """
         return {
-            each.id: Session(
-                self.session_timeout_ms, each.epoch, each.instance_id, reconciled=False, keeps_deadline=each.away
+            member.id: Session(
+                self.session_timeout_ms,
+                member.epoch,
+                member.instance_id,
+                reconciled=False,
+                keeps_deadline=member.is_away,
             )
-            for each in self.members.values()
+            for member in self.members.values()
         }
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """The earliest deadline of a member, or the end of the first delay."""
-        times = [due for each in self.members.values() for due in each.deadlines]
-        return min(times if self.delayed_until_ms is None else [*times, self.delayed_until_ms], default=None)
+        """The earliest deadline of a member, or the end of the delay before the first assignment."""
+        deadlines_ms = []
+        for member in self.members.values():
+            deadlines_ms.extend(member.deadlines)
+        if self.delayed_until_ms is not None:
+            deadlines_ms.append(self.delayed_until_ms)
+        return min(deadlines_ms, default=None)
 
     def not_before(self, due_ms: int) -> StreamsGroup:
-        """The group, with members' deadlines at or after `due_ms`; the same object if nothing changes."""
-        if all(due >= due_ms for each in self.members.values() for due in each.deadlines):
+        """Return the group with the members' earlier deadlines postponed to `due_ms`; the same object if none is."""
+        if not has_deadline_before(self.members, due_ms):
             return self
-        return replace(self, members={name: each.not_before(due_ms) for name, each in self.members.items()})
+        members = {member_id: member.not_before(due_ms) for member_id, member in self.members.items()}
+        return replace(self, members=members)
 
     def subscribed(self, topic: str) -> bool:
-        """Whether a member reads this topic."""
+        """Return whether the group has members, and its topology reads this topic."""
         return bool(self.members) and topic in self.topology.sources
 
     def sources(self) -> dict[str, dict[str, int]]:
-        """By subtopology: the existing topics that it reads, with their numbers of partitions."""
-        return {
-            each.id: {name: self.topics[name].partitions for name in sorted(each.sources) if name in self.topics}
-            for each in self.topology.subtopologies
-        }
+        """Return the existing topics that each subtopology reads: `{subtopology id: {topic: number of partitions}}`."""
+        sources = {}
+        for subtopology in self.topology.subtopologies:
+            existing_names = [name for name in sorted(subtopology.sources) if name in self.topics]
+            sources[subtopology.id] = {name: self.topics[name].partitions for name in existing_names}
+        return sources
 
     def owners(self) -> dict[str, str]:
-        """`topic:partition` -> `member id epoch client host`, for active tasks. Commits with an older epoch need it."""
+        """Return who reads each partition in an active task: `topic:partition` -> `member_id epoch client_id host`.
+
+        The epoch is that in which the member got the task. Commits with an older member epoch are checked by it.
+        """
         sources = self.sources()
-        return {
-            f"{topic}:{number}": f"{each.id} {epoch} {each.client_id[:200]} {each.client_host}"
-            for each in self.members.values()
-            for (subtopology, number), epoch in each.since.items()
-            for topic, partitions in sources[subtopology].items()
-            if number < partitions
-        }
+        owners = {}
+        for member in self.members.values():
+            for (subtopology, partition), epoch in member.since.items():
+                owner = f"{member.id} {epoch} {member.client_id[:200]} {member.client_host}"
+                for topic, partition_count in sources[subtopology].items():
+                    if partition < partition_count:
+                        owners[f"{topic}:{partition}"] = owner
+        return owners
 
     def to_json(self) -> dict[str, Any]:
-        """The stored value."""
+        """Return the value to store. `configured` is left out, because it follows from the topology and the topics."""
         return {
             "type": self.type,
             "topology": self.topology.to_json(),
-            "topics": {name: list(known) for name, known in self.topics.items()},
-            "members": {each.id: each.to_json() for each in self.members.values()},
-            "target": {member_id: tasks_to_json(each) for member_id, each in self.target.items()},
-            **{name: getattr(self, name) for name in PLAIN},
+            "topics": {name: list(topic) for name, topic in self.topics.items()},
+            "members": {member.id: member.to_json() for member in self.members.values()},
+            "target": {member_id: tasks_to_json(tasks) for member_id, tasks in self.target.items()},
+            **{name: getattr(self, name) for name in VERBATIM_FIELDS},
             **self.extra,
         }
 
 
-PLAIN = (
+VERBATIM_FIELDS = (
     "epoch",
     "target_epoch",
     "target_ms",
@@ -144,58 +167,62 @@ PLAIN = (
     "shutdown_by",
     "endpoints_epoch",
 )
-FIELDS = {"type", "topology", "topics", "members", "target", *PLAIN}
+"""The fields of `StreamsGroup` that are stored without a conversion."""
+FIELDS = {"type", "topology", "topics", "members", "target", *VERBATIM_FIELDS}
 
 
 def from_json(value: Mapping[str, Any]) -> StreamsGroup:
-    """Read `to_json`, also of newer versions."""
+    """Build a streams group from its stored value, also one of a newer version."""
     topology = topology_from_json(value["topology"])
-    topics = {name: Known(*known[:2]) for name, known in value["topics"].items()}
+    topics = {name: KnownTopic(*stored[:2]) for name, stored in value["topics"].items()}
     return StreamsGroup(
-        topology,
-        configured_with(topology, topics),
-        topics,
-        {member_id: member_from_json(member_id, each) for member_id, each in value["members"].items()},
-        {member_id: tasks_from_json(each) for member_id, each in value["target"].items()},
+        topology=topology,
+        configured=configured_with(topology, topics),
+        topics=topics,
+        members={member_id: member_from_json(member_id, stored) for member_id, stored in value["members"].items()},
+        target={member_id: tasks_from_json(stored) for member_id, stored in value["target"].items()},
         extra=later_fields(value, FIELDS),
-        **{name: value[name] for name in PLAIN},
+        **{name: value[name] for name in VERBATIM_FIELDS},
     )
 
 
-def configured_with(topology: Topology, topics: Mapping[str, Known]) -> Configured:
-    """The tasks and the missing topics of a topology, if these topics exist."""
-    return configure(topology, {name: known.partitions for name, known in topics.items()})
+def configured_with(topology: Topology, topics: Mapping[str, KnownTopic]) -> Configured:
+    """Return the numbers of tasks, the missing topics and the problem of a topology, if exactly these topics exist."""
+    return configure(topology, {name: topic.partitions for name, topic in topics.items()})
 
 
 def partitions_of(tasks: Iterable[Task], sources: Mapping[str, Mapping[str, int]]) -> dict[str, list[int]]:
-    """The partitions that these tasks read, by topic. `sources` are those of the group."""
-    found: dict[str, list[int]] = {}
-    for subtopology, number in sorted(tasks):
-        for topic, partitions in sources[subtopology].items():
-            if number < partitions:
-                found.setdefault(topic, []).append(number)
-    return found
+    """Return the partitions that these tasks read, by topic. `sources` is the result of `StreamsGroup.sources`."""
+    partitions_by_topic: dict[str, list[int]] = {}
+    for subtopology, partition in sorted(tasks):
+        for topic, partition_count in sources[subtopology].items():
+            if partition < partition_count:
+                partitions_by_topic.setdefault(topic, []).append(partition)
+    return partitions_by_topic
 
 
 def remove_members(group: StreamsGroup, member_ids: Collection[str]) -> StreamsGroup:
-    """The group without these members; the same object if it has none of them."""
-    members = {member_id: each for member_id, each in group.members.items() if member_id not in member_ids}
+    """Return the group without these members, in a new epoch; the same object if it has none of them.
+
+    A group that becomes empty needs no assignment, and forgets its delay and a request to shut down.
+    """
+    members = {member_id: member for member_id, member in group.members.items() if member_id not in member_ids}
     if len(members) == len(group.members):
         return group
-    target = {member_id: each for member_id, each in group.target.items() if member_id in members}
+    target = {member_id: tasks for member_id, tasks in group.target.items() if member_id in members}
     group = replace(group, members=members, target=target, epoch=group.epoch + 1)
     if members:
         return group
     return replace(group, target_epoch=group.epoch, target_ms=0, delayed_until_ms=None, shutdown_by=None)
 
 
-def new_target(group: StreamsGroup, now_ms: int) -> StreamsGroup:
-    """The group with a target assignment for its epoch. It has no tasks unless the topics are ready."""
+def compute_target(group: StreamsGroup, now_ms: int) -> StreamsGroup:
+    """Return the group with a new target assignment for its epoch, which is empty unless the topics are ready."""
     target = {}
     if group.configured.ready:
-        candidates = {
-            each.id: Candidate(each.client.process_id, each.assigned, each.offsets) for each in group.members.values()
-        }
-        stateful = {each.id for each in group.topology.subtopologies if each.changelogs}
-        target = assign(candidates, group.configured.tasks, stateful, group.standby_replicas)
+        candidates = {}
+        for member in group.members.values():
+            candidates[member.id] = Candidate(member.client.process_id, member.assigned, member.offsets)
+        stateful_ids = {subtopology.id for subtopology in group.topology.subtopologies if subtopology.changelogs}
+        target = assign(candidates, group.configured.tasks, stateful_ids, group.standby_replicas)
     return replace(group, target=target, target_epoch=group.epoch, target_ms=now_ms, delayed_until_ms=None)

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 
-from redbroker.machines.streams.topology import InternalTopic, Subtopology, Topology, invalid, listed
+from redbroker.machines.streams.topology import InternalTopic, Subtopology, Topology, build_topology_error, format_names
 
 PARTITIONS_MAX = 100_000
 """If its tasks use more partitions, a topology is never ready. A small request could occupy a worker for minutes."""
@@ -51,6 +51,7 @@ class Configured:
 
     @property
     def ready(self) -> bool:
+        """Whether all topics exist with the partitions that they need, so that tasks can be assigned."""
         return self.problem is None
 
 
@@ -61,125 +62,176 @@ class PartitionsError(Exception):
 def configure(topology: Topology, partitions: Mapping[str, int]) -> Configured:
     """Apply a topology that has passed `check` to the existing topics, whose `partitions` are given by name.
 
-    Raises STREAMS_INVALID_TOPOLOGY if the source topics exist, but do not determine all partitions.
+    Missing topics and wrong numbers of partitions become the `problem` of the result. Raises STREAMS_INVALID_TOPOLOGY
+    if the source topics exist, but do not determine all partitions.
     """
-    if absent := [name for each in topology.subtopologies for name in each.source_topics if name not in partitions]:
-        message = f"Source topics are missing: {listed(absent)}. fix: create them"
-        return Configured(None, {}, problem=(Status.MISSING_SOURCE_TOPICS, message))
+    missing_sources: list[str] = []
+    for subtopology in topology.subtopologies:
+        missing_sources.extend(name for name in subtopology.source_topics if name not in partitions)
+    if missing_sources:
+        message = f"Source topics are missing: {format_names(missing_sources)}. fix: create them"
+        return Configured(subtopologies=None, tasks={}, problem=(Status.MISSING_SOURCE_TOPICS, message))
+    existing = {name: partitions[name] for name in topology.topics if name in partitions}
     try:
-        return decide(topology, {name: partitions[name] for name in topology.topics if name in partitions})
+        return decide_partitions(topology, existing)
     except PartitionsError as error:
-        return Configured(None, {}, problem=(Status.INCORRECTLY_PARTITIONED_TOPICS, str(error)))
+        return Configured(subtopologies=None, tasks={}, problem=(Status.INCORRECTLY_PARTITIONED_TOPICS, str(error)))
 
 
-def decide(topology: Topology, existing: dict[str, int]) -> Configured:
+def decide_partitions(topology: Topology, existing: dict[str, int]) -> Configured:
+    """Decide the partitions of all internal topics and the numbers of tasks, and find the topics to create.
+
+    `existing` has the partitions of the topics that exist, which include all source topics. Raises `PartitionsError` if
+    they do not fit the topology, or STREAMS_INVALID_TOPOLOGY.
+    """
     # Kafka Streams numbers the subtopologies from the sources on, so "9" comes before "10".
-    ordered = sorted(topology.subtopologies, key=lambda each: (len(each.id), each.id))
-    decided = repartition_counts(ordered, existing)
-    counts = ChainMap(existing, decided)
-    copartition(ordered, counts, decided)
-    if idle := [each.id for each in ordered if not each.sources]:
-        raise invalid(f"Subtopology {listed(idle[:1])} reads no topic. fix: give it a source, or remove it")
+    ordered = sorted(topology.subtopologies, key=lambda subtopology: (len(subtopology.id), subtopology.id))
+    decided = decide_repartition_counts(ordered, existing)
+    counts = ChainMap(existing, decided)  # a view: it follows the changes of `decided`
+    align_copartitions(ordered, counts, decided)
+    for subtopology in ordered:
+        if not subtopology.sources:
+            raise build_topology_error(
+                f"Subtopology {format_names([subtopology.id])} reads no topic. fix: give it a source, or remove it"
+            )
 
-    def tasks_of(subtopology: Subtopology) -> int:
+    def count_tasks(subtopology: Subtopology) -> int:
         return max(counts[name] for name in subtopology.sources)
 
-    def sized(topics: Iterable[InternalTopic]) -> tuple[InternalTopic, ...]:
+    def fill_in_partitions(topics: Iterable[InternalTopic]) -> tuple[InternalTopic, ...]:
         return tuple(replace(topic, partitions=topic.partitions or decided[topic.name]) for topic in topics)
 
-    sizes = [tasks_of(each) for each in ordered]
-    decided.update((topic.name, size) for each, size in zip(ordered, sizes, strict=True) for topic in each.changelogs)
-    subtopologies = tuple(
-        replace(each, changelogs=sized(each.changelogs), repartition_sources=sized(each.repartition_sources))
-        for each in topology.subtopologies
-    )
-    tasks = {each.id: tasks_of(each) for each in subtopologies}
-    total = sum(tasks[each.id] * (len(each.sources) + len(each.changelogs)) for each in subtopologies)
-    if total > PARTITIONS_MAX:
+    changelog_counts = {}
+    for subtopology in ordered:
+        task_count = count_tasks(subtopology)
+        for changelog in subtopology.changelogs:
+            changelog_counts[changelog.name] = task_count
+    decided.update(changelog_counts)
+
+    subtopologies = []
+    tasks = {}
+    used_partitions = 0
+    for subtopology in topology.subtopologies:
+        changelogs = fill_in_partitions(subtopology.changelogs)
+        repartition_sources = fill_in_partitions(subtopology.repartition_sources)
+        subtopologies.append(replace(subtopology, changelogs=changelogs, repartition_sources=repartition_sources))
+        tasks[subtopology.id] = count_tasks(subtopology)
+        used_partitions += tasks[subtopology.id] * (len(subtopology.sources) + len(changelogs))
+    if used_partitions > PARTITIONS_MAX:
         raise PartitionsError(
-            f"The tasks would use {total} partitions, but the limit of a group is {PARTITIONS_MAX}."
+            f"The tasks would use {used_partitions} partitions, but the limit of a group is {PARTITIONS_MAX}."
             " fix: use topics with fewer partitions, or split the application"
         )
-    if missing := missing_topics(subtopologies, existing):
-        message = f"Internal topics are missing: {listed(topic.name for topic in missing)}."
-        return Configured(subtopologies, tasks, missing, (Status.MISSING_INTERNAL_TOPICS, message))
-    return Configured(subtopologies, tasks)
+    if missing := find_missing_topics(subtopologies, existing):
+        message = f"Internal topics are missing: {format_names(topic.name for topic in missing)}."
+        return Configured(tuple(subtopologies), tasks, missing, problem=(Status.MISSING_INTERNAL_TOPICS, message))
+    return Configured(tuple(subtopologies), tasks)
 
 
-def repartition_counts(subtopologies: Sequence[Subtopology], existing: Mapping[str, int]) -> dict[str, int]:
-    """Rule 2. The subtopologies take turns, in rounds. Each decides in its first turn in which one source is known."""
-    decided = {
-        topic.name: topic.partitions for each in subtopologies for topic in each.repartition_sources if topic.partitions
-    }
-    readers: dict[str, list[int]] = {}
-    turns: list[tuple[int, int]] = []  # a heap of (round, place)
-    for place, each in enumerate(subtopologies):
-        for topic in each.repartition_sources:
-            readers.setdefault(topic.name, []).append(place)
-        if each.source_topics or any(topic.name in decided for topic in each.repartition_sources):
-            turns.append((0, place))
-    done = set()
+def decide_repartition_counts(subtopologies: Sequence[Subtopology], existing: Mapping[str, int]) -> dict[str, int]:
+    """Return the number of partitions of each repartition topic.
+
+    A topic has the number that the topology sets, or else that of the largest topic that its first writer reads. To
+    find the first writer, the subtopologies take turns, in rounds. Each decides the topics that it writes in its first
+    turn in which one of its sources is known. Raises STREAMS_INVALID_TOPOLOGY if a topic remains undecided.
+    """
+    decided: dict[str, int] = {}
+    reader_positions: dict[str, list[int]] = {}
+    for position, subtopology in enumerate(subtopologies):
+        for topic in subtopology.repartition_sources:
+            reader_positions.setdefault(topic.name, []).append(position)
+            if topic.partitions:
+                decided[topic.name] = topic.partitions
+    turns: list[tuple[int, int]] = []  # a heap of (round, position)
+    for position, subtopology in enumerate(subtopologies):
+        if subtopology.source_topics or any(topic.name in decided for topic in subtopology.repartition_sources):
+            turns.append((0, position))
+    done_positions = set()
     while turns:
-        lap, place = heapq.heappop(turns)
-        if place in done:
+        current_round, position = heapq.heappop(turns)
+        if position in done_positions:
             continue
-        done.add(place)
-        each = subtopologies[place]
-        known = [existing[name] for name in each.source_topics]
-        count = max(known + [decided.get(topic.name, 0) for topic in each.repartition_sources])
-        for name in each.repartition_sinks:
-            if name not in decided:
-                decided[name] = count
-                for reader in readers.get(name, ()):
-                    heapq.heappush(turns, (lap + (reader < place), reader))
-    sinks = {name for each in subtopologies for name in each.repartition_sinks}
-    if unknown := (sinks | readers.keys()) - decided.keys():
-        raise invalid(
-            f"No source topic leads to the repartition topics {listed(unknown)}, so their partitions are unknown."
+        done_positions.add(position)
+        subtopology = subtopologies[position]
+        source_counts = [existing[name] for name in subtopology.source_topics]
+        source_counts += [decided.get(topic.name, 0) for topic in subtopology.repartition_sources]
+        largest_count = max(source_counts)
+        for name in subtopology.repartition_sinks:
+            if name in decided:
+                continue
+            decided[name] = largest_count
+            for reader_position in reader_positions.get(name, ()):
+                reader_round = current_round + 1 if reader_position < position else current_round
+                heapq.heappush(turns, (reader_round, reader_position))
+    repartition_names = set(reader_positions)
+    for subtopology in subtopologies:
+        repartition_names.update(subtopology.repartition_sinks)
+    if undecided := repartition_names - decided.keys():
+        raise build_topology_error(
+            f"No source topic leads to the repartition topics {format_names(undecided)},"
+            " so their partitions are unknown."
             " fix: write to them from a subtopology with a source topic, or set their partitions"
         )
     return decided
 
 
-def copartition(subtopologies: Sequence[Subtopology], counts: Mapping[str, int], decided: dict[str, int]) -> None:
-    """Rule 3. It changes `decided`. `counts` has the partitions of a topic if it exists, or else those of `decided`."""
-    repartitions = {topic.name for each in subtopologies for topic in each.repartition_sources}
-    fixed = {topic.name for each in subtopologies for topic in each.repartition_sources if topic.partitions}
-    fixed_count = 0
-    for each in subtopologies:
-        for group in each.copartitions:
-            names = {each.source_topics[index] for index in group.source_topics}
-            names |= {each.repartition_sources[index].name for index in group.repartition_sources}
+def align_copartitions(
+    subtopologies: Sequence[Subtopology], counts: Mapping[str, int], decided: dict[str, int]
+) -> None:
+    """Give the repartition topics of each copartition group the same number of partitions, by changing `decided`.
+
+    That is the number of the group's source topics. Without any, it is the number that the topology sets for its
+    repartition topics, or else that of the group's largest topic. `counts` has the partitions of a topic if it exists,
+    or else those of `decided`. Raises `PartitionsError` if topics whose number cannot change differ.
+    """
+    repartition_names: set[str] = set()
+    fixed_names: set[str] = set()  # the repartition topics whose partitions the topology sets
+    for subtopology in subtopologies:
+        repartition_names.update(topic.name for topic in subtopology.repartition_sources)
+        fixed_names.update(topic.name for topic in subtopology.repartition_sources if topic.partitions)
+    fixed_count: int | None = None
+    for subtopology in subtopologies:
+        for copartition in subtopology.copartitions:
+            names = {subtopology.source_topics[index] for index in copartition.source_topics}
+            names |= {subtopology.repartition_sources[index].name for index in copartition.repartition_sources}
             if not names:
                 continue
-            if sources := names - repartitions:
-                count = common_count(sources | (names & fixed), counts)
-            elif fixed:  # as in Kafka: those of the whole topology, not only of this group
-                count = fixed_count = fixed_count or common_count(fixed, counts)
+            if source_names := names - repartition_names:
+                count = require_equal_counts(source_names | (names & fixed_names), counts)
+            elif fixed_names:  # as in Kafka: those of the whole topology, not only of this group
+                if fixed_count is None:
+                    fixed_count = require_equal_counts(fixed_names, counts)
+                count = fixed_count
             else:
                 count = max(counts[name] for name in names)
-            decided.update(dict.fromkeys(names & repartitions, count))
+            decided.update(dict.fromkeys(names & repartition_names, count))
 
 
-def common_count(names: Iterable[str], counts: Mapping[str, int]) -> int:
-    """The number of partitions that all these topics must have."""
+def require_equal_counts(names: Iterable[str], counts: Mapping[str, int]) -> int:
+    """Return the number of partitions that all these topics have. Raises `PartitionsError` if they differ."""
     ordered = sorted((counts[name], name) for name in names)
-    least, smallest = ordered[0]
-    most, largest = ordered[-1]
-    if least != most:
+    lowest, smallest = ordered[0]
+    highest, largest = ordered[-1]
+    if lowest != highest:
         raise PartitionsError(
-            f"Topics must be co-partitioned, but '{smallest}' has {least} partitions and '{largest}' has {most}."
+            f"Topics must be co-partitioned, but '{smallest}' has {lowest} partitions and '{largest}' has {highest}."
             " fix: give them the same number of partitions"
         )
-    return most
+    return highest
 
 
-def missing_topics(subtopologies: Iterable[Subtopology], existing: Mapping[str, int]) -> tuple[InternalTopic, ...]:
-    """Rule 5. Returns the internal topics that do not exist, sorted by name."""
-    needed = {topic.name: topic for each in subtopologies for topic in (*each.repartition_sources, *each.changelogs)}
+def find_missing_topics(subtopologies: Iterable[Subtopology], existing: Mapping[str, int]) -> tuple[InternalTopic, ...]:
+    """Return the internal topics that do not exist, sorted by name.
+
+    Raises `PartitionsError` if one exists with another number of partitions than it needs.
+    """
+    needed = {}
+    for subtopology in subtopologies:
+        for topic in (*subtopology.repartition_sources, *subtopology.changelogs):
+            needed[topic.name] = topic
     topics = [needed[name] for name in sorted(needed)]
     for topic in topics:
-        if existing.get(topic.name, topic.partitions) != topic.partitions:
+        if topic.name in existing and existing[topic.name] != topic.partitions:
             raise PartitionsError(
                 f"Internal topic '{topic.name}' has {existing[topic.name]} partitions, but needs {topic.partitions}."
                 " fix: reset the application, or use a new application.id"

@@ -29,7 +29,7 @@ from redbroker.machines.streams.assignor import Task, Tasks
 
 NO_TASKS = Tasks()
 ENTRY_BYTES = 20
-"""What an offset or a tag takes in the stored group, without its texts."""
+"""What an offset or a tag takes in the stored group, without its strings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,14 +86,16 @@ class Member:
 
     @property
     def nbytes(self) -> int:
-        """The size of what it has reported."""
+        """The approximate stored size of what it has reported: process id, endpoint, tags and offsets."""
         client = self.client
-        texts = [client.process_id, client.endpoint[0] if client.endpoint else "", *map("".join, client.tags.items())]
-        texts += [subtopology for subtopology, _ in (*self.offsets, *self.end_offsets)]
-        return sum(map(len, texts)) + ENTRY_BYTES * len(texts)
+        endpoint_host = client.endpoint[0] if client.endpoint else ""
+        strings = [client.process_id, endpoint_host]
+        strings += [name + value for name, value in client.tags.items()]
+        strings += [subtopology for subtopology, _ in (*self.offsets, *self.end_offsets)]
+        return sum(map(len, strings)) + ENTRY_BYTES * len(strings)
 
     @property
-    def away(self) -> bool:
+    def is_away(self) -> bool:
         """Whether it is a static member that has left temporarily."""
         return self.epoch == LEAVE_STATIC
 
@@ -103,15 +105,15 @@ class Member:
         return [] if self.revoke_by_ms is None else [self.revoke_by_ms]
 
     def not_before(self, due_ms: int) -> Member:
-        """The member, with a deadline at or after `due_ms`."""
+        """Return the member with its deadline postponed to `due_ms`, if it has an earlier one."""
         return self if self.revoke_by_ms is None else replace(self, revoke_by_ms=max(self.revoke_by_ms, due_ms))
 
     def reconciled(self, epoch: int) -> bool:
-        """Whether the member has its whole target of this epoch."""
+        """Return whether the member has its whole target of this epoch."""
         return self.state == STABLE and self.epoch == epoch
 
     def to_json(self) -> dict[str, Any]:
-        """The stored value, without the id."""
+        """Return the value to store, without the member id."""
         return {
             **asdict(self.client),
             "epoch": self.epoch,
@@ -120,51 +122,63 @@ class Member:
             "assigned": tasks_to_json(self.assigned),
             "revoking": tasks_to_json(self.revoking),
             "revoke_by_ms": self.revoke_by_ms,
-            **{name: [[*task, number] for task, number in getattr(self, name).items()] for name in BY_TASK},
+            "since": task_numbers_to_json(self.since),
+            "offsets": task_numbers_to_json(self.offsets),
+            "end_offsets": task_numbers_to_json(self.end_offsets),
             **self.extra,
         }
 
 
 def advance(
-    member: Member, target: Tasks, epoch: int, others: Collection[Member], owned: Tasks | None, now_ms: int
+    member: Member, target: Tasks, *, target_epoch: int, others: Collection[Member], owned: Tasks | None, now_ms: int
 ) -> Member:
-    """The member after a heartbeat. It revokes first, then gets free tasks, then waits.
+    """Move a member one step towards its target, and return it.
 
-    `target` belongs to `epoch`. `owned` are the tasks that the member reports to have, or None.
+    The member first revokes what is not in its target, and does not reach `target_epoch` before it has confirmed that.
+    Then it gets the tasks that are free, and waits for the rest.
+
+    `others` are the other members. `owned` are the tasks that the member reports to have, or None without a report.
     """
-    if member.state == UNREVOKED and still_owned(member.revoking, owned):
+    if member.state == UNREVOKED and may_still_own(member.revoking, owned):
         return member
-    has = member.assigned
-    free = free_tasks(member, target, others)
-    revoke = Tasks(has.active - target.active, has.standby - target.standby - target.active)
-    keep = Tasks(has.active & target.active, (has.standby - revoke.standby) | (has.active & free.standby))
-    moved = replace(member, previous_epoch=member.epoch)
-    if any(revoke) and still_owned(revoke, owned):
+    current = member.assigned
+    free = find_free_tasks(member, target, others)
+    # A task that only changes its role stays with the member, so that it need not open the state again.
+    to_revoke = Tasks(active=current.active - target.active, standby=current.standby - target.standby - target.active)
+    demoted = current.active & free.standby
+    kept = Tasks(active=current.active & target.active, standby=(current.standby - to_revoke.standby) | demoted)
+    if any(to_revoke) and may_still_own(to_revoke, owned):
+        has_just_revoked = member.state == UNREVOKED
         return replace(
-            moved,
-            epoch=member.epoch + (member.state == UNREVOKED),
+            member,
+            epoch=member.epoch + 1 if has_just_revoked else member.epoch,
+            previous_epoch=member.epoch,
             state=UNREVOKED,
-            assigned=keep,
-            revoking=revoke,
-            since={task: member.since[task] for task in has.active},
+            assigned=kept,
+            revoking=to_revoke,
+            since={task: member.since[task] for task in current.active},
             revoke_by_ms=now_ms + member.rebalance_timeout_ms,
         )
-    assigned = Tasks(keep.active | free.active, (keep.standby - free.active) | free.standby)
+    assigned = Tasks(active=kept.active | free.active, standby=(kept.standby - free.active) | free.standby)
+    kept_since = {task: member.since[task] for task in kept.active}
     return replace(
-        moved,
-        epoch=epoch,
+        member,
+        epoch=target_epoch,
+        previous_epoch=member.epoch,
         state=STABLE if assigned == target else UNRELEASED,
         assigned=assigned,
         revoking=NO_TASKS,
-        since=dict.fromkeys(free.active, epoch) | {task: member.since[task] for task in keep.active},
+        since=dict.fromkeys(free.active, target_epoch) | kept_since,
         revoke_by_ms=None,
     )
 
 
-def free_tasks(member: Member, target: Tasks, others: Iterable[Member]) -> Tasks:
-    """The tasks of its target that a member does not have yet, and can get now.
+def find_free_tasks(member: Member, target: Tasks, others: Iterable[Member]) -> Tasks:
+    """Return the tasks of its target that a member does not have yet, and can get now.
 
-    As in Kafka, a task that it has just revoked returns with the next heartbeat.
+    A task cannot become active while it is active in another member. It cannot get any role while another member of
+    the same process has it, because they share the directory of its state. As in Kafka, a task that the member has just
+    revoked returns only with the next heartbeat.
     """
     revoked = member.revoking.active | member.revoking.standby
     active = target.active - member.assigned.active - revoked
@@ -178,48 +192,62 @@ def free_tasks(member: Member, target: Tasks, others: Iterable[Member]) -> Tasks
     return Tasks(active, standby)
 
 
-def still_owned(revoking: Tasks, owned: Tasks | None) -> bool:
-    """Whether a member may still have one of these tasks."""
-    return owned is None or any(first & second for first, second in zip(revoking, owned, strict=True))
+def may_still_own(revoking: Tasks, owned: Tasks | None) -> bool:
+    """Return whether a member that reports `owned` may still have a task of `revoking`, in the same role."""
+    if owned is None:
+        return True
+    return any(revoked & reported for revoked, reported in zip(revoking, owned, strict=True))
 
 
 # --- the stored value --------------------------------------------------------------------------------------------
 
-BY_TASK = ("since", "offsets", "end_offsets")
+
+def task_numbers_to_json(numbers: Mapping[Task, int]) -> list[list[Any]]:
+    """Return an epoch or offset of each task as `[[subtopology, partition, number], …]`."""
+    return [[*task, number] for task, number in numbers.items()]
+
+
+def task_numbers_from_json(stored: list[list[Any]]) -> dict[Task, int]:
+    """Return the epoch or offset of each task from the value that `task_numbers_to_json` has returned."""
+    return {(subtopology, partition): number for subtopology, partition, number, *_ in stored}
 
 
 def tasks_to_json(tasks: Tasks) -> dict[str, Any]:
-    """The numbers of the tasks, by their role and subtopology."""
-    return {role: partitions_to_json(each) for role, each in tasks._asdict().items() if each}
+    """Return tasks as `{role: {subtopology: [partition, …]}}`, without the roles that have none."""
+    return {role: partitions_to_json(role_tasks) for role, role_tasks in tasks._asdict().items() if role_tasks}
 
 
 def tasks_from_json(value: Mapping[str, Any]) -> Tasks:
-    """Read `tasks_to_json`. A later version may assign warm-up tasks, for which this one has no rules."""
-    if unknown := value.keys() - {"active", "standby"}:
-        raise LaterValue(f"{min(unknown)} tasks")
-    return Tasks(**{role: partitions_from_json(each) for role, each in value.items()})
+    """Build tasks from the value that `tasks_to_json` has returned.
+
+    Raises LaterValue for another role: a later version may assign warm-up tasks, for which this one has no rules.
+    """
+    if unknown_roles := value.keys() - {"active", "standby"}:
+        raise LaterValue(f"{min(unknown_roles)} tasks")
+    return Tasks(**{role: partitions_from_json(stored) for role, stored in value.items()})
 
 
 FIELDS = Member("").to_json().keys()
 
 
 def member_from_json(member_id: str, value: Mapping[str, Any]) -> Member:
-    """Read `Member.to_json`, also of newer versions."""
+    """Build a member from its stored value, also one of a newer version. Raises LaterValue for an unknown state."""
     if value["state"] not in (STABLE, UNREVOKED, UNRELEASED):
         raise LaterValue(f"a member in the state {value['state']}")
-    client = Client(**{each.name: value[each.name] for each in fields(Client)})
-    since, offsets, end_offsets = ({(each[0], each[1]): each[2] for each in value[name]} for name in BY_TASK)
+    client = Client(**{client_field.name: value[client_field.name] for client_field in fields(Client)})
+    if client.endpoint:  # JSON has made it a list
+        client = replace(client, endpoint=(client.endpoint[0], client.endpoint[1]))
     return Member(
-        member_id,
-        replace(client, endpoint=client.endpoint and (client.endpoint[0], client.endpoint[1])),
-        value["epoch"],
-        value["previous_epoch"],
-        value["state"],
-        tasks_from_json(value["assigned"]),
-        tasks_from_json(value["revoking"]),
-        since,
-        value["revoke_by_ms"],
-        offsets,
-        end_offsets,
-        later_fields(value, FIELDS),
+        id=member_id,
+        client=client,
+        epoch=value["epoch"],
+        previous_epoch=value["previous_epoch"],
+        state=value["state"],
+        assigned=tasks_from_json(value["assigned"]),
+        revoking=tasks_from_json(value["revoking"]),
+        since=task_numbers_from_json(value["since"]),
+        revoke_by_ms=value["revoke_by_ms"],
+        offsets=task_numbers_from_json(value["offsets"]),
+        end_offsets=task_numbers_from_json(value["end_offsets"]),
+        extra=later_fields(value, FIELDS),
     )

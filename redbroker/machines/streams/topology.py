@@ -57,8 +57,9 @@ class Subtopology:
 
     @property
     def sources(self) -> tuple[str, ...]:
-        """The topics that it reads."""
-        return *self.source_topics, *(topic.name for topic in self.repartition_sources)
+        """The names of the topics that it reads, with its repartition topics."""
+        repartition_names = tuple(topic.name for topic in self.repartition_sources)
+        return (*self.source_topics, *repartition_names)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,19 +71,26 @@ class Topology:
     extra: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "subtopologies", tuple(sorted(self.subtopologies, key=lambda each: each.id)))
+        by_id = tuple(sorted(self.subtopologies, key=lambda subtopology: subtopology.id))
+        object.__setattr__(self, "subtopologies", by_id)  # the class is frozen
 
     @property
     def sources(self) -> frozenset[str]:
         """The topics that the members read."""
-        return frozenset(name for each in self.subtopologies for name in each.sources)
+        names: set[str] = set()
+        for subtopology in self.subtopologies:
+            names.update(subtopology.sources)
+        return frozenset(names)
 
     @property
     def internal(self) -> frozenset[str]:
-        """The topics that the coordinator creates. A source topic that also serves as a changelog is none of them."""
-        parts = self.subtopologies
-        named = frozenset(topic.name for each in parts for topic in (*each.repartition_sources, *each.changelogs))
-        return named.difference(*(each.source_topics for each in parts))
+        """The topics that the coordinator creates: repartition topics, and changelogs that are not source topics."""
+        names: set[str] = set()
+        for subtopology in self.subtopologies:
+            names.update(topic.name for topic in (*subtopology.repartition_sources, *subtopology.changelogs))
+        for subtopology in self.subtopologies:
+            names.difference_update(subtopology.source_topics)
+        return frozenset(names)
 
     @property
     def topics(self) -> frozenset[str]:
@@ -91,139 +99,170 @@ class Topology:
 
     @property
     def names(self) -> frozenset[str]:
-        """All topics, also those that are only written. A member needs the right to describe them."""
-        return self.topics | {name for each in self.subtopologies for name in each.repartition_sinks}
+        """All topics, also those that are only written. A member needs the permission to describe them."""
+        sinks = (subtopology.repartition_sinks for subtopology in self.subtopologies)
+        return self.topics.union(*sinks)
 
     def to_json(self) -> dict[str, Any]:
         return {"epoch": self.epoch, "subtopologies": list(map(subtopology_to_json, self.subtopologies)), **self.extra}
 
 
 def subtopology_to_json(subtopology: Subtopology) -> dict[str, Any]:
-    def topic(each: InternalTopic) -> dict[str, Any]:
+    """Return the value to store for a subtopology."""
+
+    def topic_to_json(topic: InternalTopic) -> dict[str, Any]:
         return {
-            "name": each.name,
-            "partitions": each.partitions,
-            "replication_factor": each.replication_factor,
-            "configs": list(map(list, each.configs)),
-            **each.extra,
+            "name": topic.name,
+            "partitions": topic.partitions,
+            "replication_factor": topic.replication_factor,
+            "configs": list(map(list, topic.configs)),
+            **topic.extra,
         }
 
-    def copartition(each: Copartition) -> dict[str, Any]:
+    def copartition_to_json(copartition: Copartition) -> dict[str, Any]:
         return {
-            "source_topics": list(each.source_topics),
-            "source_patterns": list(each.source_patterns),
-            "repartition_sources": list(each.repartition_sources),
-            **each.extra,
+            "source_topics": list(copartition.source_topics),
+            "source_patterns": list(copartition.source_patterns),
+            "repartition_sources": list(copartition.repartition_sources),
+            **copartition.extra,
         }
 
     return {
         "id": subtopology.id,
         "source_topics": list(subtopology.source_topics),
         "source_patterns": list(subtopology.source_patterns),
-        "changelogs": list(map(topic, subtopology.changelogs)),
+        "changelogs": list(map(topic_to_json, subtopology.changelogs)),
         "repartition_sinks": list(subtopology.repartition_sinks),
-        "repartition_sources": list(map(topic, subtopology.repartition_sources)),
-        "copartitions": list(map(copartition, subtopology.copartitions)),
+        "repartition_sources": list(map(topic_to_json, subtopology.repartition_sources)),
+        "copartitions": list(map(copartition_to_json, subtopology.copartitions)),
         **subtopology.extra,
     }
 
 
 def topology_from_json(value: Mapping[str, Any]) -> Topology:
-    def extra(stored: Mapping[str, Any], kind: type[Any]) -> Mapping[str, Any]:
-        return later_fields(stored, kind.__dataclass_fields__.keys() - {"extra"})
+    """Build a topology from its stored value, also one of a newer version."""
+    subtopologies = tuple(map(_subtopology_from_json, value["subtopologies"]))
+    return Topology(value["epoch"], subtopologies, _read_extra(value, Topology))
 
-    def topic(each: Mapping[str, Any]) -> InternalTopic:
-        configs = tuple((config[0], config[1]) for config in each["configs"])
-        return InternalTopic(
-            each["name"], each["partitions"], each["replication_factor"], configs, extra(each, InternalTopic)
-        )
 
-    def copartition(each: Mapping[str, Any]) -> Copartition:
-        return Copartition(
-            tuple(each["source_topics"]),
-            tuple(each["source_patterns"]),
-            tuple(each["repartition_sources"]),
-            extra(each, Copartition),
-        )
+def _subtopology_from_json(stored: Mapping[str, Any]) -> Subtopology:
+    return Subtopology(
+        id=stored["id"],
+        source_topics=tuple(stored["source_topics"]),
+        source_patterns=tuple(stored["source_patterns"]),
+        changelogs=tuple(map(_internal_topic_from_json, stored["changelogs"])),
+        repartition_sinks=tuple(stored["repartition_sinks"]),
+        repartition_sources=tuple(map(_internal_topic_from_json, stored["repartition_sources"])),
+        copartitions=tuple(map(_copartition_from_json, stored["copartitions"])),
+        extra=_read_extra(stored, Subtopology),
+    )
 
-    def subtopology(each: Mapping[str, Any]) -> Subtopology:
-        return Subtopology(
-            each["id"],
-            tuple(each["source_topics"]),
-            tuple(each["source_patterns"]),
-            tuple(map(topic, each["changelogs"])),
-            tuple(each["repartition_sinks"]),
-            tuple(map(topic, each["repartition_sources"])),
-            tuple(map(copartition, each["copartitions"])),
-            extra(each, Subtopology),
-        )
 
-    return Topology(value["epoch"], tuple(map(subtopology, value["subtopologies"])), extra(value, Topology))
+def _internal_topic_from_json(stored: Mapping[str, Any]) -> InternalTopic:
+    return InternalTopic(
+        name=stored["name"],
+        partitions=stored["partitions"],
+        replication_factor=stored["replication_factor"],
+        configs=tuple((name, value) for name, value, *_ in stored["configs"]),
+        extra=_read_extra(stored, InternalTopic),
+    )
+
+
+def _copartition_from_json(stored: Mapping[str, Any]) -> Copartition:
+    return Copartition(
+        source_topics=tuple(stored["source_topics"]),
+        source_patterns=tuple(stored["source_patterns"]),
+        repartition_sources=tuple(stored["repartition_sources"]),
+        extra=_read_extra(stored, Copartition),
+    )
+
+
+def _read_extra(stored: Mapping[str, Any], stored_class: type[Any]) -> Mapping[str, Any]:
+    """Return the stored fields that this dataclass does not have: a later version has added them."""
+    return later_fields(stored, stored_class.__dataclass_fields__.keys() - {"extra"})
 
 
 def check(topology: Topology) -> None:
-    """Raise the error for a topology that no group can have, whichever topics exist. The order is Kafka's."""
+    """Raise `KafkaError` for a topology that no group can have, whichever topics exist. The order is Kafka's."""
     check_names(topology)
-    if patterns := [pattern for each in topology.subtopologies for pattern in each.source_patterns]:
+    patterns: list[str] = []
+    sized_changelogs: list[str] = []
+    for subtopology in topology.subtopologies:
+        patterns.extend(subtopology.source_patterns)
+        sized_changelogs.extend(topic.name for topic in subtopology.changelogs if topic.partitions)
+    if patterns:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
-            f"Streams groups cannot read topics by a pattern: {listed(patterns)}."
+            f"Streams groups cannot read topics by a pattern: {format_names(patterns)}."
             " fix: name the topics, or set group.protocol=classic",
         )
-    if fixed := [topic.name for each in topology.subtopologies for topic in each.changelogs if topic.partitions]:
-        raise invalid(f"A changelog has one partition for each task. fix: send 0 as the partitions of {listed(fixed)}")
+    if sized_changelogs:
+        raise build_topology_error(
+            f"A changelog has one partition for each task."
+            f" fix: send 0 as the partitions of {format_names(sized_changelogs)}"
+        )
     # Kafka returns UNKNOWN_SERVER_ERROR for the rest.
     if topology.epoch < 0:
-        raise invalid(f"The topology has the epoch {topology.epoch}. fix: send 0 or more")
-    check_unique((each.id for each in topology.subtopologies), "The topology", "subtopology")
-    for each in topology.subtopologies:
-        check_subtopology(each)
+        raise build_topology_error(f"The topology has the epoch {topology.epoch}. fix: send 0 or more")
+    check_unique((subtopology.id for subtopology in topology.subtopologies), subject="The topology", noun="subtopology")
+    for subtopology in topology.subtopologies:
+        check_subtopology(subtopology)
 
 
 def check_names(topology: Topology) -> None:
-    """The first part of `check`. Kafka checks the permissions for the topics after it, and before the other parts."""
+    """Raise STREAMS_INVALID_TOPOLOGY if the topology has a reserved or invalid topic name.
+
+    This is the first part of `check`. Kafka checks the permissions for the topics after it, and before the other parts.
+    """
     names = topology.names
     if reserved := names & RESERVED_TOPICS:
-        raise invalid(f"A topology cannot use Kafka's own topics: {listed(reserved)}. fix: use other topics")
-    if wrong := [name for name in names if not TOPIC_NAME.fullmatch(name)]:
-        raise invalid(
-            f"The topology has invalid topic names: {listed(wrong)}. fix: use 1 to 249 letters, digits, '.', '_' or '-'"
+        raise build_topology_error(
+            f"A topology cannot use Kafka's own topics: {format_names(reserved)}. fix: use other topics"
+        )
+    if invalid_names := [name for name in names if not TOPIC_NAME.fullmatch(name)]:
+        raise build_topology_error(
+            f"The topology has invalid topic names: {format_names(invalid_names)}."
+            " fix: use 1 to 249 letters, digits, '.', '_' or '-'"
         )
 
 
 def check_subtopology(subtopology: Subtopology) -> None:
-    subject = f"Subtopology {listed([subtopology.id])}"
+    """Raise STREAMS_INVALID_TOPOLOGY for too long an id, a repeated name, negative partitions or an invalid index."""
+    subject = f"Subtopology {format_names([subtopology.id])}"
     if len(subtopology.id) > ID_CHARACTERS_MAX:
-        raise invalid(f"{subject} has too long an id. fix: use at most {ID_CHARACTERS_MAX} characters")
-    check_unique((topic.name for topic in subtopology.changelogs), subject, "changelog")
-    check_unique((topic.name for topic in subtopology.repartition_sources), subject, "repartition topic")
+        raise build_topology_error(f"{subject} has too long an id. fix: use at most {ID_CHARACTERS_MAX} characters")
+    check_unique((topic.name for topic in subtopology.changelogs), subject, noun="changelog")
+    check_unique((topic.name for topic in subtopology.repartition_sources), subject, noun="repartition topic")
     for topic in (*subtopology.changelogs, *subtopology.repartition_sources):
-        check_unique((name for name, _ in topic.configs), f"Topic '{topic.name}'", "config")
+        check_unique((name for name, _ in topic.configs), f"Topic '{topic.name}'", noun="config")
         if topic.partitions < 0:
-            raise invalid(f"Topic '{topic.name}' has {topic.partitions} partitions. fix: send 0 or more")
-    for group in subtopology.copartitions:
-        for kind, indexes, count in (
-            ("source topics", group.source_topics, len(subtopology.source_topics)),
-            ("repartition topics", group.repartition_sources, len(subtopology.repartition_sources)),
+            raise build_topology_error(f"Topic '{topic.name}' has {topic.partitions} partitions. fix: send 0 or more")
+    for copartition in subtopology.copartitions:
+        for noun, indexes, count in (
+            ("source topics", copartition.source_topics, len(subtopology.source_topics)),
+            ("repartition topics", copartition.repartition_sources, len(subtopology.repartition_sources)),
         ):
-            if wrong := [index for index in indexes if not 0 <= index < count]:
-                raise invalid(
-                    f"{subject} reads {count} {kind}, but a copartition group has the index {wrong[0]}."
+            if invalid_indexes := [index for index in indexes if not 0 <= index < count]:
+                raise build_topology_error(
+                    f"{subject} reads {count} {noun}, but a copartition group has the index {invalid_indexes[0]}."
                     " fix: send indexes of that list, counted from 0"
                 )
 
 
-def check_unique(names: Iterable[str], subject: str, kind: str) -> None:
+def check_unique(names: Iterable[str], subject: str, noun: str) -> None:
+    """Raise STREAMS_INVALID_TOPOLOGY if a name is repeated. `subject` and `noun` are words for the message."""
     if repeated := [name for name, count in Counter(names).items() if count > 1]:
-        raise invalid(f"{subject} has the {kind} {listed(repeated[:1])} more than once. fix: send it once")
+        raise build_topology_error(
+            f"{subject} has the {noun} {format_names(repeated[:1])} more than once. fix: send it once"
+        )
 
 
-def invalid(message: str) -> KafkaError:
+def build_topology_error(message: str) -> KafkaError:
     return KafkaError(ErrorCode.STREAMS_INVALID_TOPOLOGY, message)
 
 
-def listed(names: Iterable[str]) -> str:
-    """Names for a message of limited length: `'a', 'b', 'c' and 2 more`."""
+def format_names(names: Iterable[str]) -> str:
+    """Format names for a message of limited length: `'a', 'b', 'c' and 2 more`."""
     ordered = sorted(set(names))
-    shown = ", ".join(f"'{name[:249]}'" for name in ordered[:3])
-    return f"{shown} and {len(ordered) - 3} more" if len(ordered) > 3 else shown
+    first_names = ", ".join(f"'{name[:249]}'" for name in ordered[:3])
+    return f"{first_names} and {len(ordered) - 3} more" if len(ordered) > 3 else first_names
